@@ -213,9 +213,9 @@ screenshots: test-deps build ## regenerate the dashboard screenshots in docs/src
 	HAFLEET=$(HAFLEET) $(TOOLS)/venv/bin/python -B tests/python/screenshots.py docs/src/images
 
 .PHONY: reference
-reference: build-deps ## regenerate the command-line and column reference pages from the code
+reference: build-deps ## regenerate the command-line, column and metrics references from the code
 	@scripts/install-nextest
-	HAFLEET_WRITE_REFERENCE=1 $(CARGO) nextest run --profile reference --package hafleet-cli --lib
+	HAFLEET_WRITE_REFERENCE=1 $(CARGO) nextest run --profile reference --package hafleet-cli --package hafleet-agent --lib
 
 .PHONY: docs
 docs: ## build the manual into docs/book (installs mdbook with cargo if it is missing)

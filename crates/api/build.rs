@@ -43,7 +43,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = tonic_prost_build::configure();
     query_types
         .iter()
-        .fold(builder, |builder, (name, path)| builder.extern_path(name, path))
+        .fold(builder, |builder, (name, path)| {
+            builder.extern_path(name, path)
+        })
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
         .skip_debug([

@@ -10,7 +10,8 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const STANDING_ATTRIBUTE: &str = r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
+const STANDING_ATTRIBUTE: &str =
+    r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
 const LB_ATTRIBUTE: &str = r#"#[serde(rename = "lb")]"#;
 const PROBLEMS_ATTRIBUTE: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
 

@@ -74,7 +74,8 @@ impl AgentSettings {
             self.haproxy_lines.join("\n"),
             self.extra_sections.join("\n"),
         );
-        fs::create_dir_all(home.join("certificates")).expect("certificate directory should be created");
+        fs::create_dir_all(home.join("certificates"))
+            .expect("certificate directory should be created");
         fs::write(self.config_path(), text).expect("agent.toml should be writable");
     }
 
@@ -140,7 +141,9 @@ impl Agent {
 
     /// Returns the exit status, or `None` if the agent is still running.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("waiting for the child should succeed")
+        self.child
+            .try_wait()
+            .expect("waiting for the child should succeed")
     }
 
     /// Kills the agent with SIGKILL.

@@ -29,7 +29,12 @@ impl BackendServer {
     }
 
     /// Starts a server that delays each response by `delay`.
-    pub fn start_with_delay(namespace: &Namespace, address: SocketAddr, name: &str, delay: Duration) -> Self {
+    pub fn start_with_delay(
+        namespace: &Namespace,
+        address: SocketAddr,
+        name: &str,
+        delay: Duration,
+    ) -> Self {
         let response = format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{name}",
             name.len()
@@ -45,15 +50,16 @@ impl BackendServer {
         delay: Duration,
     ) -> Self {
         let listener = namespace.run(|| std::net::TcpListener::bind(address));
-        let listener = listener.unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
+        let listener =
+            listener.unwrap_or_else(|error| panic!("cannot listen on {address}: {error}"));
         listener
             .set_nonblocking(true)
             .expect("listener should support non-blocking mode");
         let (stop, stopped) = oneshot::channel();
         let thread = namespace.spawn_thread(move || {
             runtime().block_on(async {
-                let listener =
-                    TcpListener::from_std(listener).expect("listener should register with the runtime");
+                let listener = TcpListener::from_std(listener)
+                    .expect("listener should register with the runtime");
                 tokio::select! {
                     () = serve(listener, response.into_bytes().into(), delay) => {}
                     _ = stopped => {}
@@ -93,7 +99,11 @@ async fn serve(listener: TcpListener, response: Arc<[u8]>, delay: Duration) {
     }
 }
 
-async fn serve_connection(mut stream: TcpStream, response: &[u8], delay: Duration) -> std::io::Result<()> {
+async fn serve_connection(
+    mut stream: TcpStream,
+    response: &[u8],
+    delay: Duration,
+) -> std::io::Result<()> {
     let _ = stream.set_nodelay(true);
     let (mut pending, mut buffer) = (Vec::new(), [0_u8; 4096]);
     loop {

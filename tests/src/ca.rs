@@ -68,7 +68,12 @@ impl TestCa {
 }
 
 fn run_pki(arguments: &[&str], paths: &[&Path]) {
-    run_checked(Command::new(hafleet_binary()).arg("pki").args(arguments).args(paths));
+    run_checked(
+        Command::new(hafleet_binary())
+            .arg("pki")
+            .args(arguments)
+            .args(paths),
+    );
 }
 
 fn run_checked(command: &mut Command) {

@@ -47,13 +47,19 @@ impl TestCertificate {
             "-subj",
             &subject,
         ];
-        openssl(&directory, &[&arguments[..], &["-out", "chain.pem"]].concat());
+        openssl(
+            &directory,
+            &[&arguments[..], &["-out", "chain.pem"]].concat(),
+        );
         generate_key("key.pem", key_type);
         let (subject, names) = (format!("/CN={name}"), format!("subjectAltName=DNS:{name}"));
         let arguments = [
             "req", "-new", "-key", "key.pem", "-subj", &subject, "-addext", &names,
         ];
-        openssl(&directory, &[&arguments[..], &["-out", "request.pem"]].concat());
+        openssl(
+            &directory,
+            &[&arguments[..], &["-out", "request.pem"]].concat(),
+        );
         let arguments = [
             "x509",
             "-req",
@@ -86,27 +92,34 @@ impl TestCertificate {
     pub fn issue_expired(&self) -> String {
         let arguments = ["x509", "-req", "-in", "request.pem", "-CA", "chain.pem"];
         let signing_arguments = ["-CAkey", "ca-key.pem", "-days", "-1", "-out", "expired.pem"];
-        openssl(&self.directory, &[&arguments[..], &signing_arguments[..]].concat());
+        openssl(
+            &self.directory,
+            &[&arguments[..], &signing_arguments[..]].concat(),
+        );
         self.path("expired.pem")
     }
 
     /// Returns the path of `cert.pem`, `chain.pem` or `key.pem`.
     pub fn path(&self, name: &str) -> String {
         let path = self.directory.join(name);
-        path.to_str()
-            .expect("path should be UTF-8")
-            .to_owned()
+        path.to_str().expect("path should be UTF-8").to_owned()
     }
 
     /// Returns the certificate, chain and key as one PEM bundle for HAProxy.
     pub fn pem(&self) -> String {
-        let read = |name: &str| std::fs::read_to_string(self.path(name)).expect("PEM file should be readable");
+        let read = |name: &str| {
+            std::fs::read_to_string(self.path(name)).expect("PEM file should be readable")
+        };
         ["cert.pem", "chain.pem", "key.pem"].map(read).concat()
     }
 }
 
 /// Returns the common name of the certificate served at `address`, if there is one.
-pub fn served_common_name(client: &CliClient<'_>, namespace: &Namespace, address: SocketAddr) -> Option<String> {
+pub fn served_common_name(
+    client: &CliClient<'_>,
+    namespace: &Namespace,
+    address: SocketAddr,
+) -> Option<String> {
     let output = s_client_output(client, namespace, address);
     let line = output
         .lines()

@@ -86,11 +86,16 @@ impl CliClient<'_> {
                 .unwrap_or_else(|error| panic!("{command:?}: {error}")),
         };
         let status = loop {
-            match child.try_wait().expect("waiting for the child should succeed") {
+            match child
+                .try_wait()
+                .expect("waiting for the child should succeed")
+            {
                 Some(status) => break status,
                 None if start.elapsed() > timeout => {
                     let _ = child.kill();
-                    break child.wait().expect("waiting for the killed child should succeed");
+                    break child
+                        .wait()
+                        .expect("waiting for the killed child should succeed");
                 }
                 None => poll_delay(),
             }

@@ -39,7 +39,9 @@ pub fn env_for_file(file: &Path) -> BTreeMap<String, String> {
         ("FAKETIME_NO_CACHE", "1".to_owned()),
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
     ];
-    variables.map(|(name, value)| (name.to_owned(), value)).into()
+    variables
+        .map(|(name, value)| (name.to_owned(), value))
+        .into()
 }
 
 /// Sets the agent's clock to `seconds` ahead of the host's clock, or behind it if negative.

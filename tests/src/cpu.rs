@@ -64,9 +64,13 @@ impl CpuThrottle {
         let run_time = PERIOD * percent / 100;
         let thread = std::thread::spawn(move || {
             while !stopped.load(Ordering::Relaxed) {
-                targets.iter().for_each(|process| process.signal(Signal::STOP));
+                targets
+                    .iter()
+                    .for_each(|process| process.signal(Signal::STOP));
                 sleep_phase(PERIOD.saturating_sub(run_time));
-                targets.iter().for_each(|process| process.signal(Signal::CONT));
+                targets
+                    .iter()
+                    .for_each(|process| process.signal(Signal::CONT));
                 sleep_phase(run_time);
             }
         });
@@ -113,7 +117,12 @@ fn sleep_phase(time: Duration) {
 fn create_cgroups(processes: &[Process], percent: u32) -> io::Result<Vec<PathBuf>> {
     let mut created = Vec::new();
     for process in processes {
-        let name = format!("{}-{}-{}", scratch::NAME_PREFIX, std::process::id(), process.pid);
+        let name = format!(
+            "{}-{}-{}",
+            scratch::NAME_PREFIX,
+            std::process::id(),
+            process.pid
+        );
         match create_cgroup(&name, process, percent) {
             Ok(cgroup) => created.push(cgroup),
             Err(error) => {

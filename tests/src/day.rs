@@ -78,7 +78,8 @@ impl DailyChanges {
              maxconn: {}\n  timeouts: {{client: {}s}}\n  routes:\n",
             self.frontend_maxconn, self.timeout_secs
         );
-        let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+        let mut line =
+            |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
         for Service { name, paths, .. } in &self.services {
             let route = format!("host: {name}.example.com, backend: {name}");
             for path in paths {
@@ -88,7 +89,9 @@ impl DailyChanges {
         }
         line("backends:".to_owned());
         for service in &self.services {
-            let limit = service.server_maxconn.map(|limit| format!(", maxconn: {limit}"));
+            let limit = service
+                .server_maxconn
+                .map(|limit| format!(", maxconn: {limit}"));
             let limit = limit.unwrap_or_default();
             let servers = service.servers.iter().map(|Server { id: number, weight }| {
                 let (high, low) = (number / 250, number % 250 + 1);
@@ -111,10 +114,7 @@ impl DailyChanges {
 
     fn new_server(&mut self) -> Server {
         let id = self.next_id();
-        Server {
-            id,
-            weight: 100,
-        }
+        Server { id, weight: 100 }
     }
 
     fn add_service(&mut self, settings: String) {
@@ -174,7 +174,11 @@ impl DailyChanges {
                 let profile = BACKEND_PROFILES[amount as usize % BACKEND_PROFILES.len()];
                 let uses_profile = amount > 10;
                 let custom = format!("health_check: {{type: http, path: /up/{amount}}}");
-                self.add_service(if uses_profile { profile.to_owned() } else { custom });
+                self.add_service(if uses_profile {
+                    profile.to_owned()
+                } else {
+                    custom
+                });
                 "a service more"
             }
             97..99 => {

@@ -23,7 +23,9 @@ pub fn wait_for<T, E: Display>(
                 panic!("{description}: timed out after {timeout:?}: {reason}")
             }
             // Back off as the wait gets longer.
-            Err(_) => sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL)),
+            Err(_) => {
+                sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL))
+            }
         }
     }
 }

@@ -105,12 +105,26 @@ fn create_device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {
         .set_nonblocking(true)
         .expect("device should support non-blocking mode");
     let namespace_name = namespace.name();
-    ip(&["-n", namespace_name, "link", "set", device_name, "txqueuelen", TX_QUEUE_LEN, "up"]);
+    ip(&[
+        "-n",
+        namespace_name,
+        "link",
+        "set",
+        device_name,
+        "txqueuelen",
+        TX_QUEUE_LEN,
+        "up",
+    ]);
     Arc::new(device)
 }
 
 /// Forwards packets in one direction until `stop` is set.
-fn forward_packets(from: &SyncDevice, to: &SyncDevice, conditions: LinkConditions, stop: &AtomicBool) {
+fn forward_packets(
+    from: &SyncDevice,
+    to: &SyncDevice,
+    conditions: LinkConditions,
+    stop: &AtomicBool,
+) {
     let mut in_flight: VecDeque<(Instant, Vec<u8>)> = VecDeque::new();
     let mut buffer = [0; MTU as usize];
     let mut rng = rand::rng();
@@ -142,7 +156,8 @@ fn forward_packets(from: &SyncDevice, to: &SyncDevice, conditions: LinkCondition
 /// Waits until the device is readable or the next packet is `due`.
 fn wait_readable(device: &SyncDevice, due: Option<Instant>) {
     let timeout = due.map_or(STOP_CHECK_INTERVAL, |due| {
-        due.saturating_duration_since(Instant::now()).min(STOP_CHECK_INTERVAL)
+        due.saturating_duration_since(Instant::now())
+            .min(STOP_CHECK_INTERVAL)
     });
     let timeout = Timespec::try_from(timeout).expect("timeout should fit in a timespec");
     let mut poll_fds = [PollFd::from_borrowed_fd(device.as_fd(), PollFlags::IN)];

@@ -161,7 +161,10 @@ impl Demo {
         );
         for directory in ["home", "tmp", "run", "here"] {
             let path = self.scratch.directory(directory);
-            let entries: Vec<_> = fs::read_dir(path).expect("directory should be accessible").flatten().collect();
+            let entries: Vec<_> = fs::read_dir(path)
+                .expect("directory should be accessible")
+                .flatten()
+                .collect();
             assert!(entries.is_empty(), "{entries:?}");
         }
     }

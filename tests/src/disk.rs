@@ -107,7 +107,8 @@ impl Drop for Disk {
 
 /// Uses up all free space on the disk at `directory`, and returns the number of bytes written.
 pub fn fill(directory: &Path) -> u64 {
-    let mut filler = File::create(directory.join(FILLER_FILE)).expect("filler file should be created");
+    let mut filler =
+        File::create(directory.join(FILLER_FILE)).expect("filler file should be created");
     let mut written = 0;
     let mut block = vec![b'x'; 64 * 1024];
     while !block.is_empty() {

@@ -7,7 +7,7 @@ use hafleet_api::v1;
 use rustix::process::Signal;
 
 use crate::agent::AgentSettings;
-use crate::aws::{MockRoute53, ACCESS_KEY_ID, ForwardingMode, Route53RecordSet, Route53Recorder};
+use crate::aws::{ACCESS_KEY_ID, ForwardingMode, MockRoute53, Route53RecordSet, Route53Recorder};
 use crate::{Fleet, wait_for};
 
 pub const ZONE: &str = "example.com";
@@ -42,8 +42,15 @@ impl Route53Fixture {
     /// Like [`Self::start`], with `settings` as the environment of `strict_moto_server.py`.
     pub fn start_with(settings: &[(&str, &str)]) -> Arc<Self> {
         let route53 = MockRoute53::start_with([127, 0, 0, 1].into(), settings);
-        let (recorder, zone_id) = (Route53Recorder::new(&route53.endpoint()), route53.add_zone(ZONE));
-        Arc::new(Self { route53, recorder, zone_id })
+        let (recorder, zone_id) = (
+            Route53Recorder::new(&route53.endpoint()),
+            route53.add_zone(ZONE),
+        );
+        Arc::new(Self {
+            route53,
+            recorder,
+            zone_id,
+        })
     }
 }
 
@@ -158,20 +165,27 @@ impl DnsFleet {
     #[track_caller]
     pub fn wait_unfit(&self, number: usize, fragment: &str) {
         let id = self.fleet.node(number).id();
-        wait_for("the node reports why it is unfit to lead", DNS_TIMEOUT, || {
-            let status = self.fleet.status_of(number)?;
-            let mut nodes = status.nodes.iter();
-            let unfit = nodes.find(|node| node.id == id).map(|node| &node.unfit);
-            match unfit {
-                Some(unfit) if unfit.contains(fragment) => Ok(()),
-                _ => Err(format!("{status:#?}")),
-            }
-        });
+        wait_for(
+            "the node reports why it is unfit to lead",
+            DNS_TIMEOUT,
+            || {
+                let status = self.fleet.status_of(number)?;
+                let mut nodes = status.nodes.iter();
+                let unfit = nodes.find(|node| node.id == id).map(|node| &node.unfit);
+                match unfit {
+                    Some(unfit) if unfit.contains(fragment) => Ok(()),
+                    _ => Err(format!("{status:#?}")),
+                }
+            },
+        );
     }
 
     /// Returns the term and leader in the name's ownership record.
     pub fn owner(&self) -> (u64, String) {
-        let ownership = self.service.route53.ownership(&self.service.zone_id, DNS_NAME);
+        let ownership = self
+            .service
+            .route53
+            .ownership(&self.service.zone_id, DNS_NAME);
         let field = |name: &str| ownership.get(name).cloned().unwrap_or_default();
         (field("term").parse().unwrap_or(0), field("leader"))
     }
@@ -187,7 +201,9 @@ impl DnsFleet {
             let (owner_term, owner) = self.owner();
             match owner_term > term && is_expected(&owner) {
                 true => Ok(()),
-                false => Err(format!("owned by {owner} in term {owner_term}; expected a term after {term}")),
+                false => Err(format!(
+                    "owned by {owner} in term {owner_term}; expected a term after {term}"
+                )),
             }
         });
     }
@@ -202,7 +218,9 @@ impl DnsFleet {
 
     /// Returns the addresses that the name resolves to.
     pub fn addresses(&self) -> Vec<String> {
-        self.service.route53.addresses(&self.service.zone_id, DNS_NAME)
+        self.service
+            .route53
+            .addresses(&self.service.zone_id, DNS_NAME)
     }
 
     /// Waits until the name resolves to exactly the nodes `numbers`.
@@ -236,18 +254,22 @@ impl DnsFleet {
         number: usize,
         condition: impl Fn(&v1::ListDnsResponse) -> bool,
     ) -> v1::ListDnsResponse {
-        wait_for("`hafleet dns` reports the expected state", DNS_TIMEOUT, || {
-            let client = self.fleet.client_for(number);
-            let output = client.run(&["dns", "--output", "json"]);
-            if output.code != Some(0) {
-                return Err(output.to_string());
-            }
-            let list: v1::ListDnsResponse = output.json();
-            match condition(&list) {
-                true => Ok(list),
-                false => Err(format!("{list:#?}")),
-            }
-        })
+        wait_for(
+            "`hafleet dns` reports the expected state",
+            DNS_TIMEOUT,
+            || {
+                let client = self.fleet.client_for(number);
+                let output = client.run(&["dns", "--output", "json"]);
+                if output.code != Some(0) {
+                    return Err(output.to_string());
+                }
+                let list: v1::ListDnsResponse = output.json();
+                match condition(&list) {
+                    true => Ok(list),
+                    false => Err(format!("{list:#?}")),
+                }
+            },
+        )
     }
 
     /// Waits until the recorder is holding a batch from node `number`.

@@ -81,7 +81,8 @@ impl Docker {
         let mut arguments = vec!["run", "--detach", "--name", name];
         arguments.extend(labels);
         arguments.extend(["server", name]);
-        self.docker_checked(&arguments).expect("container should start");
+        self.docker_checked(&arguments)
+            .expect("container should start");
     }
 
     /// Kills and removes a container.
@@ -116,7 +117,10 @@ impl Docker {
             "{{.TimeNano}}",
         ]);
         let events = events.expect("docker events should succeed");
-        let time = events.trim().parse().expect("container should have exactly one start event");
+        let time = events
+            .trim()
+            .parse()
+            .expect("container should have exactly one start event");
         UNIX_EPOCH + Duration::from_nanos(time)
     }
 

@@ -2,7 +2,7 @@
 
 use hafleet_api::v1;
 
-use crate::aws::{MockAws, AwsFault, FaultProxy, REGION, Route53Recorder};
+use crate::aws::{AwsFault, FaultProxy, MockAws, REGION, Route53Recorder};
 use crate::fleet::FLEET_TIMEOUT;
 use crate::{Fleet, wait_for};
 
@@ -106,7 +106,9 @@ impl ElasticIpFleet {
 
     /// Creates a hosted zone in the same cloud.
     pub fn add_zone(&self, name: &str) {
-        self.fleet.outside().run(|| self.cloud.route53().add_zone(name));
+        self.fleet
+            .outside()
+            .run(|| self.cloud.route53().add_zone(name));
     }
 
     /// Injects `fault` into the EC2 calls of node `number`.
@@ -121,8 +123,14 @@ impl ElasticIpFleet {
 
     /// Returns the node with which EC2 has associated the Elastic IP `id`.
     pub fn holder(&self, id: &str) -> Option<usize> {
-        let holder = self.fleet.outside().run(|| self.cloud.associated_instance(id))?;
-        let index = self.instances.iter().position(|instance| *instance == holder);
+        let holder = self
+            .fleet
+            .outside()
+            .run(|| self.cloud.associated_instance(id))?;
+        let index = self
+            .instances
+            .iter()
+            .position(|instance| *instance == holder);
         index.map(|index| index + 1)
     }
 
@@ -132,11 +140,17 @@ impl ElasticIpFleet {
     /// Panics on timeout.
     #[track_caller]
     pub fn wait_held_by(&self, id: &str, numbers: &[usize]) -> usize {
-        wait_for("the Elastic IP moves to an expected node", FLEET_TIMEOUT, || {
-            let holder = self.holder(id);
-            let matching = holder.filter(|holder| numbers.contains(holder));
-            matching.ok_or_else(|| format!("{id} is held by {holder:?}; expected one of {numbers:?}"))
-        })
+        wait_for(
+            "the Elastic IP moves to an expected node",
+            FLEET_TIMEOUT,
+            || {
+                let holder = self.holder(id);
+                let matching = holder.filter(|holder| numbers.contains(holder));
+                matching.ok_or_else(|| {
+                    format!("{id} is held by {holder:?}; expected one of {numbers:?}")
+                })
+            },
+        )
     }
 
     /// Waits until node `number` reports the problem `id` with a cause that contains `cause`. If `cause` is `None`,

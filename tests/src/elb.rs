@@ -38,18 +38,32 @@ pub fn create_key(fleet: &Fleet, user: &str, role: &str) -> AccessKeyPair {
 ///
 /// # Panics
 /// Panics if the command fails.
-pub fn create_key_valid_for(fleet: &Fleet, user: &str, role: &str, valid_for: &str) -> AccessKeyPair {
+pub fn create_key_valid_for(
+    fleet: &Fleet,
+    user: &str,
+    role: &str,
+    valid_for: &str,
+) -> AccessKeyPair {
     let ca_dir = fleet.ca().directory().display().to_string();
     let mut arguments = vec!["elb", "key", "create", "--person", user, "--role", role];
     arguments.extend(["--valid-for", valid_for, "--authority", &ca_dir]);
     arguments.extend(["--output", "json"]);
     let key: Value = fleet.client().run(&arguments).expect_code(0).json();
-    ["access_key_id", "secret_access_key"]
-        .map(|name| key[name].as_str().expect("field should be a string").to_owned())
+    ["access_key_id", "secret_access_key"].map(|name| {
+        key[name]
+            .as_str()
+            .expect("field should be a string")
+            .to_owned()
+    })
 }
 
 /// Runs `command`, an AWS client, against node `number` with the credentials `key`.
-pub fn run_client(fleet: &Fleet, number: usize, key: &AccessKeyPair, mut command: Command) -> CommandOutput {
+pub fn run_client(
+    fleet: &Fleet,
+    number: usize,
+    key: &AccessKeyPair,
+    mut command: Command,
+) -> CommandOutput {
     let url = format!("https://{}:7442", fleet.node(number).address());
     let ca_bundle = fleet.ca().directory().join("ca.pem");
     command

@@ -74,7 +74,10 @@ impl FailingAcmeCa {
 
     /// Returns the number of orders that the directory `scenario` has received.
     pub fn order_count(&self, scenario: &str) -> usize {
-        let paths = self.request_paths.lock().unwrap_or_else(PoisonError::into_inner);
+        let paths = self
+            .request_paths
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let path = format!("/{scenario}/order");
         paths.iter().filter(|requested| **requested == path).count()
     }
@@ -102,7 +105,11 @@ fn handle_request(
         }
     }
     std::io::copy(&mut reader.take(length), &mut std::io::sink())?;
-    let path = request_line.split(' ').nth(1).unwrap_or_default().to_owned();
+    let path = request_line
+        .split(' ')
+        .nth(1)
+        .unwrap_or_default()
+        .to_owned();
     let (scenario, resource) = path
         .trim_start_matches('/')
         .split_once('/')
@@ -125,7 +132,9 @@ fn handle_request(
         (_, "account") => ("201 Created", "application/json", "{}".to_owned()),
         (_, "order") => {
             let detail = match scenario {
-                "paused" => format!("Orders for these names are paused. Please visit: {UNPAUSE_URL}"),
+                "paused" => {
+                    format!("Orders for these names are paused. Please visit: {UNPAUSE_URL}")
+                }
                 _ => RATE_LIMIT_DETAIL.to_owned(),
             };
             let problem_type = "urn:ietf:params:acme:error:rateLimited";

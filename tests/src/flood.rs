@@ -37,8 +37,9 @@ impl Flood {
             Arc::new(AtomicU64::new(0)),
         );
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
-        let thread =
-            from.spawn_thread(move || runtime().block_on(run_flood(target, per_second, &stopped, &count)));
+        let thread = from.spawn_thread(move || {
+            runtime().block_on(run_flood(target, per_second, &stopped, &count))
+        });
         Self {
             stop,
             connections,
@@ -61,7 +62,12 @@ impl Drop for Flood {
     }
 }
 
-async fn run_flood(target: SocketAddr, per_second: u32, stop: &AtomicBool, connections: &Arc<AtomicU64>) {
+async fn run_flood(
+    target: SocketAddr,
+    per_second: u32,
+    stop: &AtomicBool,
+    connections: &Arc<AtomicU64>,
+) {
     let mut tick = tokio::time::interval(BATCH_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Burst);
     let (start, mut sent) = (Instant::now(), 0_u64);

@@ -32,7 +32,8 @@ impl ForgedGossip {
 
     /// Adds a key-value pair. `version` must be higher than that of earlier entries.
     pub fn with_entry(mut self, key: &str, value: &str, version: u64) -> Self {
-        self.entries.push((key.to_owned(), value.to_owned(), version));
+        self.entries
+            .push((key.to_owned(), value.to_owned(), version));
         self
     }
 

@@ -68,7 +68,10 @@ pub fn hafleet_binary() -> PathBuf {
 pub fn hafleet_without_ec2() -> PathBuf {
     let path = hafleet_binary().with_file_name("without-ec2/hafleet");
     let display_path = path.display();
-    assert!(path.is_file(), "{display_path} is missing; run `make build-tests`");
+    assert!(
+        path.is_file(),
+        "{display_path} is missing; run `make build-tests`"
+    );
     path
 }
 
@@ -107,10 +110,7 @@ pub fn python() -> Option<PathBuf> {
     if python.is_file() {
         return Some(python);
     }
-    let missing = format!(
-        "{} is missing; run `make test-tools`",
-        python.display()
-    );
+    let missing = format!("{} is missing; run `make test-tools`", python.display());
     assert!(env::var_os("HAFLEET_ALLOW_SKIP").is_some(), "{missing}");
     eprintln!("skipped: {missing}");
     None
@@ -130,7 +130,8 @@ pub fn other_haproxy(since: [u32; 2]) -> Option<PathBuf> {
     let programs = entries.into_iter().flatten().flatten();
     let programs = programs.map(|version| version.path().join("bin/haproxy"));
     let mut programs = programs.chain(["/usr/sbin/haproxy".into()]);
-    let other = programs.find(|program| is_recent(program).is_some_and(|recent| Some(recent) != default_is_recent));
+    let other = programs
+        .find(|program| is_recent(program).is_some_and(|recent| Some(recent) != default_is_recent));
     if other.is_none() {
         eprintln!("skipped: no suitable HAProxy version is installed; run `make haproxy-versions`");
     }

@@ -39,7 +39,12 @@ pub struct KeepAliveStats {
 
 impl KeepAliveClients {
     /// Starts `clients` clients in `namespace`, each of which sends one request to `target` per `period`.
-    pub fn start(namespace: &Namespace, target: SocketAddr, clients: u32, period: Duration) -> Self {
+    pub fn start(
+        namespace: &Namespace,
+        target: SocketAddr,
+        clients: u32,
+        period: Duration,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = namespace.spawn_thread(move || {
@@ -68,7 +73,10 @@ impl KeepAliveClients {
     /// Waits for requests in flight and returns the combined results.
     pub fn stop(mut self) -> KeepAliveStats {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("clients should be stopped only once");
+        let thread = self
+            .thread
+            .take()
+            .expect("clients should be stopped only once");
         thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -108,7 +116,11 @@ async fn run_client(target: SocketAddr, period: Duration, stopped: &AtomicBool) 
     while !stopped.load(Ordering::Relaxed) {
         ticker.tick().await;
         stats.requests += 1;
-        let result = timeout(REQUEST_TIMEOUT, send_request(&mut connection, target, &mut stats.connections_opened)).await;
+        let result = timeout(
+            REQUEST_TIMEOUT,
+            send_request(&mut connection, target, &mut stats.connections_opened),
+        )
+        .await;
         if let Err(error) = result.unwrap_or(Err(RequestError::TimedOut)) {
             *stats.errors.entry(error).or_default() += 1;
             connection = None;

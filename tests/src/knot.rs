@@ -164,7 +164,12 @@ impl Knot {
     fn knotc(&self, arguments: &[&str]) -> String {
         let config = self.directory.path().join("knot.conf");
         let mut command = Command::new("knotc");
-        let output = command.arg("-c").arg(config).args(arguments).output().unwrap();
+        let output = command
+            .arg("-c")
+            .arg(config)
+            .args(arguments)
+            .output()
+            .unwrap();
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 

@@ -62,7 +62,10 @@ impl Load {
     /// Stops sending, waits for requests in flight, and returns the results.
     pub fn stop(mut self) -> LoadStats {
         self.stop.store(true, Ordering::Relaxed);
-        let thread = self.thread.take().expect("load should be stopped only once");
+        let thread = self
+            .thread
+            .take()
+            .expect("load should be stopped only once");
         thread
             .join()
             .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -100,8 +103,12 @@ async fn run(plan: LoadPlan, stopped: &AtomicBool) -> LoadStats {
             break;
         }
         let target = *target;
-        in_flight
-            .spawn(async move { (http_get(target, "/", REQUEST_TIMEOUT).await.map(drop), scheduled.elapsed()) });
+        in_flight.spawn(async move {
+            (
+                http_get(target, "/", REQUEST_TIMEOUT).await.map(drop),
+                scheduled.elapsed(),
+            )
+        });
         stats.sent += 1;
         while let Some(finished) = in_flight.try_join_next() {
             stats.record(finished.expect("request task should not panic"));

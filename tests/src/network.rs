@@ -78,13 +78,17 @@ impl Network {
         ]);
         ip(&["-n", name, "link", "set", "eth0", "up"]);
         // The kernel brings a link up asynchronously, and silently drops packets until then.
-        wait_until("the link is up and forwarding", Duration::from_secs(10), || {
-            let port = ip(&["-n", switch, "-details", "link", "show", &port]);
-            let peer = ip(&["-n", name, "link", "show", "eth0"]);
-            port.contains("state UP")
-                && port.contains("state forwarding")
-                && peer.contains("state UP")
-        });
+        wait_until(
+            "the link is up and forwarding",
+            Duration::from_secs(10),
+            || {
+                let port = ip(&["-n", switch, "-details", "link", "show", &port]);
+                let peer = ip(&["-n", name, "link", "show", "eth0"]);
+                port.contains("state UP")
+                    && port.contains("state forwarding")
+                    && peer.contains("state UP")
+            },
+        );
     }
 
     /// Drops all frames to and from the port of `address`. The link stays up.

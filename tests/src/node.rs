@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::agent::{Agent, PORT, AgentSettings, log_tail};
+use crate::agent::{Agent, AgentSettings, PORT, log_tail};
 use crate::deadline::{wait_for, wait_until};
 use crate::namespace::Namespace;
 use crate::process::Process;
@@ -123,9 +123,11 @@ impl Node {
     /// # Panics
     /// Panics if the agent keeps running.
     pub fn wait_agent_exit(&self) -> String {
-        wait_until("the agent exits on its own", Duration::from_secs(30), || {
-            !self.is_agent_running()
-        });
+        wait_until(
+            "the agent exits on its own",
+            Duration::from_secs(30),
+            || !self.is_agent_running(),
+        );
         self.log_tail(5)
     }
 
@@ -137,7 +139,8 @@ impl Node {
     /// Lists the node's HAProxy processes. There is briefly more than one during a reload.
     pub fn haproxy_processes(&self) -> Vec<Process> {
         let processes = self.namespace.processes();
-        processes.into_iter()
+        processes
+            .into_iter()
             .filter(|process| process.program == "haproxy")
             .collect()
     }

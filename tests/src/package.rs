@@ -6,8 +6,8 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use crate::site::{AgentUnit, AGENT_UNIT};
 use crate::host::repository_root;
+use crate::site::{AGENT_UNIT, AgentUnit};
 
 /// Builds `directory/hafleet_<version>.deb` and copies `program` into `directory`, which machines see as `/srv`.
 ///
@@ -19,21 +19,32 @@ pub fn build_deb(directory: &Path, version: u32, program: &Path) {
     let root = directory.join(format!("package-{version}"));
     let staged_path = |path: &str| {
         let path = root.join(path);
-        fs::create_dir_all(path.parent().expect("directory should be accessible")).expect("directory should be accessible");
+        fs::create_dir_all(path.parent().expect("directory should be accessible"))
+            .expect("directory should be accessible");
         path
     };
-    symlink(Path::new("/srv").join(binary_name), staged_path("usr/bin/hafleet")).expect("symlink should be created");
+    symlink(
+        Path::new("/srv").join(binary_name),
+        staged_path("usr/bin/hafleet"),
+    )
+    .expect("symlink should be created");
     let unit = AgentUnit::new(&std::collections::BTreeMap::new());
     let unit = unit.text().replace("/usr/local/bin/", "/usr/bin/");
-    fs::write(staged_path(&format!("units/{AGENT_UNIT}")), unit).expect("unit file should be writable");
+    fs::write(staged_path(&format!("units/{AGENT_UNIT}")), unit)
+        .expect("unit file should be writable");
 
     let source = repository_root().join("deploy/debian");
     let users = staged_path("usr/lib/sysusers.d/hafleet.conf");
     fs::copy(source.join("hafleet.sysusers"), users).expect("sysusers file should be copied");
     for script in ["postinst", "prerm", "postrm"] {
-        fs::copy(source.join(script), staged_path(&format!("DEBIAN/{script}"))).expect("boot script should be writable");
+        fs::copy(
+            source.join(script),
+            staged_path(&format!("DEBIAN/{script}")),
+        )
+        .expect("boot script should be writable");
     }
-    let control = fs::read_to_string(source.join("control")).expect("control file should be readable");
+    let control =
+        fs::read_to_string(source.join("control")).expect("control file should be readable");
     let control = control
         .replace("@VERSION@", &version.to_string())
         .replace("@ARCHITECTURE@", "all")

@@ -27,7 +27,11 @@ impl PacketCapture {
     /// Starts capturing on all interfaces of `namespace`.
     pub fn start(namespace: &Namespace) -> Self {
         let socket = namespace.run(|| {
-            let protocol = Protocol::from_raw(ALL_PROTOCOLS.try_into().expect("protocol number should be non-zero"));
+            let protocol = Protocol::from_raw(
+                ALL_PROTOCOLS
+                    .try_into()
+                    .expect("protocol number should be non-zero"),
+            );
             let flags = SocketFlags::CLOEXEC;
             let socket = rustix::net::socket_with(
                 AddressFamily::PACKET,
@@ -37,7 +41,8 @@ impl PacketCapture {
             );
             let socket = socket.expect("root should be able to open a packet socket");
             let timeout = Some(Duration::from_millis(100));
-            set_socket_timeout(&socket, Timeout::Recv, timeout).expect("socket timeout should be settable");
+            set_socket_timeout(&socket, Timeout::Recv, timeout)
+                .expect("socket timeout should be settable");
             socket
         });
         let (captured, stop_flag) = (Arc::default(), Arc::new(AtomicBool::new(false)));

@@ -20,7 +20,8 @@ const HTTP_PORT: u16 = 80;
 pub const CAA_IDENTITY: &str = "pebble.letsencrypt.org";
 
 /// The key ID and HMAC key for external account binding (EAB).
-pub const EAB_CREDENTIALS: (&str, &str) = ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
+pub const EAB_CREDENTIALS: (&str, &str) =
+    ("customer-1", "YSBrZXkgb2YgdGhpcnR5LXR3byBieXRlcywgb3Igc28u");
 
 /// A running Pebble, which is killed on drop.
 #[derive(Debug)]
@@ -133,9 +134,11 @@ impl Pebble {
             .stderr(log.try_clone().expect("file should be writable"))
             .stdout(log);
         let child = namespace.spawn(&mut command);
-        wait_until("Pebble accepts connections", Duration::from_secs(30), || {
-            namespace.run(|| TcpStream::connect((address, PORT)).is_ok())
-        });
+        wait_until(
+            "Pebble accepts connections",
+            Duration::from_secs(30),
+            || namespace.run(|| TcpStream::connect((address, PORT)).is_ok()),
+        );
         Self {
             child,
             address,

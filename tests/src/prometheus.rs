@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use serde_json::Value;
 
 use crate::agent::AgentSettings;
-use crate::fleet::{Fleet, FLEET_TIMEOUT};
+use crate::fleet::{FLEET_TIMEOUT, Fleet};
 use crate::host::repository_root;
 use crate::wait_for;
 
@@ -34,7 +34,8 @@ pub fn token_path(settings: &AgentSettings) -> PathBuf {
 /// Writes [`SCRAPE_TOKEN`] to a file that only its owner can read.
 pub fn write_token(file: &Path) {
     fs::write(file, SCRAPE_TOKEN).expect("token file should be writable");
-    fs::set_permissions(file, fs::Permissions::from_mode(0o600)).expect("token file mode should be settable");
+    fs::set_permissions(file, fs::Permissions::from_mode(0o600))
+        .expect("token file mode should be settable");
 }
 
 /// How quickly alerts fire and resolve.
@@ -124,9 +125,11 @@ impl<'a> Prometheus<'a> {
     /// # Panics
     /// Panics on timeout.
     pub fn wait_series(&self, description: &str, expression: &str, count: usize) {
-        wait_for(description, FLEET_TIMEOUT, || match self.series(expression) {
-            series if series.len() == count => Ok(()),
-            series => Err(format!("{expression} has {}: {series:?}", series.len())),
+        wait_for(description, FLEET_TIMEOUT, || {
+            match self.series(expression) {
+                series if series.len() == count => Ok(()),
+                series => Err(format!("{expression} has {}: {series:?}", series.len())),
+            }
         });
     }
 

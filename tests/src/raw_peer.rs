@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _};
-use hafleet_api::{v1, delegation};
+use hafleet_api::{delegation, v1};
 use hafleet_identity::{Caller, Credentials, ExpectedPeer, IdentityFiles, connect};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -36,9 +36,12 @@ impl<'a> RawPeer<'a> {
     /// Creates a peer in `namespace`, with the identity in the directory `identity`.
     pub fn in_namespace(namespace: &'a Namespace, identity: &Path) -> Self {
         hafleet_identity::install_default_provider();
-        let credentials =
-            Credentials::load(&IdentityFiles::from_directory(identity)).expect("identity should load");
-        Self { namespace, credentials }
+        let credentials = Credentials::load(&IdentityFiles::from_directory(identity))
+            .expect("identity should load");
+        Self {
+            namespace,
+            credentials,
+        }
     }
 
     /// Sends `bytes` over TLS to the agent of `target`, and returns the data received until the connection closes or
@@ -61,7 +64,9 @@ impl<'a> RawPeer<'a> {
                 .expect("agent should accept the certificate");
             let (mut response, mut buffer) = (Vec::new(), [0; 4096]);
             let _ = stream.write_all(bytes).await;
-            while let Ok(Ok(length @ 1..)) = timeout(RESPONSE_TIMEOUT, stream.read(&mut buffer)).await {
+            while let Ok(Ok(length @ 1..)) =
+                timeout(RESPONSE_TIMEOUT, stream.read(&mut buffer)).await
+            {
                 response.extend_from_slice(&buffer[..length]);
             }
             response
@@ -71,7 +76,8 @@ impl<'a> RawPeer<'a> {
     /// Sends as much of `bytes` over TLS as the agent of `target` accepts, without waiting for a response.
     pub fn send_and_forget(&self, target: &Node, bytes: &[u8]) {
         let config = self.credentials.client_config(ExpectedPeer::AnyNode);
-        let connector = tokio_rustls::TlsConnector::from(config.expect("TLS configuration should be valid"));
+        let connector =
+            tokio_rustls::TlsConnector::from(config.expect("TLS configuration should be valid"));
         let name = ServerName::IpAddress(std::net::IpAddr::from(target.address()).into());
         let send = async {
             let stream = TcpStream::connect(target.endpoint()).await?;
@@ -95,7 +101,8 @@ impl<'a> RawPeer<'a> {
         messages: Vec<Vec<u8>>,
     ) -> Result<Vec<u8>, Status> {
         self.block_on(async {
-            let connected = connect(&self.credentials, &target.endpoint(), ExpectedPeer::AnyNode).await;
+            let connected =
+                connect(&self.credentials, &target.endpoint(), ExpectedPeer::AnyNode).await;
             let unavailable =
                 |error: hafleet_identity::ConnectError| Status::unavailable(error.to_string());
             let channel = connected.map_err(unavailable)?.channel;
@@ -109,8 +116,11 @@ impl<'a> RawPeer<'a> {
                 ReadyMessages(messages),
             );
             let call = client.streaming(Request::new(messages), path, RawCodec);
-            let timed_out = || Status::deadline_exceeded("timed out waiting for the agent's response");
-            let response = timeout(RESPONSE_TIMEOUT, call).await.map_err(|_| timed_out())??;
+            let timed_out =
+                || Status::deadline_exceeded("timed out waiting for the agent's response");
+            let response = timeout(RESPONSE_TIMEOUT, call)
+                .await
+                .map_err(|_| timed_out())??;
             let message = timeout(RESPONSE_TIMEOUT, response.into_inner().message())
                 .await
                 .map_err(|_| timed_out())??;
@@ -132,12 +142,16 @@ impl<'a> RawPeer<'a> {
         let caller = user.map(|user| {
             let certificate = IdentityFiles::from_directory(user).certificate;
             let vouched = self.credentials.verify_token_owner_file(&certificate);
-            let (identity, certificate) = vouched.expect("identity should belong to a user of the fleet");
+            let (identity, certificate) =
+                vouched.expect("identity should belong to a user of the fleet");
             Caller::delegated(identity, certificate, ([192, 0, 2, 1], 4711).into())
         });
         let call = async {
-            let connected = connect(&self.credentials, &target.endpoint(), ExpectedPeer::AnyNode).await;
-            let channel = connected.expect("agent should accept the connection").channel;
+            let connected =
+                connect(&self.credentials, &target.endpoint(), ExpectedPeer::AnyNode).await;
+            let channel = connected
+                .expect("agent should accept the connection")
+                .channel;
             let mut request = Request::new(v1::AcceptLeaveRequest {
                 generation,
                 ..Default::default()

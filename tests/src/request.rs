@@ -82,7 +82,11 @@ impl HttpResponse {
 ///
 /// # Errors
 /// Fails unless a complete 200 response arrives within `time_limit`.
-pub async fn http_get(address: SocketAddr, path: &str, time_limit: Duration) -> Result<HttpResponse, RequestError> {
+pub async fn http_get(
+    address: SocketAddr,
+    path: &str,
+    time_limit: Duration,
+) -> Result<HttpResponse, RequestError> {
     timeout(time_limit, get_once(address, path))
         .await
         .unwrap_or(Err(RequestError::TimedOut))
@@ -193,8 +197,14 @@ mod tests {
             (response.header("x-marker"), response.body.as_str()),
             (Some("7"), "hi")
         );
-        assert_eq!(parse_response(&complete[..complete.len() - 1]), Err(RequestError::Truncated));
+        assert_eq!(
+            parse_response(&complete[..complete.len() - 1]),
+            Err(RequestError::Truncated)
+        );
         assert_eq!(parse_response(b""), Err(RequestError::Truncated));
-        assert_eq!(parse_response(b"HTTP/1.1 503 No\r\n\r\n"), Err(RequestError::Status(503)));
+        assert_eq!(
+            parse_response(b"HTTP/1.1 503 No\r\n\r\n"),
+            Err(RequestError::Status(503))
+        );
     }
 }

@@ -34,7 +34,8 @@ impl ServerListFile {
         };
         let list: Vec<_> = servers.into_iter().map(server).collect();
         let next = self.path.with_extension("next");
-        fs::write(&next, serde_json::json!(list).to_string()).expect("temporary server list should be writable");
+        fs::write(&next, serde_json::json!(list).to_string())
+            .expect("temporary server list should be writable");
         fs::rename(next, &self.path).expect("server list should be replaced");
     }
 

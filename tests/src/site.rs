@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use crate::aws::MockAws;
 use crate::backend::BackendServer;
 use crate::deadline::wait_until;
-use crate::load::{Load, LoadPlan};
 use crate::host::repository_root;
+use crate::load::{Load, LoadPlan};
 use crate::namespace::{Namespace, ip};
 use crate::network::Network;
 use crate::request::http_get_from;
@@ -143,7 +143,12 @@ impl Site {
 
     /// Boots the machine `lb<number>` with `files` below `/etc`, and starts HAProxy as `distribution` does. Returns
     /// `None` if this host cannot boot systemd.
-    pub fn boot_with_haproxy(&self, number: u8, distribution: Distribution, files: &[(&str, &str)]) -> Option<SiteMachine> {
+    pub fn boot_with_haproxy(
+        &self,
+        number: u8,
+        distribution: Distribution,
+        files: &[(&str, &str)],
+    ) -> Option<SiteMachine> {
         self.boot_and_start_haproxy(number, distribution, files, &[])
     }
 
@@ -155,8 +160,10 @@ impl Site {
         files: &[(&str, &str)],
     ) -> Option<SiteMachine> {
         let agent_unit = AgentUnit::new(&BTreeMap::new());
-        let read_unit = |name: &str| fs::read_to_string(repository_root().join("deploy/systemd").join(name));
-        let [vrrp, path] = VRRP_UNITS.map(|name| read_unit(name).expect("unit file should be readable"));
+        let read_unit =
+            |name: &str| fs::read_to_string(repository_root().join("deploy/systemd").join(name));
+        let [vrrp, path] =
+            VRRP_UNITS.map(|name| read_unit(name).expect("unit file should be readable"));
         let agent_files = agent_unit.files();
         let services: [ServiceUnit<'_>; 3] = [
             agent_unit.service(&agent_files),
@@ -178,13 +185,19 @@ impl Site {
         services.extend(other_services);
         let machine = self.boot_with_services(number, &services)?;
         machine.systemd.run("mkdir", &["-p", "/run/haproxy"]);
-        machine.systemd.systemctl_checked(&["start", "haproxy.service"]);
+        machine
+            .systemd
+            .systemctl_checked(&["start", "haproxy.service"]);
         self.wait_served(&machine);
         Some(machine)
     }
 
     /// Boots a machine with `services` installed but not started.
-    pub fn boot_with_services(&self, number: u8, services: &[ServiceUnit<'_>]) -> Option<SiteMachine> {
+    pub fn boot_with_services(
+        &self,
+        number: u8,
+        services: &[ServiceUnit<'_>],
+    ) -> Option<SiteMachine> {
         let address = |number: u8| address_in(self.subnet, 10 + number);
         let (name, machine_address) = (host_name(number), address(number));
         let namespace = Namespace::new(&name);
@@ -205,13 +218,15 @@ impl Site {
         let hosts: String = (1..=9)
             .map(|number| format!("{} {}\n", address(number), self::host_name(number)))
             .collect();
-        fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}")).expect("file should be writable");
+        fs::write(etc.join("hosts"), format!("127.0.0.1 localhost\n{hosts}"))
+            .expect("file should be writable");
         fs::write(etc.join("hostname"), format!("{name}\n")).expect("file should be writable");
         for (name, unit, files) in services {
             fs::write(units.join(name), unit).expect("unit file should be writable");
             for (path, text) in *files {
                 let path = etc.join(path);
-                fs::create_dir_all(path.parent().expect("directory should be accessible")).expect("directory should be accessible");
+                fs::create_dir_all(path.parent().expect("directory should be accessible"))
+                    .expect("directory should be accessible");
                 fs::write(path, text).expect("file should be writable");
             }
         }
@@ -239,13 +254,21 @@ impl Site {
     /// Waits until the machine's HAProxy responds to requests.
     pub fn wait_served(&self, machine: &SiteMachine) {
         wait_until("HAProxy serves", HAPROXY_START_TIMEOUT, || {
-            http_get_from(&self.outside, machine.http_address(), Duration::from_secs(2)).is_ok()
+            http_get_from(
+                &self.outside,
+                machine.http_address(),
+                Duration::from_secs(2),
+            )
+            .is_ok()
         });
     }
 
     /// Starts sending `rate` requests per second to `machines` in round-robin order, each on a new connection.
     pub fn start_load(&self, machines: &[&SiteMachine], rate: u32) -> Load {
-        let targets = machines.iter().map(|machine| machine.http_address()).collect();
+        let targets = machines
+            .iter()
+            .map(|machine| machine.http_address())
+            .collect();
         Load::start(&self.outside, LoadPlan { targets, rate })
     }
 }
@@ -271,7 +294,9 @@ impl AgentUnit {
         };
         let home = "/var/lib/hafleet:/usr/sbin/nologin";
         Self {
-            text: unit.expect("unit file should be readable").replace("[Service]\n", &service),
+            text: unit
+                .expect("unit file should be readable")
+                .replace("[Service]\n", &service),
             users: append_to("passwd", format!("hafleet:x:{AGENT_UID}:{USER}::{home}\n")),
             groups: append_to("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
@@ -376,7 +401,9 @@ impl SiteMachine {
             .shutdown(Shutdown::Write)
             .expect("socket should be open");
         let mut response = String::new();
-        stream.read_to_string(&mut response).expect("response should be valid");
+        stream
+            .read_to_string(&mut response)
+            .expect("response should be valid");
         response
     }
 

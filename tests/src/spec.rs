@@ -19,7 +19,8 @@ pub fn marked_spec(marker: &str, servers: &[SocketAddr]) -> String {
 pub fn marked_spec_on_ports(marker: &str, ports: &[u16], servers: &[SocketAddr]) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n    binds:\n");
     for port in ports {
-        writeln!(text, "      - {{ address: node, port: {port} }}").expect("writing to a String cannot fail");
+        writeln!(text, "      - {{ address: node, port: {port} }}")
+            .expect("writing to a String cannot fail");
     }
     write!(
         text,

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use serde::Deserialize;
 
-use crate::fleet::{Fleet, FLEET_TIMEOUT};
-use crate::load::{Load, LoadPlan};
+use crate::fleet::{FLEET_TIMEOUT, Fleet};
 use crate::host::repository_root;
+use crate::load::{Load, LoadPlan};
 use crate::namespace::Namespace;
 use crate::scratch::ScratchDir;
 use crate::wait_for;
@@ -128,9 +128,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     wait_for("StatsD receives the counter", FLEET_TIMEOUT, || {
         fleet.http_get(1).map_err(|error| error.to_string())?;
         let total = statsd.counter_total(&name);
-        (total > 0.0)
-            .then_some(())
-            .ok_or("nothing yet".to_owned())
+        (total > 0.0).then_some(()).ok_or("nothing yet".to_owned())
     });
     let before = wait_stable("the counter is stable before the reloads");
     let plan = LoadPlan {

@@ -144,11 +144,13 @@ impl Systemd {
     /// Writes a world-readable file on the machine.
     pub fn write(&self, path: &str, text: &str) {
         let path = self.host_path(path);
-        fs::create_dir_all(path.parent().expect("path should have a parent")).expect("directory should be accessible");
+        fs::create_dir_all(path.parent().expect("path should have a parent"))
+            .expect("directory should be accessible");
         let mut file = fs::File::create(&path).expect("file should be writable");
         file.set_permissions(fs::Permissions::from_mode(0o644))
             .expect("file mode should be settable");
-        file.write_all(text.as_bytes()).expect("file should be writable");
+        file.write_all(text.as_bytes())
+            .expect("file should be writable");
     }
 }
 
@@ -167,7 +169,8 @@ fn write_targets(units: &Path) {
     fs::create_dir_all(units).expect("unit directory should be created");
     for target in TARGETS {
         let text = format!("[Unit]\nDescription={target}\nDefaultDependencies=no\n");
-        fs::write(units.join(format!("{target}.target")), text).expect("unit file should be writable");
+        fs::write(units.join(format!("{target}.target")), text)
+            .expect("unit file should be writable");
     }
     let machine = "[Unit]\nDescription=machine\nRequires=multi-user.target\n";
     fs::write(units.join("machine.target"), machine).expect("unit file should be writable");

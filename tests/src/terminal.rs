@@ -39,7 +39,12 @@ impl Terminal {
     }
 
     /// Like [`Self::start`], but sets `TERM` to `term`.
-    pub fn start_with_term(term: &str, client: &CliClient<'_>, columns: u16, arguments: &[&str]) -> Self {
+    pub fn start_with_term(
+        term: &str,
+        client: &CliClient<'_>,
+        columns: u16,
+        arguments: &[&str],
+    ) -> Self {
         let output = client.scratch.new_path("screen");
         let mut all_arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
         for endpoint in &client.endpoints {
@@ -48,7 +53,10 @@ impl Terminal {
         if let Some(identity) = &client.identity {
             all_arguments.extend(["--identity".to_owned(), identity.display().to_string()]);
         }
-        let quoted: String = all_arguments.iter().map(|argument| format!(" '{argument}'")).collect();
+        let quoted: String = all_arguments
+            .iter()
+            .map(|argument| format!(" '{argument}'"))
+            .collect();
         let command = format!(
             "stty rows {ROWS} cols {columns}; exec {}{quoted}",
             hafleet_binary().display()

@@ -36,7 +36,8 @@ impl Fleet {
     /// Returns the numbers of the nodes that have `address` configured.
     pub fn holders_of(&self, address: IpAddr) -> Vec<usize> {
         let numbers = self.node_numbers().into_iter();
-        numbers.filter(|number| has_address(self.node(*number).namespace(), address))
+        numbers
+            .filter(|number| has_address(self.node(*number).namespace(), address))
             .collect()
     }
 }

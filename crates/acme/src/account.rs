@@ -63,13 +63,15 @@ fn canonical_jwk(key: &KeyPair) -> Result<String, AcmeError> {
 /// Returns the public JWK (RFC 7517) of `key`, which is encoded like `AcmeAccount::key`.
 pub(crate) fn public_jwk(key: &Confidential) -> Result<serde_json::Value, AcmeError> {
     let local_error = |error: String| AcmeError::new(AcmeErrorKind::Local, error);
-    let key = KeyPair::try_from(&decode_key(key)?).map_err(|error| local_error(error.to_string()))?;
+    let key =
+        KeyPair::try_from(&decode_key(key)?).map_err(|error| local_error(error.to_string()))?;
     serde_json::from_str(&canonical_jwk(&key)?).map_err(|error| local_error(error.to_string()))
 }
 
 /// Decodes `key`, which is encoded like `AcmeAccount::key`, to PKCS #8 DER.
 pub(crate) fn decode_key(key: &Confidential) -> Result<PrivatePkcs8KeyDer<'static>, AcmeError> {
     let der = STANDARD.decode(key.expose());
-    let der = der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode the account key"))?;
+    let der =
+        der.map_err(|_| AcmeError::new(AcmeErrorKind::Local, "cannot decode the account key"))?;
     Ok(der.into())
 }

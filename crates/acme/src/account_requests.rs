@@ -9,8 +9,8 @@ use hafleet_model::secrets::{AccountBinding, AcmeAccount, Confidential};
 use http::header::LOCATION;
 use serde_json::json;
 
-use crate::error::{AcmeError, AcmeErrorKind};
 use crate::ca_client::Directory;
+use crate::error::{AcmeError, AcmeErrorKind};
 use crate::jws::{Signer, build_jws};
 use crate::transport::Transport;
 
@@ -26,8 +26,12 @@ pub(crate) async fn register_with_binding(
     let url = directory.new_account.as_str();
     let signer = Signer::new(&account.key)?;
     let hmac_key = URL_SAFE_NO_PAD.decode(binding.hmac_key.expose().trim_end_matches('='));
-    let hmac_key = hmac_key
-        .map_err(|_| AcmeError::new(AcmeErrorKind::Local, "the CA's HMAC key is not valid base64url"))?;
+    let hmac_key = hmac_key.map_err(|_| {
+        AcmeError::new(
+            AcmeErrorKind::Local,
+            "the CA's HMAC key is not valid base64url",
+        )
+    })?;
     let hmac_key = hmac::Key::new(hmac::HMAC_SHA256, &hmac_key);
     let binding_jws = build_jws(
         &json!({"alg": "HS256", "kid": binding.key_id, "url": url}),
@@ -35,11 +39,14 @@ pub(crate) async fn register_with_binding(
         |signing_input| Ok(hmac::sign(&hmac_key, signing_input).as_ref().to_vec()),
     )?;
     let payload = json!({"termsOfServiceAgreed": true, "externalAccountBinding": binding_jws});
-    let headers = signer.post((transport, directory), None, (url, &payload)).await?;
+    let headers = signer
+        .post((transport, directory), None, (url, &payload))
+        .await?;
     let location = headers.get(LOCATION);
     let location = location.and_then(|location| location.to_str().ok());
-    let location =
-        location.ok_or_else(|| AcmeError::new(AcmeErrorKind::Unreachable, "the CA returned no account URL"))?;
+    let location = location.ok_or_else(|| {
+        AcmeError::new(AcmeErrorKind::Unreachable, "the CA returned no account URL")
+    })?;
     Ok(location.to_owned())
 }
 

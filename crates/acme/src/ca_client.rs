@@ -83,7 +83,10 @@ impl CaClient {
         contact: Option<&str>,
     ) -> Result<Self, AcmeError> {
         let uri: Uri = directory.parse().map_err(|error| {
-            AcmeError::new(AcmeErrorKind::Local, format!("{directory:?} is not a valid URL: {error}"))
+            AcmeError::new(
+                AcmeErrorKind::Local,
+                format!("{directory:?} is not a valid URL: {error}"),
+            )
         })?;
         let transport = Transport::new(&uri, trust);
         let (_, listing) = transport.get(directory).await?;
@@ -94,17 +97,25 @@ impl CaClient {
             )
         })?;
         let registration = account.registrations.get(directory);
-        let rollover =
-            registration.and_then(|registration| registration.account.as_deref().zip(registration.former_key.as_ref()));
+        let rollover = registration.and_then(|registration| {
+            registration
+                .account
+                .as_deref()
+                .zip(registration.former_key.as_ref())
+        });
         if let Some(rollover) = rollover {
             match change_key(&transport, &listing, account, rollover).await {
                 Ok(()) => {}
-                Err(error) if error.kind == AcmeErrorKind::Unreachable || error.retry_after.is_some() => {
+                Err(error)
+                    if error.kind == AcmeErrorKind::Unreachable || error.retry_after.is_some() =>
+                {
                     return Err(error);
                 }
                 // Either a previous leader completed the rollover before it crashed, or the CA no longer has the
                 // account, in which case a new one is registered below.
-                Err(error) => tracing::info!(directory, %error, "skipping the account key rollover"),
+                Err(error) => {
+                    tracing::info!(directory, %error, "skipping the account key rollover")
+                }
             }
         }
         let der = decode_key(&account.key)?;
@@ -114,8 +125,11 @@ impl CaClient {
         }));
         let result = match registration.and_then(|registration| registration.binding.as_ref()) {
             Some(binding) => {
-                let account_url = register_with_binding(&transport, &listing, account, binding).await?;
-                builder.from_parts(account_url, der, directory.to_owned()).await
+                let account_url =
+                    register_with_binding(&transport, &listing, account, binding).await?;
+                builder
+                    .from_parts(account_url, der, directory.to_owned())
+                    .await
             }
             None => {
                 let key = Key::from_pkcs8_der(der.clone_key())?;
@@ -140,11 +154,7 @@ impl CaClient {
     ///
     /// # Errors
     /// Fails with a description of the records that forbid it.
-    pub async fn check_caa(
-        &self,
-        names: &[String],
-        challenge: Challenge,
-    ) -> Result<(), AcmeError> {
+    pub async fn check_caa(&self, names: &[String], challenge: Challenge) -> Result<(), AcmeError> {
         let context = CaaContext {
             identities: &self.caa_identities,
             account: self.account_url(),
@@ -182,7 +192,10 @@ impl CaClient {
     ///
     /// # Errors
     /// Fails if the CA is unreachable or did not issue the certificate.
-    pub async fn renewal_window(&self, pem: &str) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
+    pub async fn renewal_window(
+        &self,
+        pem: &str,
+    ) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
         let Some(base_url) = &self.renewal_info_url else {
             return Ok(None);
         };
@@ -195,7 +208,8 @@ impl CaClient {
             AcmeError::new(AcmeErrorKind::Unreachable, message)
         })?;
         let now = Timestamp::now();
-        let interval = parse_retry_after(&headers, now).map_or(DEFAULT_POLL_INTERVAL, |at| at.duration_since(now));
+        let interval = parse_retry_after(&headers, now)
+            .map_or(DEFAULT_POLL_INTERVAL, |at| at.duration_since(now));
         let next_poll = now + interval.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         Ok(Some((info.suggested_window, next_poll)))
     }

@@ -39,7 +39,8 @@ pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<
         let mut cache = BTreeMap::new();
         for name in names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
             let wildcard_base = name.strip_prefix("*.");
-            let records = relevant_records(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
+            let records =
+                relevant_records(&resolver, wildcard_base.unwrap_or(name), &mut cache).await;
             if let Some((owner, properties)) = records {
                 evaluate(&owner, &properties, wildcard_base.is_some(), context)?;
             }
@@ -96,7 +97,9 @@ fn evaluate(
     context: &CaaContext<'_>,
 ) -> Result<(), String> {
     let tagged = |tag: &str| {
-        let tagged = properties.iter().filter(|(property_tag, _)| property_tag == tag);
+        let tagged = properties
+            .iter()
+            .filter(|(property_tag, _)| property_tag == tag);
         tagged.map(|(_, value)| value.as_str()).collect::<Vec<_>>()
     };
     let wildcard_values = tagged("issuewild");
@@ -159,7 +162,10 @@ mod tests {
         ));
         let own_account = "letsencrypt.org; accounturi=https://issuer.example/account/1";
         assert!(is_permitted(&[("issue", own_account)], false));
-        assert!(!is_permitted(&[("issue", &format!("{own_account}2"))], false));
+        assert!(!is_permitted(
+            &[("issue", &format!("{own_account}2"))],
+            false
+        ));
         let methods = "letsencrypt.org;validationmethods=dns-01,http-01";
         assert!(is_permitted(&[("issue", methods)], false));
         assert!(!is_permitted(

@@ -86,7 +86,9 @@ impl AcmeError {
             };
         }
         let error_kind = match problem_type {
-            problem_type if validation_errors.contains(&problem_type) => AcmeErrorKind::ChallengeFailed,
+            problem_type if validation_errors.contains(&problem_type) => {
+                AcmeErrorKind::ChallengeFailed
+            }
             "serverInternal" => AcmeErrorKind::Unreachable,
             _ => AcmeErrorKind::Rejected,
         };
@@ -127,14 +129,17 @@ impl From<Error> for AcmeError {
     fn from(error: Error) -> Self {
         match error {
             Error::Api(problem) => Self::from_problem(&problem),
-            Error::Crypto | Error::KeyRejected => Self::new(AcmeErrorKind::Local, error.to_string()),
+            Error::Crypto | Error::KeyRejected => {
+                Self::new(AcmeErrorKind::Local, error.to_string())
+            }
             Error::Timeout(_) => Self::new(
                 AcmeErrorKind::Unreachable,
                 "timed out waiting for the CA to complete the order",
             ),
-            Error::Unsupported(feature) => {
-                Self::new(AcmeErrorKind::Rejected, format!("the CA does not support {feature}"))
-            }
+            Error::Unsupported(feature) => Self::new(
+                AcmeErrorKind::Rejected,
+                format!("the CA does not support {feature}"),
+            ),
             Error::Other(error) => match error.downcast::<Self>() {
                 Ok(acme_error) => *acme_error,
                 Err(error) => Self::new(AcmeErrorKind::Unreachable, with_causes(&*error)),

@@ -17,9 +17,9 @@ use http_body_util::{BodyExt as _, Full};
 use instant_acme::{BodyWrapper, BytesResponse, HttpClient, Problem};
 use serde_json::{Value, json};
 
-use crate::account::{public_jwk, decode_key};
-use crate::error::{AcmeError, AcmeErrorKind};
+use crate::account::{decode_key, public_jwk};
 use crate::ca_client::Directory;
+use crate::error::{AcmeError, AcmeErrorKind};
 use crate::transport::Transport;
 
 const MAX_NONCE_RETRIES: usize = 20;
@@ -64,7 +64,9 @@ impl Signer {
             Some(account_url) => protected["kid"] = account_url.into(),
             None => protected["jwk"] = self.jwk.clone(),
         }
-        let body = build_jws(&protected, payload, |signing_input| self.sign(signing_input))?;
+        let body = build_jws(&protected, payload, |signing_input| {
+            self.sign(signing_input)
+        })?;
         let request = Request::post(url)
             .header(CONTENT_TYPE, "application/jose+json")
             .body(body.to_string().into());
@@ -112,7 +114,9 @@ impl Signer {
             let message = "the CA rejected the nonce of a request that has no nonce";
             AcmeError::new(AcmeErrorKind::Unreachable, message)
         })?;
-        let body = build_jws_encoded(&protected, &payload, |signing_input| self.sign(signing_input))?;
+        let body = build_jws_encoded(&protected, &payload, |signing_input| {
+            self.sign(signing_input)
+        })?;
         Ok(body.to_string().into())
     }
 }

@@ -10,16 +10,16 @@
 
 mod account;
 mod account_requests;
-mod caa;
-pub mod renewal_schedule;
-mod error;
 mod ca_client;
+mod caa;
+mod error;
+mod jws;
 mod order;
 pub mod preflight;
-mod jws;
+pub mod renewal_schedule;
 mod transport;
 
 pub use account::{account_from_pem, new_account};
-pub use error::{AcmeError, AcmeErrorKind};
 pub use ca_client::{CaClient, RenewalWindow};
+pub use error::{AcmeError, AcmeErrorKind};
 pub use order::{ChallengeRecord, OrderHooks, OrderRequest};

@@ -13,8 +13,8 @@ use rcgen::{
     CertificateParams, DistinguishedName, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_RSA_SHA256,
 };
 
-use crate::error::{AcmeError, AcmeErrorKind, problem_message};
 use crate::ca_client::{CaClient, certificate_id};
+use crate::error::{AcmeError, AcmeErrorKind, problem_message};
 
 /// The polling schedule and timeout for validation, and separately for issuance.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new()
@@ -52,7 +52,10 @@ pub trait OrderHooks: Sync {
     ///
     /// # Errors
     /// An error aborts the order.
-    fn publish_challenges(&self, records: &[ChallengeRecord]) -> impl Future<Output = Result<(), AcmeError>> + Send;
+    fn publish_challenges(
+        &self,
+        records: &[ChallengeRecord],
+    ) -> impl Future<Output = Result<(), AcmeError>> + Send;
 
     /// Checks, just before finalization, that the certificate could be stored.
     ///
@@ -81,7 +84,10 @@ impl CaClient {
                 let validation_error = self.validation_error(&mut order).await;
                 return Err(validation_error.unwrap_or_else(|| match state {
                     Err(error) => self.transport.convert_error(error),
-                    Ok(_) => AcmeError::new(AcmeErrorKind::Rejected, "the CA marked the order as invalid"),
+                    Ok(_) => AcmeError::new(
+                        AcmeErrorKind::Rejected,
+                        "the CA marked the order as invalid",
+                    ),
                 }));
             }
         }
@@ -91,7 +97,12 @@ impl CaClient {
         order.finalize_csr(&csr).await.map_err(convert_error)?;
         let chain = match order.state().status {
             OrderStatus::Valid => order.certificate().await.map_err(convert_error)?,
-            _ => Some(order.poll_certificate(&POLL_POLICY).await.map_err(convert_error)?),
+            _ => Some(
+                order
+                    .poll_certificate(&POLL_POLICY)
+                    .await
+                    .map_err(convert_error)?,
+            ),
         };
         let chain = chain.ok_or_else(|| {
             AcmeError::new(AcmeErrorKind::Unreachable, "the CA returned no certificate")
@@ -122,7 +133,11 @@ impl CaClient {
         };
         let replaced = params.replaces.as_ref();
         if let Some(certificate_id) = replaced.and_then(|pem| certificate_id(pem.expose()).ok()) {
-            match self.account.new_order(&build_order().replaces(certificate_id)).await {
+            match self
+                .account
+                .new_order(&build_order().replaces(certificate_id))
+                .await
+            {
                 Ok(order) => return Ok(order),
                 Err(error) => {
                     let error = self.transport.convert_error(error);
@@ -146,7 +161,8 @@ impl CaClient {
         let mut records = Vec::new();
         let mut authorizations = order.authorizations();
         while let Some(authorization) = authorizations.next().await {
-            let mut authorization = authorization.map_err(|error| self.transport.convert_error(error))?;
+            let mut authorization =
+                authorization.map_err(|error| self.transport.convert_error(error))?;
             if challenge == Challenge::Http || authorization.status == AuthorizationStatus::Valid {
                 continue;
             }
@@ -165,7 +181,11 @@ impl CaClient {
     }
 
     /// Asks the CA to validate all pending challenges.
-    async fn start_validation(&self, order: &mut Order, challenge: Challenge) -> Result<(), AcmeError> {
+    async fn start_validation(
+        &self,
+        order: &mut Order,
+        challenge: Challenge,
+    ) -> Result<(), AcmeError> {
         let kind = match challenge {
             Challenge::Http => ChallengeType::Http01,
             Challenge::Dns => ChallengeType::Dns01,
@@ -225,8 +245,5 @@ fn generate_key_and_csr(params: &OrderRequest) -> Result<(Confidential, Vec<u8>)
     let mut parameters = CertificateParams::new(params.names.clone()).map_err(local_error)?;
     parameters.distinguished_name = DistinguishedName::new();
     let csr = parameters.serialize_request(&key).map_err(local_error)?;
-    Ok((
-        Confidential::new(key.serialize_pem()),
-        csr.der().to_vec(),
-    ))
+    Ok((Confidential::new(key.serialize_pem()), csr.der().to_vec()))
 }

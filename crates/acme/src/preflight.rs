@@ -95,5 +95,8 @@ async fn check_name(name: &str, thumbprint: &str) -> Result<bool, String> {
 
 async fn probe(address: SocketAddr, name: &str) -> std::io::Result<String> {
     let path = format!("/.well-known/acme-challenge/{PROBE_TOKEN}");
-    hafleet_kit::http::get(TcpStream::connect(address).await?, name, &path, "", |_| false).await
+    hafleet_kit::http::get(TcpStream::connect(address).await?, name, &path, "", |_| {
+        false
+    })
+    .await
 }

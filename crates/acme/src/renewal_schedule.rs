@@ -31,16 +31,25 @@ impl Validity {
 /// Within the CA's `window`, the certificate's SHA-256 `fingerprint` selects the time, which spreads out certificates
 /// that were issued together. Without a window, renewal starts when a third of the lifetime remains, or half of a short
 /// lifetime.
-pub fn renewal_time(validity: Validity, window: Option<RenewalWindow>, fingerprint: &str) -> Timestamp {
+pub fn renewal_time(
+    validity: Validity,
+    window: Option<RenewalWindow>,
+    fingerprint: &str,
+) -> Timestamp {
     let Some(window) = window.filter(|window| window.start <= window.end) else {
         let lifetime = validity.lifetime();
-        let remaining = if lifetime < SHORT_LIFETIME { lifetime / 2 } else { lifetime / 3 };
+        let remaining = if lifetime < SHORT_LIFETIME {
+            lifetime / 2
+        } else {
+            lifetime / 3
+        };
         return round_up_to_batch(validity.not_after - remaining);
     };
     let digest = Sha256::digest(fingerprint);
     let fraction = f64::from(u16::from_be_bytes([digest[0], digest[1]])) / f64::from(u16::MAX);
     // Leave time for rounding and for the order itself.
-    let length = window.end.duration_since(window.start) - SignedDuration::from_secs(2 * BATCH_INTERVAL_SECS);
+    let length = window.end.duration_since(window.start)
+        - SignedDuration::from_secs(2 * BATCH_INTERVAL_SECS);
     let renew_at = window.start + length.max(SignedDuration::ZERO).mul_f64(fraction);
     round_up_to_batch(renew_at).min(window.end)
 }
@@ -100,7 +109,10 @@ mod tests {
             *by_hour.entry(at.as_second() / 3_600).or_default() += 1;
         }
         let busiest_hour = by_hour.values().max().copied();
-        assert!(by_hour.len() >= 24 && busiest_hour < Some(80), "{by_hour:?}");
+        assert!(
+            by_hour.len() >= 24 && busiest_hour < Some(80),
+            "{by_hour:?}"
+        );
     }
 
     #[test]

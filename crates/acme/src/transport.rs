@@ -79,7 +79,8 @@ impl Transport {
 
     /// Fetches `uri`, and returns the headers and body of a successful response.
     pub(crate) async fn get(&self, uri: &str) -> Result<(HeaderMap, Bytes), AcmeError> {
-        let invalid_uri = |error: http::Error| AcmeError::new(AcmeErrorKind::Local, format!("{uri:?}: {error}"));
+        let invalid_uri =
+            |error: http::Error| AcmeError::new(AcmeErrorKind::Local, format!("{uri:?}: {error}"));
         let request = Request::get(uri).body(Bytes::new()).map_err(invalid_uri)?;
         let (parts, body) = self.send(request).await?.into_parts();
         match parts.status.is_success() {
@@ -99,8 +100,9 @@ impl Transport {
         headers.insert(USER_AGENT, HeaderValue::from_static(USER_AGENT_VALUE));
         let host = request.uri().authority().map_or("", |host| host.as_str());
         let host = host.to_owned();
-        let unreachable =
-            |message: &str| AcmeError::new(AcmeErrorKind::Unreachable, format!("{host}: {message}"));
+        let unreachable = |message: &str| {
+            AcmeError::new(AcmeErrorKind::Unreachable, format!("{host}: {message}"))
+        };
         let exchange = async {
             let response = match &self.client {
                 HttpsClient::Direct(client) => client.request(request),
@@ -120,7 +122,9 @@ impl Transport {
             *self.retry_after.lock() = retry_after;
             // ACME problem documents are JSON. Other error pages come from a proxy in front of the CA.
             let content_type = parts.headers.get(CONTENT_TYPE);
-            let content_type = content_type.and_then(|content_type| content_type.to_str().ok()).unwrap_or_default();
+            let content_type = content_type
+                .and_then(|content_type| content_type.to_str().ok())
+                .unwrap_or_default();
             let is_json = content_type.contains("json");
             if !is_json {
                 return Err(AcmeError {

@@ -46,7 +46,8 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let file = directory.path().join("audit.jsonl");
     let log = log(&file, 1 << 20, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
-    let record_unauthenticated = |last: u8| log.record_unauthenticated([127, 0, 0, last].into(), record("stranger"));
+    let record_unauthenticated =
+        |last: u8| log.record_unauthenticated([127, 0, 0, last].into(), record("stranger"));
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");

@@ -64,7 +64,11 @@ pub fn reload_log(path: &Path) {
         log.add(last);
         let reopened = ReloadLog::open(path.to_owned()).newest_first();
         assert_eq!(reopened, log.newest_first(), "the reopened log differs");
-        assert!(reopened.len() <= 100, "the log has {} entries", reopened.len());
+        assert!(
+            reopened.len() <= 100,
+            "the log has {} entries",
+            reopened.len()
+        );
     }
 }
 

@@ -32,7 +32,7 @@ mod trust;
 
 pub use config::{Config, ConfigError};
 pub use daemon::adopt::{
-    AdoptError, AdoptedHaproxy, check_adoption, clear_adoption, adopt_haproxy,
+    AdoptError, AdoptedHaproxy, adopt_haproxy, check_adoption, clear_adoption,
 };
 pub use daemon::check::check;
 pub use daemon::error::AgentError;

@@ -7,7 +7,7 @@ use hafleet_api::v1;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
 use hafleet_model::{Digest, FleetName, NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, TraceRecord, step_start_time};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, TraceRecord, step_start_time};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -84,7 +84,9 @@ impl OtlpLoop {
             };
             endpoint = endpoint.tls_config(tls).map_err(describe)?;
         }
-        let endpoint = endpoint.connect_timeout(EXPORT_TIMEOUT).timeout(EXPORT_TIMEOUT);
+        let endpoint = endpoint
+            .connect_timeout(EXPORT_TIMEOUT)
+            .timeout(EXPORT_TIMEOUT);
         Ok(endpoint.connect_lazy())
     }
 
@@ -156,7 +158,8 @@ impl Reconcile for OtlpLoop {
             ExportError::Retryable(message) | ExportError::Permanent(message) => message,
         });
         let reported = error.clone();
-        self.cluster.update_report(|report| report.unsent_traces = reported);
+        self.cluster
+            .update_report(|report| report.unsent_traces = reported);
         error.map_or(Outcome::Done, Outcome::Failed)
     }
 }

@@ -1,5 +1,5 @@
 use bytes::Bytes;
-use hafleet_identity::{UserName, Principal, Role};
+use hafleet_identity::{Principal, Role, UserName};
 use hafleet_model::{FleetName, NodeId};
 use http_body::Body as _;
 use tokio::sync::mpsc;
@@ -28,7 +28,11 @@ fn rate_limit_is_per_caller() {
         requests_per_second: NonZeroU32::new(5).unwrap(),
         ..RequestLimits::default()
     });
-    let admitted = |caller: &Identity| (0..150).filter(|_| guard.shared.admit(caller).is_ok()).count();
+    let admitted = |caller: &Identity| {
+        (0..150)
+            .filter(|_| guard.shared.admit(caller).is_ok())
+            .count()
+    };
     let ada = admitted(&user("ada"));
     assert!((10..50).contains(&ada), "{ada}");
     let status = guard.shared.admit(&user("ada")).unwrap_err();
@@ -111,7 +115,10 @@ async fn in_flight_bytes_are_limited_per_caller() {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
     assert_eq!(next_frame_len(&mut first_body).await, Some(Ok(60)));
-    assert_eq!(next_frame_len(&mut second_body).await, Some(Err(Code::ResourceExhausted)));
+    assert_eq!(
+        next_frame_len(&mut second_body).await,
+        Some(Err(Code::ResourceExhausted))
+    );
     assert_eq!(next_frame_len(&mut other_body).await, Some(Ok(60)));
     drop((first_body, second_body));
     let (retry, mut retry_body) = body(&guard, &user("ada"));

@@ -34,7 +34,9 @@ impl AccessRule {
     /// Returns whether the rule requires a role that can make changes.
     fn is_audited(self) -> bool {
         match self {
-            Self::Role(role) | Self::NodeOrRole(role) | Self::NodeOnBehalfOf(role) => role > Role::Viewer,
+            Self::Role(role) | Self::NodeOrRole(role) | Self::NodeOnBehalfOf(role) => {
+                role > Role::Viewer
+            }
             Self::Anyone | Self::Node => false,
         }
     }
@@ -164,18 +166,34 @@ const ADMIN_METHODS: Methods = &[
     ("GetOwnConfiguration", ADMIN, NODE_IN_FIELD_1),
     ("ReloadNode", OPERATOR, NODE_IN_FIELD_1),
     ("DismissConflict", ADMIN, LEADER_OVERRIDES),
-    ("AcceptLeave", AccessRule::NodeOnBehalfOf(Role::Operator), LEADER_OVERRIDES),
+    (
+        "AcceptLeave",
+        AccessRule::NodeOnBehalfOf(Role::Operator),
+        LEADER_OVERRIDES,
+    ),
     ("PublishFound", AccessRule::Node, LOCAL),
     ("ShareCounts", AccessRule::Node, LOCAL),
     ("GetTrace", VIEWER, LOCAL),
     ("ListAudit", OPERATOR, LOCAL),
     ("PublishRevocations", ADMIN, LOCAL),
-    ("GetRevocations", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
+    (
+        "GetRevocations",
+        AccessRule::NodeOrRole(Role::Viewer),
+        LOCAL,
+    ),
     ("CreateJoinToken", ADMIN, LOCAL),
     ("ListJoinTokens", ADMIN, LOCAL),
     ("RemoveJoinToken", ADMIN, LOCAL),
-    ("PutIssuer", AccessRule::NodeOrRole(Role::Admin), LEADER_CERTIFICATES),
-    ("RenewCertificate", AccessRule::NodeOrRole(Role::Viewer), LOCAL),
+    (
+        "PutIssuer",
+        AccessRule::NodeOrRole(Role::Admin),
+        LEADER_CERTIFICATES,
+    ),
+    (
+        "RenewCertificate",
+        AccessRule::NodeOrRole(Role::Viewer),
+        LOCAL,
+    ),
     ("CertifyPerson", AccessRule::NodeOrRole(Role::Admin), LOCAL),
     ("RevokePerson", ADMIN, LOCAL),
     ("ListAdmissions", ADMIN, LOCAL),
@@ -288,10 +306,7 @@ pub fn method(path: &str) -> Option<Method> {
 /// Returns [`Failure::Denied`], which names the required role.
 pub fn authorize(caller: &Caller, method: Method) -> Result<(), Failure> {
     let is_forwarded = caller.via.is_some();
-    if method
-        .rule
-        .allows(&caller.identity.principal, is_forwarded)
-    {
+    if method.rule.allows(&caller.identity.principal, is_forwarded) {
         return Ok(());
     }
     Err(Failure::Denied {

@@ -88,7 +88,9 @@ fn sample_methods_allow_expected_callers() {
         let allowed = all_principals()
             .into_iter()
             .filter(|principal| rule.allows(principal, false));
-        allowed.map(|principal| principal.to_string()).collect::<Vec<_>>()
+        allowed
+            .map(|principal| principal.to_string())
+            .collect::<Vec<_>>()
     };
     let [node, viewer, operator, admin] =
         ["node lb1", "ada (viewer)", "ada (operator)", "ada (admin)"];
@@ -96,8 +98,14 @@ fn sample_methods_allow_expected_callers() {
         allowed_callers("/hafleet.v1.Admin/GetStatus"),
         [viewer, operator, admin]
     );
-    assert_eq!(allowed_callers("/hafleet.v1.Admin/DrainNode"), [operator, admin]);
-    assert_eq!(allowed_callers("/hafleet.v1.Admin/ListAudit"), [operator, admin]);
+    assert_eq!(
+        allowed_callers("/hafleet.v1.Admin/DrainNode"),
+        [operator, admin]
+    );
+    assert_eq!(
+        allowed_callers("/hafleet.v1.Admin/ListAudit"),
+        [operator, admin]
+    );
     assert_eq!(allowed_callers("/hafleet.v1.Admin/ApplySpec"), [admin]);
     assert_eq!(allowed_callers("/hafleet.v1.Admin/PublishFound"), [node]);
     assert_eq!(allowed_callers("/hafleet.v1.Admin/ShareCounts"), [node]);
@@ -127,8 +135,7 @@ fn only_spec_evaluation_is_always_audited_for_viewers() {
 fn nodes_cannot_make_changes_on_their_own_behalf() {
     let node = &all_principals()[0];
     let mutating = ADMIN_METHODS.iter();
-    let mutating =
-        mutating.filter(|(_, rule, _)| rule.is_audited() && rule.allows(node, false));
+    let mutating = mutating.filter(|(_, rule, _)| rule.is_audited() && rule.allows(node, false));
     let names: Vec<_> = mutating.map(|(name, ..)| *name).collect();
     assert_eq!(names, ["PutIssuer", "CertifyPerson"]);
 }

@@ -120,7 +120,11 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
 /// # Errors
 /// As [`caller`].
 pub fn received<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
-    Ok((audit_context(&request), author(&request)?, request.into_inner()))
+    Ok((
+        audit_context(&request),
+        author(&request)?,
+        request.into_inner(),
+    ))
 }
 
 /// Rejects a malformed `node_id`. The relay has already forwarded calls that name another node.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use hafleet_model::Header;
 use hafleet_model::overrides::Provenance;
 use hafleet_model::report::{
-    TrafficFailures, ApplyState, CertificateState, DataPlane, DataPlaneHealth, LocalConfiguration, ProxyFailures,
+    ApplyState, CertificateState, DataPlane, DataPlaneHealth, LocalConfiguration, ProxyFailures,
+    TrafficFailures,
 };
 use hafleet_model::rollout::{Conclusion, Promotion, Verdict};
 use hafleet_model::spec::Diagnostic;

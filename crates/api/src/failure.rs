@@ -46,12 +46,12 @@ pub enum Failure {
     #[error("the fleet has no certificate {0}; `hafleet certificate list` shows its certificates")]
     UnknownCertificate(CertificateName),
     /// No live node has an intermediate CA, or the requested node has none.
-    #[error("{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key")]
+    #[error(
+        "{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key"
+    )]
     NoIntermediateCa(String),
     /// The listed live nodes run a version that does not support the request.
-    #[error(
-        "some agents run an older version that does not support this: upgrade {0} first"
-    )]
+    #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
     /// The caller's certificate is temporary, and the call would extend their access. The text completes the message.
     #[error(
@@ -68,9 +68,7 @@ pub enum Failure {
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
     )]
-    NotRenewable {
-        from: jiff::Timestamp,
-    },
+    NotRenewable { from: jiff::Timestamp },
     #[error("there is no join token {0}; `hafleet pki token list` shows the valid tokens")]
     UnknownToken(String),
     #[error("this node has no revocation list for CA {0:?}")]
@@ -138,9 +136,7 @@ pub enum Failure {
     )]
     WouldUndo(String),
     /// The last live node cannot leave the fleet.
-    #[error(
-        "no other live node would remain: stop the agent on {0} instead of leaving the fleet"
-    )]
+    #[error("no other live node would remain: stop the agent on {0} instead of leaving the fleet")]
     LastNode(NodeId),
     /// The expected revision is no longer current.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
@@ -166,9 +162,7 @@ pub enum Failure {
     },
     /// There is no leader, or the leader is unreachable.
     #[error("no leader accepted the write: {reason}; try again in a few seconds")]
-    NoLeader {
-        reason: String,
-    },
+    NoLeader { reason: String },
     #[error("{0}")]
     TimedOut(String),
     /// The call was not started because a resource is in use. It is safe to retry.
@@ -242,7 +236,10 @@ impl From<Failure> for Status {
         let code = match &failure {
             Failure::InvalidSpec(diagnostics) => {
                 for diagnostic in &diagnostics.0 {
-                    details.add_bad_request_violation(&diagnostic.path, format_with_position(diagnostic));
+                    details.add_bad_request_violation(
+                        &diagnostic.path,
+                        format_with_position(diagnostic),
+                    );
                 }
                 Code::InvalidArgument
             }
@@ -365,7 +362,11 @@ pub fn diagnostics(status: &Status) -> Vec<Diagnostic> {
     };
     let parse = |violation: tonic_types::FieldViolation| {
         let mut diagnostic = Diagnostic::new(violation.field, violation.description);
-        let parts: Vec<_> = diagnostic.message.splitn(3, ':').map(str::to_owned).collect();
+        let parts: Vec<_> = diagnostic
+            .message
+            .splitn(3, ':')
+            .map(str::to_owned)
+            .collect();
         if let [line, column, message] = parts.as_slice()
             && let (Ok(line), Ok(column)) = (line.parse(), column.parse())
         {
@@ -374,7 +375,11 @@ pub fn diagnostics(status: &Status) -> Vec<Diagnostic> {
         }
         diagnostic
     };
-    bad_request.field_violations.into_iter().map(parse).collect()
+    bad_request
+        .field_violations
+        .into_iter()
+        .map(parse)
+        .collect()
 }
 
 #[cfg(test)]

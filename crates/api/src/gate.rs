@@ -22,7 +22,7 @@ use tower::{Layer, Service};
 
 use crate::Failure;
 use crate::access::{self, Method};
-use crate::audit::{PendingRecord, MAX_SUBJECT_LEN, Outcome, Recorder};
+use crate::audit::{MAX_SUBJECT_LEN, Outcome, PendingRecord, Recorder};
 use crate::delegation::{self, CALLER_ADDRESS, ON_BEHALF_OF, ON_BEHALF_OF_BIN};
 
 /// The authorization and audit layer for a tonic server.
@@ -54,9 +54,8 @@ impl Gate {
         let certificate = metadata
             .get_bin(ON_BEHALF_OF_BIN)
             .and_then(|value| value.to_bytes().ok());
-        let certificate = certificate.ok_or_else(|| {
-            Status::invalid_argument(format!("cannot decode {ON_BEHALF_OF_BIN}"))
-        })?;
+        let certificate = certificate
+            .ok_or_else(|| Status::invalid_argument(format!("cannot decode {ON_BEHALF_OF_BIN}")))?;
         let certificate = CertificateDer::from(certificate.to_vec());
         let identity = self.credentials.verify_user_certificate(&certificate);
         let identity = identity.map_err(|rejection| {
@@ -66,7 +65,8 @@ impl Gate {
             ))
         })?;
         let reported_address = metadata.get(CALLER_ADDRESS);
-        let reported_address: Option<SocketAddr> = reported_address.and_then(|value| value.to_str().ok()?.parse().ok());
+        let reported_address: Option<SocketAddr> =
+            reported_address.and_then(|value| value.to_str().ok()?.parse().ok());
         let remote = reported_address.unwrap_or(peer.remote);
         Ok(Caller {
             via: Some(node.clone()),
@@ -127,8 +127,9 @@ impl Gate {
     }
 
     fn authorize_path(&self, path: &str, caller: &Caller) -> Result<Method, Status> {
-        let method = access::method(path)
-            .ok_or_else(|| Status::unimplemented(format!("this agent does not implement {path}")))?;
+        let method = access::method(path).ok_or_else(|| {
+            Status::unimplemented(format!("this agent does not implement {path}"))
+        })?;
         access::authorize(caller, method)?;
         Ok(method)
     }
@@ -189,7 +190,11 @@ impl AuditContext {
             ..
         } = self.0.lock().clone();
         let mut metadata = MetadataMap::new();
-        for (key, text) in [(SUBJECT_HEADER, subject), (REVISION_HEADER, revision), (TRACE_HEADER, trace_id)] {
+        for (key, text) in [
+            (SUBJECT_HEADER, subject),
+            (REVISION_HEADER, revision),
+            (TRACE_HEADER, trace_id),
+        ] {
             metadata.insert_bin(key, BinaryMetadataValue::from_bytes(text.as_bytes()));
         }
         headers.extend(metadata.into_headers());

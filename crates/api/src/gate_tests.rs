@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use hafleet_identity::{RootCa, Identity, IdentityFiles, IssueRequest, UserName, Role};
+use hafleet_identity::{Identity, IdentityFiles, IssueRequest, Role, RootCa, UserName};
 use hafleet_model::{FleetName, NodeId};
 use rustls_pki_types::pem::PemObject as _;
 use tonic::Code;
@@ -157,11 +157,13 @@ async fn gate_enforces_access_table_for_all_callers() {
             for principal in all_principals() {
                 let expected = match (rule, &principal) {
                     (access::AccessRule::Anyone, _) => Code::Ok,
-                    (access::AccessRule::Node | access::AccessRule::NodeOrRole(_), Principal::Node(_)) => {
-                        Code::Ok
-                    }
                     (
-                        access::AccessRule::Role(min_role) | access::AccessRule::NodeOrRole(min_role),
+                        access::AccessRule::Node | access::AccessRule::NodeOrRole(_),
+                        Principal::Node(_),
+                    ) => Code::Ok,
+                    (
+                        access::AccessRule::Role(min_role)
+                        | access::AccessRule::NodeOrRole(min_role),
                         Principal::User { role, .. },
                     ) if *role >= min_role => Code::Ok,
                     _ => Code::PermissionDenied,
@@ -173,10 +175,14 @@ async fn gate_enforces_access_table_for_all_callers() {
                 if let Principal::User { role, .. } = principal {
                     // These methods are allowed only when a node calls on behalf of a user.
                     let expected = match rule {
-                        access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => Code::Ok,
+                        access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => {
+                            Code::Ok
+                        }
                         _ => expected,
                     };
-                    let forwarded = fixture.call(&path, Some(node.clone()), Some(&certificate)).await;
+                    let forwarded = fixture
+                        .call(&path, Some(node.clone()), Some(&certificate))
+                        .await;
                     assert_eq!(forwarded, expected, "{principal} through a node: {path}");
                 }
                 checked += 1;
@@ -248,7 +254,11 @@ async fn user_cannot_act_on_behalf_of_another_user() {
     let admin_certificate = fixture.caller(&user("ada", Role::Admin)).certificate;
     let eve = fixture.caller(&user("eve", Role::Viewer));
     let code = fixture
-        .call("/hafleet.v1.Admin/ApplySpec", Some(eve), Some(&admin_certificate))
+        .call(
+            "/hafleet.v1.Admin/ApplySpec",
+            Some(eve),
+            Some(&admin_certificate),
+        )
         .await;
     assert_eq!(code, Code::PermissionDenied);
     let record = fixture.last_record();
@@ -275,10 +285,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
     assert!(fixture.credentials.add_crl(list.as_bytes()).unwrap());
     let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
     let invalid = [
-        (
-            "another root CA",
-            certificate(&root_ca("shop"), &ada, now),
-        ),
+        ("another root CA", certificate(&root_ca("shop"), &ada, now)),
         ("another fleet", certificate(&root_ca("other"), &ada, now)),
         ("expired", certificate(&fixture.root_ca, &ada, years_ago)),
         ("a node", certificate(&fixture.root_ca, &lb1(), now)),
@@ -289,7 +296,11 @@ async fn forwarded_call_needs_valid_user_certificate() {
     for (case, certificate) in invalid {
         let node = fixture.caller(&lb1());
         let code = fixture
-            .call("/hafleet.v1.Admin/GetStatus", Some(node), Some(&certificate))
+            .call(
+                "/hafleet.v1.Admin/GetStatus",
+                Some(node),
+                Some(&certificate),
+            )
             .await;
         assert_eq!(code, Code::PermissionDenied, "{case}");
         let record = fixture.last_record();
@@ -345,5 +356,8 @@ async fn forwarded_request_carries_caller_certificate() {
 
     let mut request = tonic::Request::new(());
     delegation::attach_caller(&mut request);
-    assert!(request.metadata().is_empty(), "there is no caller outside the scope");
+    assert!(
+        request.metadata().is_empty(),
+        "there is no caller outside the scope"
+    );
 }

@@ -7,7 +7,7 @@ use axum::Router;
 use axum::extract::Extension;
 use axum::middleware::map_response;
 use axum::response::Response;
-use hafleet_identity::{HttpStream, HttpIncoming};
+use hafleet_identity::{HttpIncoming, HttpStream};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use hyper::server::conn::http1;

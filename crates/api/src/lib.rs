@@ -23,6 +23,7 @@ pub mod audit;
 pub mod call;
 mod certificates;
 pub mod convert;
+pub mod delegation;
 pub mod failure;
 pub mod gate;
 pub mod http;
@@ -31,7 +32,6 @@ pub mod overrides;
 pub mod query;
 pub mod relay;
 pub mod service;
-pub mod delegation;
 
 pub use failure::Failure;
 pub use gate::{Gate, Gated};
@@ -39,13 +39,7 @@ pub use relay::{Relay, Relayed};
 pub use service::{client, reflection, reflection_v1alpha, server};
 
 /// The generated messages, client and server of the administration API.
-#[allow(
-    missing_docs,
-    unreachable_pub,
-    clippy::all,
-    clippy::pedantic,
-    rust_2018_idioms
-)]
+#[allow(unreachable_pub, clippy::all, clippy::pedantic, rust_2018_idioms)]
 pub mod v1 {
     pub use hafleet_query::v1::*;
 

@@ -30,9 +30,7 @@ pub enum OverrideChange {
         duration: Option<Duration>,
     },
     /// Returns a drained node to service.
-    Undrain {
-        node: NodeId,
-    },
+    Undrain { node: NodeId },
     /// Sets a server's state. `Ready` clears the override.
     State {
         server: ServerPath,
@@ -47,9 +45,7 @@ pub enum OverrideChange {
         duration: Option<Duration>,
     },
     /// Removes a dead node from the fleet.
-    Forget {
-        node: NodeId,
-    },
+    Forget { node: NodeId },
     /// Removes a node from the fleet at its own request.
     Leave {
         node: NodeId,
@@ -98,7 +94,10 @@ impl OverrideWrite {
     pub fn state(author: String, request: v1::SetServerStateRequest) -> Result<Self, Failure> {
         let state = match request.state() {
             v1::ServerState::Unspecified => {
-                return Err(invalid_argument("state", "a value is required: ready, drain or maint"));
+                return Err(invalid_argument(
+                    "state",
+                    "a value is required: ready, drain or maint",
+                ));
             }
             v1::ServerState::Ready => AdminState::Ready,
             v1::ServerState::Drain => AdminState::Drain,
@@ -124,7 +123,12 @@ impl OverrideWrite {
     /// # Errors
     /// Fails if a field is invalid.
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
-        let out_of_range = |weight| invalid_argument("weight", format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"));
+        let out_of_range = |weight| {
+            invalid_argument(
+                "weight",
+                format!("{weight} is out of range: use 0 to {MAX_WEIGHT}"),
+            )
+        };
         let weight = request.weight.map(|weight| match u16::try_from(weight) {
             Ok(narrowed) if weight <= MAX_WEIGHT => Ok(narrowed),
             _ => Err(out_of_range(weight)),
@@ -209,7 +213,9 @@ fn server_path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
 ///
 /// # Errors
 /// Fails if it is shorter than a millisecond or longer than 366 days.
-pub fn parse_duration(duration: Option<pbjson_types::Duration>) -> Result<Option<Duration>, Failure> {
+pub fn parse_duration(
+    duration: Option<pbjson_types::Duration>,
+) -> Result<Option<Duration>, Failure> {
     let Some(duration) = duration else {
         return Ok(None);
     };
@@ -223,12 +229,7 @@ pub fn parse_duration(duration: Option<pbjson_types::Duration>) -> Result<Option
     }
     .filter(|duration| *duration >= Duration::from_millis(1) && *duration <= MAX_DURATION)
     .map(Some)
-    .ok_or_else(|| {
-        invalid_argument(
-            "lasting",
-            "must be greater than zero and at most 366 days",
-        )
-    })
+    .ok_or_else(|| invalid_argument("lasting", "must be greater than zero and at most 366 days"))
 }
 
 pub fn state_message(state: AdminState) -> v1::ServerState {

@@ -21,12 +21,12 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tower::{Layer, Service, ServiceExt as _};
 
-use crate::access::{self, HandledBy, AccessRule};
-use crate::gate::{ResponseFuture, AuditContext};
+use crate::access::{self, AccessRule, HandledBy};
+use crate::gate::{AuditContext, ResponseFuture};
 use crate::service::{MAX_MESSAGE_BYTES, ungated_server};
 use crate::v1::admin_client::AdminClient;
 use crate::v1::admin_server::{Admin, AdminServer};
-use crate::{Failure, failure, delegation};
+use crate::{Failure, delegation, failure};
 
 /// How long a call waits for a leader. Together with [`LEADER_TIMEOUT`], this fits within the clients' 30 s timeout.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(12);
@@ -114,11 +114,13 @@ where
         let caller = request.extensions().get::<Caller>();
         // A node that may call on its own behalf has already chosen this node as the leader. Forwarding its call would
         // loop if two nodes each considered the other the leader.
-        let allows_nodes = method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
+        let allows_nodes =
+            method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_forwarded = caller.is_some_and(|caller| {
             caller.via.is_some() || (allows_nodes && caller.identity.node_id().is_some())
         });
-        let allow_extra_hop = request.headers().contains_key(EXTRA_HOP_HEADER) && allows_indirect_route(request.uri());
+        let allow_extra_hop = request.headers().contains_key(EXTRA_HOP_HEADER)
+            && allows_indirect_route(request.uri());
         let inner = self.inner.clone();
         let locator = Arc::clone(&self.relay.locator);
         match handled_by {
@@ -143,7 +145,9 @@ where
                         Ok(response.unwrap_or_else(Status::into_http))
                     }
                     Some(Ok(CallDestination::Indirect(node, intermediaries))) => {
-                        let response = call.forward_indirectly(&node, intermediaries, NODE_TIMEOUT).await;
+                        let response = call
+                            .forward_indirectly(&node, intermediaries, NODE_TIMEOUT)
+                            .await;
                         Ok(response.unwrap_or_else(Status::into_http))
                     }
                     Some(Err(failure)) => Ok(Status::from(failure).into_http()),
@@ -205,20 +209,28 @@ impl BufferedCall {
                 Ok(CallDestination::Direct(leader, channel)) => {
                     match self.forward(channel, LEADER_TIMEOUT, false).await {
                         Ok(response) => response,
-                        Err(status) => no_response_status(&leader, &status, verify_command).into_http(),
+                        Err(status) => {
+                            no_response_status(&leader, &status, verify_command).into_http()
+                        }
                     }
                 }
                 Ok(CallDestination::Indirect(leader, intermediaries)) => {
-                    match self.forward_indirectly(&leader, intermediaries, LEADER_TIMEOUT).await {
+                    match self
+                        .forward_indirectly(&leader, intermediaries, LEADER_TIMEOUT)
+                        .await
+                    {
                         Ok(response) => response,
                         // The call was not executed, and another leader may be elected soon.
                         Err(status) if failure::is_no_leader(&status) => status.into_http(),
-                        Err(status) => no_response_status(&leader, &status, verify_command).into_http(),
+                        Err(status) => {
+                            no_response_status(&leader, &status, verify_command).into_http()
+                        }
                     }
                 }
                 Err(failure) => Status::from(failure).into_http(),
             };
-            let has_leader = !error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
+            let has_leader =
+                !error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
             if has_leader || Instant::now() >= deadline {
                 return Ok(response);
             }
@@ -244,12 +256,14 @@ impl BufferedCall {
         };
         let mut last_result = Err(Status::from(partitioned));
         // A call takes at most one extra hop.
-        let allow_extra_hop =
-            !self.head.headers.contains_key(EXTRA_HOP_HEADER) && allows_indirect_route(&self.head.uri);
+        let allow_extra_hop = !self.head.headers.contains_key(EXTRA_HOP_HEADER)
+            && allows_indirect_route(&self.head.uri);
         for intermediary in intermediaries.into_iter().filter(|_| allow_extra_hop) {
             last_result = self.forward(intermediary, timeout, true).await;
             let is_undelivered = match &last_result {
-                Ok(response) => error_status(response).is_some_and(|status| failure::is_no_leader(&status)),
+                Ok(response) => {
+                    error_status(response).is_some_and(|status| failure::is_no_leader(&status))
+                }
                 Err(status) => ConnectError::find_in(status).is_some(),
             };
             if !is_undelivered {
@@ -286,7 +300,10 @@ impl BufferedCall {
         let transport_error = |error| Status::from_error(Box::new(error));
         let mut response = channel.oneshot(request).await.map_err(transport_error)?;
         let audit = self.head.extensions.get::<AuditContext>();
-        audit.cloned().unwrap_or_default().take_from_headers(response.headers_mut());
+        audit
+            .cloned()
+            .unwrap_or_default()
+            .take_from_headers(response.headers_mut());
         Ok(response)
     }
 }

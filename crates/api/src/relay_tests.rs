@@ -174,10 +174,15 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
     );
     assert_eq!(fixture.local_calls(), 0);
     assert_eq!(fixture.audit.subject(), "Größe");
-    fixture.audit.set_revision(Some("1.2".parse::<Revision>().unwrap()));
+    fixture
+        .audit
+        .set_revision(Some("1.2".parse::<Revision>().unwrap()));
     // Locally handled methods are not forwarded.
     assert_eq!(fixture.call("GetSpec", &[]).await, Code::Ok);
-    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (1, 0));
+    assert_eq!(
+        (fixture.local_calls(), requests.lock().unwrap().len()),
+        (1, 0)
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -209,12 +214,21 @@ async fn routes_call_to_named_node() {
         fixture.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
         Code::Ok
     );
-    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 2));
+    assert_eq!(
+        (fixture.local_calls(), requests.lock().unwrap().len()),
+        (0, 2)
+    );
     for message in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
         assert_eq!(fixture.call("GetNode", message).await, Code::Ok);
     }
-    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (4, 2));
-    assert_eq!(fixture.call("GetNode", b"\x0a\x03lb9").await, Code::NotFound);
+    assert_eq!(
+        (fixture.local_calls(), requests.lock().unwrap().len()),
+        (4, 2)
+    );
+    assert_eq!(
+        fixture.call("GetNode", b"\x0a\x03lb9").await,
+        Code::NotFound
+    );
 }
 
 /// A locator whose leader is reachable only through an intermediary.
@@ -222,7 +236,10 @@ struct PartitionedLocator(Channel);
 
 impl NodeLocator for PartitionedLocator {
     fn leader(&self) -> Result<CallDestination, Failure> {
-        Ok(CallDestination::Indirect("lb2".parse().unwrap(), vec![self.0.clone()]))
+        Ok(CallDestination::Indirect(
+            "lb2".parse().unwrap(),
+            vec![self.0.clone()],
+        ))
     }
 
     fn locate(&self, _: &NodeId) -> Result<CallDestination, Failure> {
@@ -234,18 +251,29 @@ impl NodeLocator for PartitionedLocator {
 async fn forwards_through_intermediary_during_partition() {
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = Fixture::new(&[Err("nobody")], None);
-    fixture.service = Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
+    fixture.service =
+        Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
     assert_eq!(fixture.call("ApplySpec", b"\x0a\x05hello").await, Code::Ok);
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
-    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 2));
+    assert_eq!(
+        (fixture.local_calls(), requests.lock().unwrap().len()),
+        (0, 2)
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn node_specific_call_never_uses_intermediary() {
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = Fixture::new(&[Err("nobody")], None);
-    fixture.service = Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
-    let status = fixture.call_for_error("AcceptLeave", b"\x08\x01").await.unwrap();
+    fixture.service =
+        Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
+    let status = fixture
+        .call_for_error("AcceptLeave", b"\x08\x01")
+        .await
+        .unwrap();
     assert!(status.message().contains("is partitioned"), "{status}");
-    assert_eq!((fixture.local_calls(), requests.lock().unwrap().len()), (0, 0));
+    assert_eq!(
+        (fixture.local_calls(), requests.lock().unwrap().len()),
+        (0, 0)
+    );
 }

@@ -35,7 +35,9 @@ pub(crate) type GateInterceptor = fn(Request<()>) -> Result<Request<()>, Status>
 pub(crate) fn require_gate(request: Request<()>) -> Result<Request<()>, Status> {
     match request.extensions().get::<Authorized>() {
         Some(Authorized) => Ok(request),
-        None => Err(Status::unauthenticated("the caller has not been authenticated")),
+        None => Err(Status::unauthenticated(
+            "the caller has not been authenticated",
+        )),
     }
 }
 

@@ -77,7 +77,11 @@ pub fn likely_cause(code: &str) -> Option<&'static str> {
 
 /// Formats a service error with its code and likely cause.
 pub fn format_service_error(code: &str, message: &str) -> String {
-    let message = message.split(ENCODED_MESSAGE_PREFIX).next().unwrap_or_default().trim();
+    let message = message
+        .split(ENCODED_MESSAGE_PREFIX)
+        .next()
+        .unwrap_or_default()
+        .trim();
     let text = match (code, message) {
         ("", message) => message.to_owned(),
         (code, "") => code.to_owned(),
@@ -168,7 +172,10 @@ fn is_transient(error: &CredentialsError) -> bool {
     }
     let sts = sts_error(error).is_some_and(|(code, status)| {
         let is_throttled = code.contains("Throttl") || code == "TooManyRequestsException";
-        status >= 500 || status == 429 || is_throttled || TRANSIENT_STS_CODES.contains(&code.as_str())
+        status >= 500
+            || status == 429
+            || is_throttled
+            || TRANSIENT_STS_CODES.contains(&code.as_str())
     });
     let metadata = find_source::<ImdsError>(error).is_some_and(|error| {
         matches!(error, ImdsError::ErrorResponse(failure) if failure.response().status().is_server_error())
@@ -180,10 +187,14 @@ fn is_transient(error: &CredentialsError) -> bool {
 fn sts_error(error: &(dyn Error + 'static)) -> Option<(String, u16)> {
     let web_identity = find_source::<SdkError<AssumeRoleWithWebIdentityError>>(error);
     let role = find_source::<AssumeRoleSdkError>(error);
-    web_identity.and_then(code_and_status).or_else(|| role.and_then(code_and_status))
+    web_identity
+        .and_then(code_and_status)
+        .or_else(|| role.and_then(code_and_status))
 }
 
-fn code_and_status<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Option<(String, u16)> {
+fn code_and_status<E: ProvideErrorMetadata>(
+    error: &SdkError<E, HttpResponse>,
+) -> Option<(String, u16)> {
     let SdkError::ServiceError(service) = error else {
         return None;
     };
@@ -226,7 +237,12 @@ mod tests {
         );
         let expired = format_service_error("ExpiredToken", "The security token is expired");
         assert!(expired.contains("renew it"), "{expired}");
-        assert_eq!(format_service_error("", "é".repeat(5000).as_str()).chars().count(), 4001);
+        assert_eq!(
+            format_service_error("", "é".repeat(5000).as_str())
+                .chars()
+                .count(),
+            4001
+        );
     }
 
     #[tokio::test]

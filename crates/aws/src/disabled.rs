@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use crate::{
-    Ec2Api, Association, Ec2Settings, ElasticIp, Instance, InstanceQuery, ElasticIpApi,
+    Association, Ec2Api, Ec2Settings, ElasticIp, ElasticIpApi, Instance, InstanceQuery,
     PrivateAddress, SourceError,
 };
 

@@ -56,5 +56,6 @@ pub trait Ec2Api: ElasticIpApi + Debug + Send + Sync {
     ///
     /// # Errors
     /// See [`Ec2Api::instances`].
-    async fn regions(&self, fallback_region: &str) -> Result<Option<BTreeSet<String>>, SourceError>;
+    async fn regions(&self, fallback_region: &str)
+    -> Result<Option<BTreeSet<String>>, SourceError>;
 }

@@ -72,7 +72,11 @@ pub trait ElasticIpApi: Debug + Send + Sync {
     ///
     /// # Errors
     /// Fails if a permission is missing, which the error names, or if the check itself fails.
-    async fn dry_run_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError>;
+    async fn dry_run_move(
+        &self,
+        address: &ElasticIp,
+        to: &PrivateAddress,
+    ) -> Result<(), SourceError>;
 
     /// Disassociates `address`, unless its association has changed since it was read.
     ///

@@ -153,7 +153,10 @@ mod tests {
             classify("RequestLimitExceeded", 503),
             SourceError::Throttled { .. }
         ));
-        assert!(matches!(classify("Unavailable", 503), SourceError::ServerError { .. }));
+        assert!(matches!(
+            classify("Unavailable", 503),
+            SourceError::ServerError { .. }
+        ));
         assert!(matches!(classify("", 429), SourceError::Throttled { .. }));
     }
 

@@ -7,26 +7,26 @@
 //! [`connect`] builds the SDK configuration, and [`ResponseInterceptor`] validates responses. [`ImdsClient`] reads this
 //! machine's addresses from the instance metadata service. [`cause`] adds likely causes and remedies to AWS errors.
 
-mod ec2_api;
 pub mod cause;
 pub mod connect;
 mod disabled;
+mod ec2_api;
 mod elastic;
 mod error;
 mod instance;
+mod interceptor;
 mod metadata;
 mod query;
 mod reload;
 mod settings;
-mod interceptor;
 
-pub use ec2_api::{Ec2Api, Ec2Factory};
 pub use disabled::{DisabledEc2, EC2_DISABLED};
+pub use ec2_api::{Ec2Api, Ec2Factory};
 pub use elastic::{Association, ElasticIp, ElasticIpApi, PrivateAddress};
 pub use error::SourceError;
 pub use instance::{Instance, Lifecycle, SecurityGroup};
+pub use interceptor::ResponseInterceptor;
 pub use metadata::{ImdsClient, MetadataAddress};
 pub use query::{Filters, InstanceQuery};
 pub use reload::Reloadable;
-pub use settings::{Ec2Settings, CallRateLimit, StaticKey};
-pub use interceptor::ResponseInterceptor;
+pub use settings::{CallRateLimit, Ec2Settings, StaticKey};

@@ -73,7 +73,8 @@ impl ImdsClient {
         let path = format!("/latest/meta-data/{category}");
         let response = self.client.get(path).await;
         let what = || format!("the instance metadata service ({category})");
-        let text = response.map_err(|error| SourceError::unreachable(what(), format_error_chain(&error)))?;
+        let text = response
+            .map_err(|error| SourceError::unreachable(what(), format_error_chain(&error)))?;
         Ok(text.as_ref().trim().to_owned())
     }
 
@@ -98,7 +99,9 @@ impl ImdsClient {
                 Ok(Some(address))
             }
             // The category does not exist if the machine has no such address.
-            Err(ImdsError::ErrorResponse(failure)) if failure.response().status().as_u16() == 404 => {
+            Err(ImdsError::ErrorResponse(failure))
+                if failure.response().status().as_u16() == 404 =>
+            {
                 Ok(None)
             }
             Err(error) => Err(SourceError::unreachable(what(), format_error_chain(&error))),

@@ -73,7 +73,10 @@ impl InstanceQuery {
                 ));
             }
         }
-        if let Some((name, _)) = common.iter().find(|(_, values)| values.len() > MAX_FILTER_VALUES) {
+        if let Some((name, _)) = common
+            .iter()
+            .find(|(_, values)| values.len() > MAX_FILTER_VALUES)
+        {
             return Err(SourceError::unconfigured(
                 format!("the filter {name}"),
                 format!("it exceeds EC2's limit of {MAX_FILTER_VALUES} values"),
@@ -246,7 +249,10 @@ mod tests {
         };
         let many = (0..201).map(|number| number.to_string()).collect();
         for (query, fragment) in [
-            (with_filter("instance-state-name", BTreeSet::new()), "running"),
+            (
+                with_filter("instance-state-name", BTreeSet::new()),
+                "running",
+            ),
             (with_filter("vpc-id", BTreeSet::new()), "twice"),
             (with_filter("image-id", many), "200"),
         ] {

@@ -100,7 +100,10 @@ impl Changes {
     pub async fn check_local_config(&self, text: &str) -> Result<(), Failure> {
         let origin = SpecOrigin::Proposed(SpecPermission::Apply);
         let rendered = self.local.renderer.read(text, origin)?;
-        self.validator.check_with_haproxy(&rendered, text).await.map(drop)
+        self.validator
+            .check_with_haproxy(&rendered, text)
+            .await
+            .map(drop)
     }
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
@@ -122,13 +125,16 @@ impl Changes {
 
         // Parse the text and resolve its files.
         let files = &self.validator.files;
-        let resolved = files.resolve_proposal(&proposal.text, proposal.files, None).await?;
+        let resolved = files
+            .resolve_proposal(&proposal.text, proposal.files, None)
+            .await?;
         let text = resolved.text.as_str();
 
         // Protect the changes of other users. The result is valid only for the revision that was checked.
         let checked = proposal.base_revision.and(self.fleet.specs.document());
         let expected = proposal.expected.or(checked.map(|spec| spec.revision()));
-        let mut warnings = check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
+        let mut warnings =
+            check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
         // Start a rollout if the spec needs one. Its controller commits the spec later.
         let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
@@ -142,12 +148,18 @@ impl Changes {
             }
             Delivery::Waves(current, new) => {
                 let last_wave = self.fleet.promoted_rollout();
-                let (rollout, written, rollout_warnings) = rollouts.start(text, origin, expected, *new).await?;
+                let (rollout, written, rollout_warnings) =
+                    rollouts.start(text, origin, expected, *new).await?;
                 if let Some(last_wave) = last_wave {
                     let ending = RolloutEnding::interrupted_by(author);
                     store.interrupt_last_wave(&last_wave, author, &ending).await;
                 }
-                return staged(&current, &rollout, written, [rollout_warnings, warnings].concat());
+                return staged(
+                    &current,
+                    &rollout,
+                    written,
+                    [rollout_warnings, warnings].concat(),
+                );
             }
             Delivery::Aborts(rollout) => {
                 warnings.push(store.abort_for_current_spec(&rollout, author).await?);
@@ -166,7 +178,9 @@ impl Changes {
 
         // A single load balancer has no canary, so the controller analyses the committed spec.
         if let Some(plan) = analysis
-            && let Err(failure) = store.start_last_wave(plan, written.header.stamp, intent).await
+            && let Err(failure) = store
+                .start_last_wave(plan, written.header.stamp, intent)
+                .await
         {
             let warning = format!("this change will not be rolled back automatically: {failure}");
             written.warnings.push(Diagnostic::new("", warning));

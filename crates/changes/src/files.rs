@@ -8,7 +8,7 @@ use hafleet_api::v1::spec_edit::Action;
 use hafleet_api::{Failure, v1};
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::{Diagnostic, Diagnostics, KeptFile, LoadedSpec, NetworkList, SpecFile};
-use hafleet_model::{Digest, Spec, Attachments, diff};
+use hafleet_model::{Attachments, Digest, Spec, diff};
 use hafleet_state::{Permit, SpecCache, parse_with_timeout};
 
 use crate::edit::apply_edits;
@@ -102,7 +102,8 @@ impl SpecFiles {
             texts.insert(digest, content);
         }
         for name in contents.keys() {
-            let message = "content was sent for this file, but the spec has no entry for it with `from`";
+            let message =
+                "content was sent for this file, but the spec has no entry for it with `from`";
             add_error(name, message.to_owned());
         }
         if !errors.is_empty() {
@@ -180,8 +181,10 @@ impl SpecFiles {
         let digests = entries.into_iter().flatten();
         let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
         let new = digests.filter(|(_, digest)| !is_known(*digest));
-        new.filter_map(|(name, digest)| Some((name, specs.file_content(digest)?.as_ref().to_owned())))
-            .collect()
+        new.filter_map(|(name, digest)| {
+            Some((name, specs.file_content(digest)?.as_ref().to_owned()))
+        })
+        .collect()
     }
 
     /// Returns a unified diff from the spec `old` to `new`, followed by the diffs of their stored files.
@@ -198,7 +201,8 @@ impl SpecFiles {
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));
-            let is_stored = |file: Option<&SpecFile>| file.and_then(SpecFile::attachment_digest).is_some();
+            let is_stored =
+                |file: Option<&SpecFile>| file.and_then(SpecFile::attachment_digest).is_some();
             if before == after || !(is_stored(before) || is_stored(after)) {
                 continue;
             }
@@ -226,7 +230,9 @@ fn missing_content_message(name: &str, file: &KeptFile) -> String {
              relative to the spec file"
         ),
         (None, None) => {
-            format!("the file has no content; add `from: {name}` with its path, relative to the spec file")
+            format!(
+                "the file has no content; add `from: {name}` with its path, relative to the spec file"
+            )
         }
     }
 }

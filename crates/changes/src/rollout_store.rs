@@ -10,9 +10,11 @@ use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
 use hafleet_cluster::{WriteError, WriteReceipt};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{Conclusion, RolloutPlan, Promotion, Rollout, RollbackRecord, Verdict};
+use hafleet_model::rollout::{
+    Conclusion, Promotion, RollbackRecord, Rollout, RolloutPlan, Verdict,
+};
 use hafleet_model::spec::Diagnostic;
-use hafleet_model::{Digest, Document, NodeId, Overrides, Revision, RevisionId, Attachments};
+use hafleet_model::{Attachments, Digest, Document, NodeId, Overrides, Revision, RevisionId};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
 /// The reason why the last wave ended.
@@ -108,8 +110,14 @@ impl RolloutStore {
         let reason = format!("{author} applied the fleet's spec again");
         let is_expected = |stored: &Rollout| stored.has_same_candidate(rollout);
         let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
-        self.update_overrides(is_expected, author, &reason, &Attachments::default(), roll_back)
-            .await?;
+        self.update_overrides(
+            is_expected,
+            author,
+            &reason,
+            &Attachments::default(),
+            roll_back,
+        )
+        .await?;
         Ok(Diagnostic::new("", canary_ended_message(rollout)))
     }
 
@@ -134,10 +142,10 @@ impl RolloutStore {
             let overrides = self.fleet.overrides.document();
             if let Some(overrides) = overrides.filter(|_| !force) {
                 // Nodes that missed the end of a canary would restart it if its base spec were restored.
-                let confirmed = self
-                    .fleet
-                    .cluster
-                    .ensure_committed(&overrides, author, Duration::ZERO);
+                let confirmed =
+                    self.fleet
+                        .cluster
+                        .ensure_committed(&overrides, author, Duration::ZERO);
                 let replication = confirmed.await.replication;
                 self.require_commit(replication.is_committed, replication.nodes.len())?;
             }
@@ -205,7 +213,9 @@ impl RolloutStore {
                     });
                     format!("the rollout of {revision} is complete")
                 }
-                RolloutEnding::Failed(reason) | RolloutEnding::Aborted(reason) | RolloutEnding::Replaced(reason) => {
+                RolloutEnding::Failed(reason)
+                | RolloutEnding::Aborted(reason)
+                | RolloutEnding::Replaced(reason) => {
                     overrides.tried = Some(RollbackRecord {
                         spec: rollout.given,
                         nodes: rollout.nodes.clone(),
@@ -224,7 +234,9 @@ impl RolloutStore {
             Ok(Some(OverridesUpdate {
                 overrides,
                 comment,
-                files: files.map(|document| document.attachments().clone()).unwrap_or_default(),
+                files: files
+                    .map(|document| document.attachments().clone())
+                    .unwrap_or_default(),
             }))
         };
         self.fleet

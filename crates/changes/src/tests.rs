@@ -10,13 +10,13 @@ use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::{LocalConfigStore, LocalNode, Renderer, SpecOrigin};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::report::{LocalConfiguration, CanaryState};
+use hafleet_model::report::{CanaryState, LocalConfiguration};
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{Digest, DocumentKind, NodeId};
 use hafleet_query::{Part, PartRequest};
 use hafleet_rollout::Baseline;
 use hafleet_state::{
-    Activation, Author, Features, LeaderLoop, PartError, Outcome, Reconcile as _, Traces, now_ms,
+    Activation, Author, Features, LeaderLoop, Outcome, PartError, Reconcile as _, Traces, now_ms,
 };
 
 use crate::apply::{Applied, Proposal};

@@ -20,18 +20,18 @@ use crate::commands::dns_args::DnsArgs;
 use crate::commands::elb::ElbCommand;
 use crate::commands::file::FileCommand;
 use crate::commands::init::InitArgs;
-use crate::commands::members_args::{ConflictsArgs, RemoveNodeArgs, LeaveArgs};
+use crate::commands::members_args::{ConflictsArgs, LeaveArgs, RemoveNodeArgs};
 use crate::commands::pki::args::{NodeTokenArgs, PkiCommand};
 use crate::commands::problems::ExplainArgs;
 use crate::commands::queries::args::{CheckArgs, QueryArgs};
-use crate::commands::rollout::{RolloutArgs, CanaryArgs, WavesArgs};
+use crate::commands::rollout::{CanaryArgs, RolloutArgs, WavesArgs};
 use crate::commands::route::RouteArgs;
 use crate::commands::server_args::{BackendCommand, OverrideExpiryArgs, ServerCommand};
 use crate::commands::top::args::TopArgs;
 use crate::commands::update::UpdateArgs;
 use crate::options::{
-    AGENT_CONFIG_PATH, Expiry, Format, Output, OutputParser, BasicWriteArgs, Target, WriteArgs, duration,
-    expiry,
+    AGENT_CONFIG_PATH, BasicWriteArgs, Expiry, Format, Output, OutputParser, Target, WriteArgs,
+    duration, expiry,
 };
 use crate::prompt::ConfirmArgs;
 

@@ -21,7 +21,9 @@ fn pages() -> BTreeMap<PathBuf, String> {
     let mut pages = find_files(&root.join("docs"), &["md"]);
     let top_level = std::fs::read_dir(root).unwrap().flatten();
     let top_level = top_level.map(|entry| entry.path());
-    pages.extend(top_level.filter(|path| path.extension().is_some_and(|extension| extension == "md")));
+    pages.extend(
+        top_level.filter(|path| path.extension().is_some_and(|extension| extension == "md")),
+    );
     let read = |path: PathBuf| (path.clone(), std::fs::read_to_string(path).unwrap());
     pages.into_iter().map(read).collect()
 }
@@ -118,7 +120,11 @@ fn commands_in_code_blocks_parse() {
                 {
                     let reason = error.to_string();
                     let reason = reason.lines().next().unwrap_or_default();
-                    errors.push(format!("{}: {}: {reason}", path.display(), arguments.join(" ")));
+                    errors.push(format!(
+                        "{}: {}: {reason}",
+                        path.display(),
+                        arguments.join(" ")
+                    ));
                 }
             }
         }
@@ -171,7 +177,9 @@ fn inline_commands_exist() {
             // The text after a bare `--` is another program's command line.
             let code = code.split(" -- ").next().unwrap_or_default();
             let code = code.split(['…', '\'', '"', '>']).next().unwrap_or_default();
-            errors.extend(find_unknown_word(code).map(|word| format!("{}: {code}: {word}", path.display())));
+            errors.extend(
+                find_unknown_word(code).map(|word| format!("{}: {code}: {word}", path.display())),
+            );
         }
     }
     assert!(errors.is_empty(), "{}", errors.join("\n"));
@@ -216,7 +224,9 @@ fn relative_links_resolve() {
                 continue;
             };
             let target_anchors = pages.get(&target).map(|text| anchors(text));
-            if !heading.is_empty() && !target_anchors.is_some_and(|target_anchors| target_anchors.contains(heading)) {
+            if !heading.is_empty()
+                && !target_anchors.is_some_and(|target_anchors| target_anchors.contains(heading))
+            {
                 errors.push(format!("{}: {link}: no such heading", path.display()));
             }
         }

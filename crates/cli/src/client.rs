@@ -54,8 +54,9 @@ impl Client {
         if certificate.is_temporary || certificate.renewable_from() > Timestamp::now() {
             return Ok(client);
         }
-        let expires_soon =
-            certificate.not_after <= Timestamp::now() + expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
+        let expires_soon = certificate.not_after
+            <= Timestamp::now()
+                + expiry_warning_period(certificate.lifetime(), MAX_USER_EXPIRY_WARNING);
         match identity::renew(&mut client, &files).await {
             // Reconnect, because agents warn about callers whose certificate expires soon.
             Ok(()) if expires_soon => {
@@ -81,8 +82,12 @@ impl Client {
         let endpoints = endpoints(target)?;
         let mut failures = Vec::new();
         for endpoint in &endpoints {
-            match hafleet_identity::connect(credentials, &with_default_port(endpoint), ExpectedPeer::AnyNode)
-                .await
+            match hafleet_identity::connect(
+                credentials,
+                &with_default_port(endpoint),
+                ExpectedPeer::AnyNode,
+            )
+            .await
             {
                 Ok(connection) => {
                     let channel = connection.channel;
@@ -154,7 +159,9 @@ pub(crate) fn load_credentials(
     let default_dir = default_identity_dir().filter(|directory| directory.is_dir());
     let Some(directory) = identity.or(default_dir.as_deref()) else {
         let default_dir = default_identity_dir();
-        let location = default_dir.as_ref().map(|path| format!(" in {}", path.display()));
+        let location = default_dir
+            .as_ref()
+            .map(|path| format!(" in {}", path.display()));
         let message = format!(
             "no identity{}: pass --identity DIR or set HAFLEET_IDENTITY to a directory created by `hafleet pki issue`",
             location.unwrap_or_default()

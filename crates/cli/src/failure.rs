@@ -76,7 +76,10 @@ impl From<&Status> for Failure {
             _ => Exit::Failed,
         };
         let mut message = status.message().to_owned();
-        if HTTP2_ERRORS.iter().any(|prefix| message.starts_with(prefix)) {
+        if HTTP2_ERRORS
+            .iter()
+            .any(|prefix| message.starts_with(prefix))
+        {
             message = format!(
                 "the connection to the agent broke during the call ({message}). If the command changes something, its outcome is unknown: check `hafleet status` before you repeat it"
             );

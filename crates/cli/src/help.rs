@@ -248,14 +248,24 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
 
 /// Adds examples to the help of `command` and its subcommands, and hides the global options in `inherited`. Each of
 /// those is paired with the name of the command that defines it.
-fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[(String, Arg)]) -> Command {
-    let is_redefined = |id: &clap::Id| command.get_arguments().any(|argument| argument.get_id() == id);
+fn customize_help(
+    command: Command,
+    path: &mut Vec<String>,
+    inherited: &[(String, Arg)],
+) -> Command {
+    let is_redefined = |id: &clap::Id| {
+        command
+            .get_arguments()
+            .any(|argument| argument.get_id() == id)
+    };
     let hidden: Vec<_> = inherited
         .iter()
         .filter(|(_, option)| !is_redefined(option.get_id()))
         .map(|(_, option)| inherited_option(option.clone(), path))
         .collect();
-    let defined = command.get_arguments().filter(|argument| argument.is_global_set());
+    let defined = command
+        .get_arguments()
+        .filter(|argument| argument.is_global_set());
     let name = format!("hafleet {}", path.join(" "));
     let name = name.trim_end().to_owned();
     let globals = defined.map(|option| (name.clone(), option.clone()));
@@ -285,7 +295,10 @@ fn customize_help(command: Command, path: &mut Vec<String>, inherited: &[(String
             .iter()
             .map(|name| format!("`{name} --help`"))
             .collect();
-        sections.push(format!("For more options, see {}.", ancestors.join(" and ")));
+        sections.push(format!(
+            "For more options, see {}.",
+            ancestors.join(" and ")
+        ));
     }
     command
         .args(hidden)
@@ -354,10 +367,15 @@ pub(crate) fn suggest_nested_commands(error: &mut clap::Error) {
         );
         Some(StyledStr::from(suggestion))
     };
-    let parents = command.get_subcommands().filter(|parent| !parent.is_hide_set());
+    let parents = command
+        .get_subcommands()
+        .filter(|parent| !parent.is_hide_set());
     let suggestions: Vec<_> = parents.filter_map(suggestion_under).collect();
     if !suggestions.is_empty() {
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(suggestions));
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(suggestions),
+        );
     }
 }
 
@@ -370,7 +388,9 @@ mod tests {
     /// Returns every visible command with its path.
     fn visible_commands() -> Vec<(String, Command)> {
         fn walk(command: &Command, path: &str, commands: &mut Vec<(String, Command)>) {
-            let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+            let visible = command
+                .get_subcommands()
+                .filter(|subcommand| !subcommand.is_hide_set());
             for command in visible.filter(|subcommand| subcommand.get_name() != "help") {
                 let path = format!("{path} {}", command.get_name());
                 let path = path.trim_start().to_owned();

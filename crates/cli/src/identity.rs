@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_api::v1;
-use hafleet_identity::{IdentityFiles, SigningRequest, UserName, Principal, certificate};
+use hafleet_identity::{IdentityFiles, Principal, SigningRequest, UserName, certificate};
 
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
@@ -22,7 +22,9 @@ pub(crate) async fn renew(client: &mut Client, files: &IdentityFiles) -> Result<
     lock.lock()
         .with_context(|| directory.display().to_string())?;
     let current_pem = std::fs::read_to_string(&files.certificate).unwrap_or_default();
-    if certificate::parse_pem(&current_pem).is_ok_and(|current| current.renewable_from() > jiff::Timestamp::now()) {
+    if certificate::parse_pem(&current_pem)
+        .is_ok_and(|current| current.renewable_from() > jiff::Timestamp::now())
+    {
         return Ok(());
     }
     let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
@@ -76,7 +78,9 @@ pub(crate) fn current_user_name() -> String {
 pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
     let previous = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());
-    let is_temporary = previous.as_ref().is_some_and(|previous| previous.is_temporary);
+    let is_temporary = previous
+        .as_ref()
+        .is_some_and(|previous| previous.is_temporary);
     let expiry_option = if is_temporary {
         " --expires-in DURATION"
     } else {
@@ -96,5 +100,7 @@ pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
         None => return None,
     };
     let out = directory.display();
-    Some(format!("{introduction}:\n  hafleet pki issue {options} --out {out}"))
+    Some(format!(
+        "{introduction}:\n  hafleet pki issue {options} --out {out}"
+    ))
 }

@@ -45,8 +45,12 @@ pub(crate) fn table(
         };
         // Columns are separated by one or two spaces. The padding after the last column is trimmed.
         let available = usize::from(width) + 1;
-        let unwrapped_width: usize = column_widths(char_count).iter().map(|column| column + 2).sum();
-        let word_widths = column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
+        let unwrapped_width: usize = column_widths(char_count)
+            .iter()
+            .map(|column| column + 2)
+            .sum();
+        let word_widths =
+            column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
         let min_width: usize = word_widths.iter().sum();
         let padding = match available {
             available if unwrapped_width <= available => return render_trimmed(&table),
@@ -92,7 +96,10 @@ fn key_value_lists(header: &[&str], rows: &[Vec<TonedCell>], width: u16) -> Stri
 
 /// Wraps `line` to `width` columns, if given, and indents continuation lines by `indent`.
 pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
-    let Some(width) = width.map(usize::from).filter(|width| char_count(line) > *width) else {
+    let Some(width) = width
+        .map(usize::from)
+        .filter(|width| char_count(line) > *width)
+    else {
         return line.to_owned();
     };
     let (mut text, mut column, mut is_first) = (String::new(), 0, true);
@@ -147,7 +154,9 @@ mod tests {
 
     #[track_caller]
     fn assert_fits(text: &str, width: u16, rows: &[Vec<TonedCell>]) {
-        let too_long = text.lines().find(|line| char_count(line) > usize::from(width));
+        let too_long = text
+            .lines()
+            .find(|line| char_count(line) > usize::from(width));
         assert_eq!(too_long, None, "{text}");
         let mut words = rows.iter().flatten().flat_map(|(cell, _)| cell.split(' '));
         let broken_word = words.find(|word| !text.contains(word));

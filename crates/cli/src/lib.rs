@@ -104,7 +104,11 @@ fn report_usage_error(mut error: clap::Error) -> ExitCode {
     help::suggest_nested_commands(&mut error);
     let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
     let arguments: Vec<_> = arguments.collect();
-    if error.use_stderr() && arguments.iter().any(|argument| print::sanitize_line(argument) != *argument) {
+    if error.use_stderr()
+        && arguments
+            .iter()
+            .any(|argument| print::sanitize_line(argument) != *argument)
+    {
         // The error repeats an argument that contains control characters, so it must be sanitised.
         print::write_stderr(&error.to_string());
     } else {
@@ -115,7 +119,9 @@ fn report_usage_error(mut error: clap::Error) -> ExitCode {
         .is_some_and(|command| ["check", "query", "wait"].contains(&command));
     match error.exit_code() {
         0 => ExitCode::SUCCESS,
-        _ if is_monitoring_command => ExitCode::from(hafleet_query::Standing::Unknown.exit_status()),
+        _ if is_monitoring_command => {
+            ExitCode::from(hafleet_query::Standing::Unknown.exit_status())
+        }
         _ => Exit::Invalid.into(),
     }
 }

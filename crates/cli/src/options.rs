@@ -71,7 +71,9 @@ impl TypedValueParser for OutputParser {
             return Ok(Output::File(value.into()));
         }
         let formats = EnumValueParser::<Format>::new();
-        formats.parse_ref(command, argument, value).map(Output::Format)
+        formats
+            .parse_ref(command, argument, value)
+            .map(Output::Format)
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {

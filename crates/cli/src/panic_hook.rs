@@ -48,7 +48,9 @@ fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
     };
     let segments = mappings.iter().filter(|(.., path)| path == executable);
     let end = segments.map(|(_, end, _)| *end).max().unwrap_or_default();
-    let frames = frames.iter().filter(|address| (*start..end).contains(address));
+    let frames = frames
+        .iter()
+        .filter(|address| (*start..end).contains(address));
     // Subtract one to point at the call instruction instead of the return address.
     frames
         .map(|address| format!("{:#x}", (address - start).saturating_sub(1)))
@@ -63,9 +65,15 @@ mod tests {
     fn offsets_are_relative_to_the_load_address() {
         let maps = "5500-5600 r--p 00000000 fe:00 12 /usr/bin/hafleet\n5600-5900 r-xp 00000100 fe:00 12 /usr/bin/hafleet\n\
                     7f00-8f00 r-xp 00000000 fe:00 13 /lib/libc.so.6\n";
-        assert_eq!(executable_offsets(&[0x5611, 0x7f12, 0x5822], maps), ["0x110", "0x321"]);
+        assert_eq!(
+            executable_offsets(&[0x5611, 0x7f12, 0x5822], maps),
+            ["0x110", "0x321"]
+        );
         assert!(executable_offsets(&[0x5611], "").is_empty());
         let own_maps = fs::read_to_string("/proc/self/maps").unwrap();
-        assert!(executable_offsets(&return_addresses(), &own_maps).len() > 3, "{own_maps}");
+        assert!(
+            executable_offsets(&return_addresses(), &own_maps).len() > 3,
+            "{own_maps}"
+        );
     }
 }

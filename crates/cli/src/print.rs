@@ -106,7 +106,9 @@ impl Printer {
 /// Escapes control characters, except for newlines, tabs and this module's own escape sequences.
 fn sanitize(text: &str) -> String {
     let parts = text.split(&*TRUSTED_ESCAPE);
-    let parts: Vec<_> = parts.map(|part| escape_control(part, &['\n', '\t'])).collect();
+    let parts: Vec<_> = parts
+        .map(|part| escape_control(part, &['\n', '\t']))
+        .collect();
     parts.join(ESCAPE)
 }
 
@@ -251,6 +253,10 @@ mod tests {
                 violations.extend(lines.map(|line| format!("{}: {line}", path.display())));
             }
         }
-        assert!(violations.is_empty(), "use crate::print:\n{}", violations.join("\n"));
+        assert!(
+            violations.is_empty(),
+            "use crate::print:\n{}",
+            violations.join("\n")
+        );
     }
 }

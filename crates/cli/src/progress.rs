@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 
-use crate::print::{is_dumb_terminal, stderr_is_terminal, note, sanitize_line};
+use crate::print::{is_dumb_terminal, note, sanitize_line, stderr_is_terminal};
 
 /// The minimum interval between two plain lines that differ only in counters or other details.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);

@@ -34,7 +34,9 @@ impl ConfirmArgs {
             return Ok(());
         };
         if !printer.can_prompt() {
-            print::note(&format!("warning: {warning}; pass --yes to acknowledge this"));
+            print::note(&format!(
+                "warning: {warning}; pass --yes to acknowledge this"
+            ));
             return Ok(());
         }
         print::note(&warning);

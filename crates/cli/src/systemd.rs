@@ -75,7 +75,8 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
     if !is_booted() || unit_exists(AGENT_UNIT) {
         return Ok(None);
     }
-    let binary = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
+    let binary =
+        std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
     if let Some(writable) = file::find_writable_by_non_root(&binary) {
         return Err(Failure::invalid(format_args!(
             "the agent service runs as root, but {} is writable by other users.\nInstall the binary \
@@ -86,7 +87,9 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
         )));
     }
     let is_safe_char = |c: char| c.is_ascii_alphanumeric() || "/-_.+".contains(c);
-    let binary_path = binary.to_str().filter(|path| path.chars().all(is_safe_char));
+    let binary_path = binary
+        .to_str()
+        .filter(|path| path.chars().all(is_safe_char));
     let binary_path = binary_path.ok_or_else(|| {
         Failure::invalid(
             "the binary's path cannot be used in a systemd unit; copy the binary to /usr/local/bin first",

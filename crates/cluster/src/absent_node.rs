@@ -34,7 +34,11 @@ pub(crate) fn format_list(absent: &[AbsentNode]) -> String {
         .take(MAX_LISTED)
         .map(ToString::to_string)
         .collect();
-    if let Some(more) = absent.len().checked_sub(MAX_LISTED).filter(|more| *more > 0) {
+    if let Some(more) = absent
+        .len()
+        .checked_sub(MAX_LISTED)
+        .filter(|more| *more > 0)
+    {
         names.push(format!("{more} more"));
     }
     if names.is_empty() {
@@ -84,6 +88,10 @@ mod tests {
     #[test]
     fn long_list_is_truncated_with_a_count() {
         let nodes: Vec<_> = (0..12).map(absent).collect();
-        assert!(format_list(&nodes).ends_with(", 2 more"), "{}", format_list(&nodes));
+        assert!(
+            format_list(&nodes).ends_with(", 2 more"),
+            "{}",
+            format_list(&nodes)
+        );
     }
 }

@@ -42,7 +42,8 @@ impl SeedStatus {
         let total = seed_count + usize::from(!is_seed);
         Self {
             unreached_seeds: inputs.seeds.unmatched(is_reached),
-            seed_shortfall: (unreachable.len() * 2 >= total).then_some(SeedShortfall { unreachable, total }),
+            seed_shortfall: (unreachable.len() * 2 >= total)
+                .then_some(SeedShortfall { unreachable, total }),
         }
     }
 }
@@ -79,7 +80,9 @@ mod tests {
             let status = LinkStatus::new(LinkState::Connecting, Some(id(*number)));
             (address(*number), status)
         };
-        let observations = reached.iter().map(|number| (id(*number), observation(*number)));
+        let observations = reached
+            .iter()
+            .map(|number| (id(*number), observation(*number)));
         let seeds = seeds
             .iter()
             .map(|number| (format!("n{number}:7400"), vec![address(*number)]));
@@ -94,13 +97,23 @@ mod tests {
 
     #[test]
     fn majority_of_seeds_must_be_live() {
-        let shortfall = |status: SeedStatus| status.seed_shortfall.map(|shortfall| shortfall.unreachable.len());
+        let shortfall = |status: SeedStatus| {
+            status
+                .seed_shortfall
+                .map(|shortfall| shortfall.unreachable.len())
+        };
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2], &[2])), None);
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2, 3], &[])), Some(2));
         // Other live nodes do not help, because the other side of a partition may have the remaining seeds.
         let others = [2, 4, 5, 6, 7];
-        assert_eq!(shortfall(evaluate_seeds(&[2, 3, 8], &others, &others)), Some(2));
-        assert_eq!(shortfall(evaluate_seeds(&[2, 3, 8], &[2, 3], &[2, 3])), None);
+        assert_eq!(
+            shortfall(evaluate_seeds(&[2, 3, 8], &others, &others)),
+            Some(2)
+        );
+        assert_eq!(
+            shortfall(evaluate_seeds(&[2, 3, 8], &[2, 3], &[2, 3])),
+            None
+        );
     }
 
     #[test]
@@ -109,6 +122,9 @@ mod tests {
         let alone = evaluate_seeds(&[2, 3], &[], &[]);
         assert_eq!(alone.seed_shortfall.unwrap().total, 3);
         assert_eq!(alone.unreached_seeds.len(), 2);
-        assert!(evaluate_seeds(&[], &[], &[]).seed_shortfall.is_none(), "a single-node fleet");
+        assert!(
+            evaluate_seeds(&[], &[], &[]).seed_shortfall.is_none(),
+            "a single-node fleet"
+        );
     }
 }

@@ -16,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 use crate::PeerServer;
-use crate::startup;
 use crate::config::ClusterConfig;
 use crate::documents::Documents;
 use crate::exchange::client::PeerHandle;
@@ -25,10 +24,13 @@ use crate::links::Links;
 use crate::membership::LocalReport;
 use crate::network::{Network, TlsNetwork};
 use crate::revocation_check::StartupRevocationCheck;
+use crate::startup;
 use crate::storage::offload;
 use crate::store::{Conflict, Store, StoreError};
 use crate::view::View;
-use crate::write::{ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteRequest, Writer, WriteReceipt};
+use crate::write::{
+    ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest, Writer,
+};
 
 /// The timeout for requesting an encryption key from one member.
 const KEY_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -65,24 +67,17 @@ pub enum ClusterError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("gossip stopped: {reason}")]
-    Gossip {
-        reason: String,
-    },
+    Gossip { reason: String },
     /// The driver task exited or panicked.
     #[error("the cluster task stopped: {reason}")]
-    Driver {
-        reason: String,
-    },
+    Driver { reason: String },
     /// Peers know a higher generation of this node, and therefore ignore this run.
     #[error(
         "the fleet knows a newer generation of this node ({found}; this run is {own}) and ignores \
          this run: a restart selects a higher generation. If this recurs, two agents share this node \
          ID"
     )]
-    NewerGeneration {
-        found: u64,
-        own: u64,
-    },
+    NewerGeneration { found: u64, own: u64 },
     /// Another node forged gossip state for this run.
     #[error(
         "another node forged gossip about this node, so the fleet ignores this run until the agent \
@@ -91,9 +86,7 @@ pub enum ClusterError {
     )]
     ForgedGossip,
     #[error("unknown member {node}")]
-    UnknownMember {
-        node: NodeId,
-    },
+    UnknownMember { node: NodeId },
     #[error(transparent)]
     Connect(#[from] ConnectError),
     #[error("this agent is stopping")]
@@ -267,7 +260,12 @@ impl Cluster {
     /// Returns the nodes that have stored a revision, according to their acknowledgements and gossip.
     ///
     /// Waits up to `max_wait` for the revision to be committed, because gossip may lag.
-    pub async fn replication_status(&self, kind: DocumentKind, revision_id: RevisionId, max_wait: Duration) -> ReplicationStatus {
+    pub async fn replication_status(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+        max_wait: Duration,
+    ) -> ReplicationStatus {
         let deadline = tokio::time::Instant::now() + max_wait;
         let mut view = self.view();
         loop {
@@ -287,11 +285,18 @@ impl Cluster {
     ///
     /// If the revision is not known to be committed, the leader writes the same body again as `author`. A committed
     /// successor in the current term is the only way to commit an earlier leader's revision while a node is down.
-    pub async fn ensure_committed(&self, newest: &Document, author: &str, max_wait: Duration) -> ConfirmedRevision {
+    pub async fn ensure_committed(
+        &self,
+        newest: &Document,
+        author: &str,
+        max_wait: Duration,
+    ) -> ConfirmedRevision {
         let (kind, revision) = (newest.kind(), newest.revision());
         let current = ConfirmedRevision {
             header: newest.header().clone(),
-            replication: self.replication_status(kind, newest.revision_id(), max_wait).await,
+            replication: self
+                .replication_status(kind, newest.revision_id(), max_wait)
+                .await,
         };
         if current.replication.is_committed {
             return current;
@@ -336,7 +341,10 @@ impl Cluster {
         };
         if let Some(origin) = spec.header().origin {
             // The spec already carries an identity, so no rewrite is needed once the spec is committed.
-            let status = self.shared.writer.replication_status(spec.kind(), spec.revision_id());
+            let status = self
+                .shared
+                .writer
+                .replication_status(spec.kind(), spec.revision_id());
             let documents = Arc::clone(&self.shared.documents);
             if status.is_committed && documents.origin().is_none() {
                 let persist = offload(move || documents.set_origin(Some(origin)));
@@ -481,10 +489,15 @@ impl Cluster {
         let mut view = self.view();
         let has_stepped_down = |view: &Arc<View>| !view.leadership.is_leader();
         // A closed view channel means that the cluster has stopped, so it also ends the wait.
-        if timeout(HANDOVER_TIMEOUT, view.wait_for(has_stepped_down)).await.is_ok() {
+        if timeout(HANDOVER_TIMEOUT, view.wait_for(has_stepped_down))
+            .await
+            .is_ok()
+        {
             return;
         }
-        tracing::info!("no successor has taken over yet; the other nodes will elect a leader after this node stops");
+        tracing::info!(
+            "no successor has taken over yet; the other nodes will elect a leader after this node stops"
+        );
         // The successor may only be late. A write that proceeded in this term would be stored on this node alone.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(has_stepped_down).await;

@@ -19,8 +19,8 @@ use crate::gossip::FrameRules;
 use crate::gossip_reader::GossipReader;
 use crate::hung_disk;
 use crate::links::Links;
-use crate::membership::{MembershipUpdate, Membership, MembershipInputs};
-use crate::peer_set::{MAX_FULL_MESH_NODES, TopologyNode, PeerSet};
+use crate::membership::{Membership, MembershipInputs, MembershipUpdate};
+use crate::peer_set::{MAX_FULL_MESH_NODES, PeerSet, TopologyNode};
 use crate::seeds::Seeds;
 use crate::storage::offload;
 use crate::store::Store;
@@ -129,7 +129,10 @@ impl Driver {
             .map_or(0, |local_generation| local_generation.report.generation);
         match offload(move || store.raise_generation(newer_generation)).await {
             Some(Err(error)) => ClusterError::Store(error),
-            Some(Ok(())) | None => ClusterError::NewerGeneration { found: newer_generation, own: local_generation },
+            Some(Ok(())) | None => ClusterError::NewerGeneration {
+                found: newer_generation,
+                own: local_generation,
+            },
         }
     }
 
@@ -165,7 +168,9 @@ impl Driver {
     /// Waits for related changes to arrive, and until `debounce` per member has passed since the last refresh.
     async fn coalesce(&self, debounce: Duration) {
         let members = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
-        let debounce = debounce.saturating_mul(members).min(self.gossip_interval / 2);
+        let debounce = debounce
+            .saturating_mul(members)
+            .min(self.gossip_interval / 2);
         let debounce = debounce.saturating_sub(self.refreshed_at.elapsed());
         let window = COALESCE_WINDOW + COALESCE_WINDOW_PER_NODE.saturating_mul(members);
         tokio::time::sleep(window.max(debounce)).await;
@@ -256,7 +261,8 @@ impl Driver {
             .with_chitchat(|chitchat| reader.read(chitchat, &local_id, &HashSet::new()))
             .await;
         self.view.send_if_modified(|current| {
-            let leadership = hung_disk::leadership_status(&gossip_state, &local_id, current.leadership.term);
+            let leadership =
+                hung_disk::leadership_status(&gossip_state, &local_id, current.leadership.term);
             if current.leadership == leadership {
                 return false;
             }
@@ -274,9 +280,12 @@ impl Driver {
             can_lead: member.liveness.is_live() && member.report.unfit.is_none(),
         };
         let others: Vec<_> = view.others().map(to_node).collect();
-        let peers = view.local_member().map(to_node).map_or(PeerSet::All, |local_node| {
-            PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
-        });
+        let peers = view
+            .local_member()
+            .map(to_node)
+            .map_or(PeerSet::All, |local_node| {
+                PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
+            });
         let is_large = others.len() >= MAX_FULL_MESH_NODES;
         let directory = others
             .iter()
@@ -294,7 +303,9 @@ impl Driver {
             .iter()
             .filter(|address| {
                 // An address that belongs to no member is a seed that has not been reached yet.
-                peers.contains(**address) || !members.contains(*address) || reported_gone.contains(*address)
+                peers.contains(**address)
+                    || !members.contains(*address)
+                    || reported_gone.contains(*address)
             })
             .copied()
             .collect();

@@ -55,16 +55,21 @@ pub async fn find_duplicate_node(
 ) -> Option<SocketAddr> {
     let contents = std::fs::read_to_string(file).unwrap_or_default();
     let previous = contents.lines().filter_map(|line| line.parse().ok());
-    let previous: Vec<SocketAddr> = previous.filter(|address| *address != local_address).collect();
+    let previous: Vec<SocketAddr> = previous
+        .filter(|address| *address != local_address)
+        .collect();
     let resolved = join_all(seeds.iter().map(|seed| async move {
         let lookup = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::lookup_host(seed)).await;
         lookup.ok()?.ok().map(Vec::from_iter)
     }));
     let resolved = resolved.await.into_iter().flatten().flatten();
     let candidates: BTreeSet<_> = resolved.chain(previous.iter().copied()).collect();
-    let probes = candidates.into_iter().filter(|address| *address != local_address);
+    let probes = candidates
+        .into_iter()
+        .filter(|address| *address != local_address);
     let probes = probes.map(|address| async move {
-        let is_duplicate = tokio::time::timeout(PROBE_TIMEOUT, probe(credentials, local_address, address));
+        let is_duplicate =
+            tokio::time::timeout(PROBE_TIMEOUT, probe(credentials, local_address, address));
         is_duplicate.await.unwrap_or_default().then_some(address)
     });
     let duplicate = join_all(probes).await.into_iter().flatten().next();
@@ -82,7 +87,11 @@ pub async fn find_duplicate_node(
 }
 
 /// Returns whether a node with this node's identity responds at `address`. If so, sends it `local_address`.
-async fn probe(credentials: &Arc<Credentials>, local_address: SocketAddr, address: SocketAddr) -> bool {
+async fn probe(
+    credentials: &Arc<Credentials>,
+    local_address: SocketAddr,
+    address: SocketAddr,
+) -> bool {
     let connected = connect(credentials, &address.to_string(), ExpectedPeer::AnyNode).await;
     let Ok(connection) = connected else {
         return false;

@@ -8,8 +8,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use hafleet_model::report::{
-    ApplyState, CertificateState, ChangeReport, DataPlane, EndpointsState, VipOwnership, NodeCondition,
-    NodeReport, LocalConfiguration, ElasticIpPlacement, CrashLoop, DegradedBackends, CertificateWarnings,
+    ApplyState, CertificateState, CertificateWarnings, ChangeReport, CrashLoop, DataPlane,
+    DegradedBackends, ElasticIpPlacement, EndpointsState, LocalConfiguration, NodeCondition,
+    NodeReport, VipOwnership,
 };
 use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
@@ -38,6 +39,7 @@ const UNFIT: &str = "unfit";
 const ACCESS: &str = "access";
 const SETTLING: &str = "settling";
 const NEW: &str = "new";
+const STOPPING: &str = "stopping";
 const ORIGIN: &str = "origin";
 const CLAIM: &str = "claim";
 const APPLY: &str = "apply";
@@ -131,6 +133,7 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
         access: None,
         is_settling: false,
         is_new: false,
+        is_stopping: false,
         origin: None,
         knows_origins: false,
         knows_issuers: false,
@@ -172,7 +175,10 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
-    let own_configuration = report.own_configuration.as_ref().map(truncate_own_configuration);
+    let own_configuration = report
+        .own_configuration
+        .as_ref()
+        .map(truncate_own_configuration);
     let served = json_to_fit(&report.served, CertificateWarnings::drop_last);
     let paces = json_to_fit(&report.paces, |paces| paces.pop().is_some());
     let required = [
@@ -186,7 +192,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (CLOCK, json(&report.clock)),
         (MACHINE, json(&limit_addresses(&report.machine))),
         (MOVING, json_to_fit(&report.moving, shorten_vips)),
-        (ELASTIC_IPS, json_to_fit(&report.elastic_ips, shorten_elastic_ips)),
+        (
+            ELASTIC_IPS,
+            json_to_fit(&report.elastic_ips, shorten_elastic_ips),
+        ),
         (APPLY, json(&truncate_apply(&report.apply))),
         (OWN_CONFIGURATION, json(&own_configuration)),
         (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
@@ -203,10 +212,14 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (INSTANCE, report.instance.as_ref().map(ToString::to_string)),
         (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
         (UNFIT, report.unfit.as_deref().map(truncate)),
-        (UNSENT_FIGURES, report.unsent_figures.as_deref().map(truncate)),
+        (
+            UNSENT_FIGURES,
+            report.unsent_figures.as_deref().map(truncate),
+        ),
         (UNSENT_TRACES, report.unsent_traces.as_deref().map(truncate)),
         (SETTLING, report.is_settling.then(|| "yes".to_owned())),
         (NEW, report.is_new.then(|| "yes".to_owned())),
+        (STOPPING, report.is_stopping.then(|| "yes".to_owned())),
         (ISSUERS, report.knows_issuers.then(|| "yes".to_owned())),
         (FILES, report.knows_files.then(|| "yes".to_owned())),
         (CLAIM, report.claim.map(|term| term.to_string())),
@@ -280,6 +293,7 @@ pub(crate) fn from_gossip<'a>(
             INSTANCE => report.instance = parse_optional(key, value)?,
             SETTLING => report.is_settling = !value.is_empty(),
             NEW => report.is_new = !value.is_empty(),
+            STOPPING => report.is_stopping = !value.is_empty(),
             ISSUERS => report.knows_issuers = !value.is_empty(),
             FILES => report.knows_files = !value.is_empty(),
             ORIGIN => {
@@ -327,7 +341,8 @@ pub(crate) fn from_gossip<'a>(
             _ => {
                 if let Some(kind) = kind_after(HELD, key) {
                     report.held.insert(kind, parse_revision_id(key, value)?);
-                } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), non_empty(value)) {
+                } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), non_empty(value))
+                {
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
             }
@@ -349,7 +364,9 @@ pub(crate) fn is_urgent(
     before: &BTreeMap<String, String>,
     after: &BTreeMap<String, String>,
 ) -> bool {
-    URGENT_KEYS.iter().any(|key| before.get(*key) != after.get(*key))
+    URGENT_KEYS
+        .iter()
+        .any(|key| before.get(*key) != after.get(*key))
 }
 
 /// Encodes as many backends as fit in one value, and counts the rest.
@@ -377,7 +394,10 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
     }
-    let reasons = analysis.conclusion.iter_mut().map(|conclusion| &mut conclusion.reason);
+    let reasons = analysis
+        .conclusion
+        .iter_mut()
+        .map(|conclusion| &mut conclusion.reason);
     let texts = (analysis.alarms.iter_mut())
         .flat_map(|alarm| alarm.names.iter_mut().chain([&mut alarm.description]));
     let longest = reasons.chain(texts).max_by_key(|text| text.len());
@@ -387,7 +407,9 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
 /// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
 fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
     let mut assignments = vips.values_mut().flatten();
-    let longest = assignments.by_ref().max_by_key(|assignment| assignment.cause.len());
+    let longest = assignments
+        .by_ref()
+        .max_by_key(|assignment| assignment.cause.len());
     longest.is_some_and(|assignment| !std::mem::take(&mut assignment.cause).is_empty())
 }
 
@@ -396,26 +418,37 @@ fn shorten_elastic_ips(elastic_ips: &mut BTreeMap<Ipv4Addr, ElasticIpPlacement>)
     let longest = elastic_ips
         .values_mut()
         .max_by_key(|placement| placement.cause.len());
-    let is_shorter = longest.is_some_and(|placement| !std::mem::take(&mut placement.cause).is_empty());
+    let is_shorter =
+        longest.is_some_and(|placement| !std::mem::take(&mut placement.cause).is_empty());
     is_shorter || elastic_ips.pop_last().is_some()
 }
 
 fn limit_addresses(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
-    addresses.iter().copied().take(MAX_MACHINE_ADDRESSES).collect()
+    addresses
+        .iter()
+        .copied()
+        .take(MAX_MACHINE_ADDRESSES)
+        .collect()
 }
 
 fn encode_conditions(conditions: &BTreeMap<NodeCondition, String>) -> String {
     // All conditions share one value.
     let budget = MAX_VALUE_LEN / conditions.len().max(1);
-    let limit = budget.saturating_sub(CONDITION_OVERHEAD).min(MAX_CONDITION_LEN);
+    let limit = budget
+        .saturating_sub(CONDITION_OVERHEAD)
+        .min(MAX_CONDITION_LEN);
     let shorten = |message: &String| truncate_to(message, limit);
-    let shortened = conditions.iter().map(|(kind, message)| (kind, shorten(message)));
+    let shortened = conditions
+        .iter()
+        .map(|(kind, message)| (kind, shorten(message)));
     json(&shortened.collect::<BTreeMap<_, _>>())
 }
 
 fn encode_gone(gone: &BTreeMap<NodeId, u64>) -> String {
     let entries = gone.iter().take(MAX_GONE);
-    let entries: Vec<_> = entries.map(|(id, generation)| format!("{id}/{generation}")).collect();
+    let entries: Vec<_> = entries
+        .map(|(id, generation)| format!("{id}/{generation}"))
+        .collect();
     entries.join(",")
 }
 
@@ -463,7 +496,9 @@ where
 }
 
 fn parse_optional_text(key: &str, value: &str) -> Result<Option<String>, FactsError> {
-    non_empty(value).map(|value| parse_text(key, value)).transpose()
+    non_empty(value)
+        .map(|value| parse_text(key, value))
+        .transpose()
 }
 
 fn parse_revision_id(key: &str, value: &str) -> Result<RevisionId, FactsError> {

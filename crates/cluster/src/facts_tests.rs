@@ -1,8 +1,8 @@
 //! Tests of the gossip encoding of node reports.
 
 use hafleet_model::report::{
-    TrafficFailures, BackendPerformance, DegradedBackend, ApplyMethod, ClockOffset, ExpiringCertificate, UncoveredHosts,
-    StallReason, CanaryState, ProxyFailures,
+    ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,
+    ExpiringCertificate, ProxyFailures, StallReason, TrafficFailures, UncoveredHosts,
 };
 use hafleet_model::spec::{MovingAddress, NodeAddress};
 use hafleet_model::{FleetId, Revision};
@@ -42,6 +42,7 @@ fn full_facts() -> Facts {
         unfit: Some("no credentials".into()),
         is_settling: true,
         is_new: true,
+        is_stopping: true,
         access: Some(BTreeMap::from([("0123456789abcdef".to_owned(), false)])),
         origin: Some(FleetId::generate(3, 9)),
         knows_origins: true,
@@ -205,14 +206,17 @@ fn values_stay_within_the_size_limit() {
     let mut facts = full_facts();
     let report = Arc::make_mut(&mut facts.report);
     report.unfit = Some("\"\\\u{1}ü".repeat(4000));
-    let long_addresses = (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
+    let long_addresses =
+        (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
     report.machine = long_addresses.collect();
     let assignment = VipOwnership {
         since_ms: 9_999_999_999_999,
         cause: "\u{1}".repeat(40),
     };
     let vips = report.machine.iter().take(MovingAddress::MAX_VIPS);
-    report.moving = vips.map(|address| (*address, Some(assignment.clone()))).collect();
+    report.moving = vips
+        .map(|address| (*address, Some(assignment.clone())))
+        .collect();
     for condition in [
         NodeCondition::Disk,
         NodeCondition::Address,

@@ -69,7 +69,10 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
                 false => OriginDecision::Switch(Some(majority_origin)),
             };
         }
-        let allies = self.peers.iter().filter(|other| other.origin == Some(local_origin));
+        let allies = self
+            .peers
+            .iter()
+            .filter(|other| other.origin == Some(local_origin));
         if self.is_majority(allies.count() + 1) {
             return OriginDecision::Keep;
         }
@@ -98,15 +101,13 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
                 && (peer.origin == self.spec_origin
                     || (self.local.spec.is_some() && peer.spec == self.local.spec))
         };
-        if let Some(origin) = self
-            .peers
-            .iter()
-            .find(agrees)
-            .and_then(|peer| peer.origin)
-        {
+        if let Some(origin) = self.peers.iter().find(agrees).and_then(|peer| peer.origin) {
             return OriginDecision::Adopt(origin);
         }
-        let Some(origin) = self.majority_origin().or_else(|| self.highest_peer_origin()) else {
+        let Some(origin) = self
+            .majority_origin()
+            .or_else(|| self.highest_peer_origin())
+        else {
             return OriginDecision::Keep;
         };
         let Some(local_spec) = self.local.spec else {
@@ -117,11 +118,10 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
         };
         // If peers hold a newer spec, repair fetches it, and its ancestry shows whether it descends from the local
         // spec. That does not apply if the local spec carries a different identity that was never committed.
-        let holders = self
-            .peers
-            .iter()
-            .filter(|peer| peer.origin == Some(origin));
-        let is_behind = holders.filter_map(|peer| peer.spec).any(|spec| spec > local_spec);
+        let holders = self.peers.iter().filter(|peer| peer.origin == Some(origin));
+        let is_behind = holders
+            .filter_map(|peer| peer.spec)
+            .any(|spec| spec > local_spec);
         match is_behind && self.spec_origin.is_none() {
             true => OriginDecision::Keep,
             false => OriginDecision::Switch(Some(origin)),
@@ -166,7 +166,12 @@ mod tests {
 
     /// Returns the decision of a node with the given spec `history` and live `peers`, in a fleet of `member_count`
     /// nodes.
-    fn decide(local: NodeOrigin, history: &[Option<RevisionId>], peers: &[NodeOrigin], member_count: usize) -> OriginDecision {
+    fn decide(
+        local: NodeOrigin,
+        history: &[Option<RevisionId>],
+        peers: &[NodeOrigin],
+        member_count: usize,
+    ) -> OriginDecision {
         let inputs = OriginInputs {
             local,
             spec_origin: None,
@@ -184,7 +189,10 @@ mod tests {
         let standalone = node(Some(b), spec(3, 3));
         let decision = decide(standalone, &[], &[fleet, fleet, fleet], 4);
         assert_eq!(decision, OriginDecision::Switch(Some(a)));
-        assert_eq!(decide(fleet, &[], &[fleet, fleet, standalone], 4), OriginDecision::Keep);
+        assert_eq!(
+            decide(fleet, &[], &[fleet, fleet, standalone], 4),
+            OriginDecision::Keep
+        );
         // Two of the fleet's nodes are down and may return.
         assert_eq!(decide(fleet, &[], &[standalone], 4), OriginDecision::Keep);
         assert_eq!(decide(standalone, &[], &[fleet], 4), OriginDecision::Keep);
@@ -198,7 +206,10 @@ mod tests {
             decide(lower, &[], &[lower, higher, higher], 4),
             OriginDecision::Switch(Some(b))
         );
-        assert_eq!(decide(higher, &[], &[higher, lower, lower], 4), OriginDecision::Keep);
+        assert_eq!(
+            decide(higher, &[], &[higher, lower, lower], 4),
+            OriginDecision::Keep
+        );
         assert_eq!(
             decide(lower, &[], &[higher, higher], 5),
             OriginDecision::Keep,
@@ -211,16 +222,25 @@ mod tests {
         let (a, _) = two_origins();
         let with_origin = node(Some(a), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
-        assert_eq!(decide(up_to_date, &[], &[with_origin], 3), OriginDecision::Adopt(a));
+        assert_eq!(
+            decide(up_to_date, &[], &[with_origin], 3),
+            OriginDecision::Adopt(a)
+        );
         let behind = node(None, spec(1, 4));
-        assert_eq!(decide(behind, &[], &[with_origin, with_origin], 3), OriginDecision::Keep);
+        assert_eq!(
+            decide(behind, &[], &[with_origin, with_origin], 3),
+            OriginDecision::Keep
+        );
         let empty = node(None, None);
         assert_eq!(
             decide(empty, &[], &[with_origin], 3),
             OriginDecision::Keep,
             "a single peer is not enough evidence"
         );
-        assert_eq!(decide(empty, &[], &[with_origin, with_origin], 3), OriginDecision::Adopt(a));
+        assert_eq!(
+            decide(empty, &[], &[with_origin, with_origin], 3),
+            OriginDecision::Adopt(a)
+        );
         let diverged = node(None, spec(3, 3));
         assert_eq!(
             decide(diverged, &[], &[with_origin, with_origin], 3),
@@ -234,10 +254,19 @@ mod tests {
         let local = node(Some(a), spec(1, 5));
         let history = [spec(1, 4), spec(1, 5)];
         let lagging = node(None, spec(1, 4));
-        assert_eq!(decide(local, &history, &[lagging, lagging], 3), OriginDecision::Keep);
+        assert_eq!(
+            decide(local, &history, &[lagging, lagging], 3),
+            OriginDecision::Keep
+        );
         let unrelated = node(None, spec(7, 1));
-        assert_eq!(decide(local, &history, &[unrelated, unrelated], 3), OriginDecision::Switch(None));
-        assert_eq!(decide(local, &history, &[node(None, None); 2], 3), OriginDecision::Keep);
+        assert_eq!(
+            decide(local, &history, &[unrelated, unrelated], 3),
+            OriginDecision::Switch(None)
+        );
+        assert_eq!(
+            decide(local, &history, &[node(None, None); 2], 3),
+            OriginDecision::Keep
+        );
     }
 
     #[test]
@@ -269,6 +298,9 @@ mod tests {
         );
         // A majority holds the same spec, but no node has recorded its identity as committed yet.
         let same = node(None, spec(1, 1));
-        assert_eq!(decide_for(Some(a), spec(1, 1), &[same, later], 3), OriginDecision::Keep);
+        assert_eq!(
+            decide_for(Some(a), spec(1, 1), &[same, later], 3),
+            OriginDecision::Keep
+        );
     }
 }

@@ -75,7 +75,10 @@ impl GossipReader {
                 continue;
             };
             if live.contains(id) {
-                let gone = facts.gone.iter().map(|(id, generation)| (id.clone(), *generation));
+                let gone = facts
+                    .gone
+                    .iter()
+                    .map(|(id, generation)| (id.clone(), *generation));
                 self.gone.extend(gone);
             }
             snapshot.add(GossipNode {

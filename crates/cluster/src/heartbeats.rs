@@ -36,9 +36,9 @@ impl HeartbeatMonitor {
 
     /// Records that this node is running. After a local stall, all timers restart so that peers do not appear silent.
     pub(crate) fn record_activity(&mut self, now: Instant) {
-        let gap = self
-            .active_at
-            .map_or(Duration::ZERO, |active_at| now.saturating_duration_since(active_at));
+        let gap = self.active_at.map_or(Duration::ZERO, |active_at| {
+            now.saturating_duration_since(active_at)
+        });
         self.active_at = Some(now);
         if gap > self.interval {
             self.last_heartbeats.clear();
@@ -55,7 +55,11 @@ impl HeartbeatMonitor {
         }
     }
 
-    fn record<'a>(&mut self, heartbeats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>, now: Instant) {
+    fn record<'a>(
+        &mut self,
+        heartbeats: impl Iterator<Item = (&'a ChitchatId, Heartbeat)>,
+        now: Instant,
+    ) {
         self.record_activity(now);
         for (id, heartbeat) in heartbeats {
             match self.last_heartbeats.get_mut(id) {
@@ -74,9 +78,11 @@ impl HeartbeatMonitor {
     }
 
     fn silence(&self, id: &ChitchatId, now: Instant) -> Duration {
-        self.last_heartbeats.get(id).map_or(Duration::ZERO, |(_, since)| {
-            now.saturating_duration_since(*since)
-        })
+        self.last_heartbeats
+            .get(id)
+            .map_or(Duration::ZERO, |(_, since)| {
+                now.saturating_duration_since(*since)
+            })
     }
 
     /// Returns whether `id` is both silent and among the `unreachable` addresses.
@@ -112,7 +118,13 @@ mod tests {
 
         /// Records the same heartbeat every 250 ms from `from_ms` to `to_ms`, and returns whether the peer is then
         /// considered dead.
-        fn is_dead_after(&mut self, from_ms: u64, to_ms: u64, heartbeat: Heartbeat, is_reachable: bool) -> bool {
+        fn is_dead_after(
+            &mut self,
+            from_ms: u64,
+            to_ms: u64,
+            heartbeat: Heartbeat,
+            is_reachable: bool,
+        ) -> bool {
             let address = "10.0.0.1:1".parse().unwrap();
             let id = ChitchatId::new("a", 1, address);
             let unreachable = HashSet::from_iter((!is_reachable).then_some(address));

@@ -54,14 +54,15 @@ pub enum AncestryError {
     SequenceZero,
     /// The revision with sequence number 1 has a parent.
     #[error("{first} is the first revision of its history, but has a parent")]
-    RootHasParent {
-        first: RevisionId,
-    },
+    RootHasParent { first: RevisionId },
 }
 
 /// Checks that `ancestry` (newest first) is valid for a revision: at each step the sequence number decreases by one and
 /// the term does not increase.
-pub fn check_ancestry(revision_id: RevisionId, ancestry: &[RevisionId]) -> Result<(), AncestryError> {
+pub fn check_ancestry(
+    revision_id: RevisionId,
+    ancestry: &[RevisionId],
+) -> Result<(), AncestryError> {
     if revision_id.revision.sequence == 0 {
         return Err(AncestryError::SequenceZero);
     }
@@ -70,11 +71,15 @@ pub fn check_ancestry(revision_id: RevisionId, ancestry: &[RevisionId]) -> Resul
         if child.revision.sequence == 1 {
             return Err(AncestryError::RootHasParent { first: child });
         }
-        let is_valid_parent = parent.revision.sequence.checked_add(1) == Some(child.revision.sequence)
+        let is_valid_parent = parent.revision.sequence.checked_add(1)
+            == Some(child.revision.sequence)
             && parent.revision.sequence > 0
             && parent.revision.term <= child.revision.term;
         if !is_valid_parent {
-            return Err(AncestryError::OutOfOrder { earlier: parent, later: child });
+            return Err(AncestryError::OutOfOrder {
+                earlier: parent,
+                later: child,
+            });
         }
         child = parent;
     }
@@ -104,7 +109,12 @@ impl History {
         let ancestors = self
             .position(revision_id)
             .and_then(|position| self.revision_ids.get(..position));
-        ancestors.unwrap_or_default().iter().rev().copied().collect()
+        ancestors
+            .unwrap_or_default()
+            .iter()
+            .rev()
+            .copied()
+            .collect()
     }
 
     /// Classifies `incoming`. Its `ancestry` is ordered newest first, and must have passed [`check_ancestry`].
@@ -128,14 +138,20 @@ impl History {
     }
 
     fn classify_newer(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
-        let common = ancestry.iter().position(|revision_id| self.contains(*revision_id));
+        let common = ancestry
+            .iter()
+            .position(|revision_id| self.contains(*revision_id));
         if let Some(common) = common {
             let base = ancestry
                 .get(common)
                 .and_then(|revision_id| self.position(*revision_id))
                 .unwrap_or_default();
             let between = oldest_first(ancestry.get(..common).unwrap_or_default());
-            let lost = self.revision_ids.get(base + 1..).unwrap_or_default().to_vec();
+            let lost = self
+                .revision_ids
+                .get(base + 1..)
+                .unwrap_or_default()
+                .to_vec();
             return Classification::Adopt(Adoption { between, lost });
         }
         let oldest = ancestry.last().copied().unwrap_or(incoming);
@@ -162,7 +178,8 @@ impl History {
 
     /// Applies the adoption that [`History::classify`] returned for `incoming`.
     pub fn adopt(&mut self, incoming: RevisionId, adoption: &Adoption) {
-        self.revision_ids.retain(|revision_id| !adoption.lost.contains(revision_id));
+        self.revision_ids
+            .retain(|revision_id| !adoption.lost.contains(revision_id));
         self.revision_ids.extend(&adoption.between);
         self.revision_ids.push(incoming);
     }
@@ -175,7 +192,8 @@ impl History {
 
     /// Returns whether the history has a different digest under the same revision number.
     pub fn diverges(&self, revision_id: RevisionId) -> bool {
-        let is_divergent = |local: &RevisionId| local.revision == revision_id.revision && *local != revision_id;
+        let is_divergent =
+            |local: &RevisionId| local.revision == revision_id.revision && *local != revision_id;
         self.revision_ids.iter().any(is_divergent)
     }
 
@@ -189,9 +207,9 @@ impl History {
 
     /// Returns whether an older revision falls within the retained range, so that its absence proves a fork.
     fn covers(&self, revision_id: RevisionId) -> bool {
-        self.revision_ids
-            .first()
-            .is_some_and(|first| first.revision.sequence == 1 || revision_id.revision > first.revision)
+        self.revision_ids.first().is_some_and(|first| {
+            first.revision.sequence == 1 || revision_id.revision > first.revision
+        })
     }
 }
 

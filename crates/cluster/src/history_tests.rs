@@ -106,7 +106,10 @@ fn greater_digest_wins_at_the_head() {
 fn divergent_older_revision_is_not_adopted() {
     let local = history(&[id(1, 1), id(1, 2)]);
     for body in ["one", "other"] {
-        assert_eq!(local.classify(id_with_body(1, 1, body), &[]), Classification::Divergent);
+        assert_eq!(
+            local.classify(id_with_body(1, 1, body), &[]),
+            Classification::Divergent
+        );
     }
 }
 
@@ -142,7 +145,11 @@ fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
         let (term, sequence) = path.last().map_or((1, 0), |last| {
             (last.revision.term.0, last.revision.sequence)
         });
-        path.push(id_with_body(term + term_increment, sequence + 1, &number.to_string()));
+        path.push(id_with_body(
+            term + term_increment,
+            sequence + 1,
+            &number.to_string(),
+        ));
         paths.push(path);
     }
     paths.into_iter().skip(1).collect()

@@ -32,10 +32,16 @@ pub fn degraded_facts(last_facts: &Facts) -> Facts {
 
 /// Returns the leadership status in the meantime, which follows any leader seen in gossip. `term` is the last known
 /// term.
-pub fn leadership_status(gossip_state: &GossipState, local_id: &NodeId, term: Term) -> LeadershipStatus {
+pub fn leadership_status(
+    gossip_state: &GossipState,
+    local_id: &NodeId,
+    term: Term,
+) -> LeadershipStatus {
     let reason = REASON.to_owned();
-    let role = gossip_state.leader().map_or(Role::Unfit { reason }, |(id, term)| {
-        Role::Follower(id.clone(), term)
-    });
+    let role = gossip_state
+        .leader()
+        .map_or(Role::Unfit { reason }, |(id, term)| {
+            Role::Follower(id.clone(), term)
+        });
     LeadershipStatus::from_role(&role, local_id, term)
 }

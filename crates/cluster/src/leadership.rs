@@ -79,13 +79,9 @@ pub enum Role {
     /// The given node leads the given term.
     Follower(NodeId, Term),
     /// No leader is known yet.
-    Settling {
-        reason: &'static str,
-    },
+    Settling { reason: &'static str },
     /// No leader is known, and this node is ineligible.
-    Unfit {
-        reason: String,
-    },
+    Unfit { reason: String },
 }
 
 /// The action that the caller must take after an election step.
@@ -197,28 +193,44 @@ impl Leadership {
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
-        elected
-            .filter(|term| *term == observation.highest_term && claimant.is_none_or(|(claimed_term, _)| claimed_term < term))
+        elected.filter(|term| {
+            *term == observation.highest_term
+                && claimant.is_none_or(|(claimed_term, _)| claimed_term < term)
+        })
     }
 
     /// Returns whether to start a succession attempt because no leader is reachable.
     ///
     /// The caller must call this after each [`Leadership::observe`], and pass the attempt's result to
     /// [`Leadership::on_succession_finished`].
-    pub(crate) fn should_start_succession(&mut self, now: Instant, observation: &Observation) -> bool {
-        let can_lead = self.claim.is_none() && observation.unfit.is_none() && self.stale_until.is_none();
-        if !can_lead || self.last_leader.is_none() || responsive_leader(&observation.peers).is_some() {
+    pub(crate) fn should_start_succession(
+        &mut self,
+        now: Instant,
+        observation: &Observation,
+    ) -> bool {
+        let can_lead =
+            self.claim.is_none() && observation.unfit.is_none() && self.stale_until.is_none();
+        if !can_lead
+            || self.last_leader.is_none()
+            || responsive_leader(&observation.peers).is_some()
+        {
             self.succession_timer.reset();
             return false;
         }
         let peers = observation.peers.iter();
-        let nodes_ahead = peers.filter(|peer| peer.is_responsive && peer.is_eligible && peer.id < self.local_id);
+        let nodes_ahead =
+            peers.filter(|peer| peer.is_responsive && peer.is_eligible && peer.id < self.local_id);
         let nodes_ahead = u32::try_from(nodes_ahead.count()).unwrap_or(u32::MAX);
-        self.succession_timer.should_start(now, nodes_ahead, &self.timing)
+        self.succession_timer
+            .should_start(now, nodes_ahead, &self.timing)
     }
 
     /// Records the result of a succession attempt, and returns the delay before the next election step.
-    pub(crate) fn on_succession_finished(&mut self, now: Instant, elected: Option<Term>) -> Duration {
+    pub(crate) fn on_succession_finished(
+        &mut self,
+        now: Instant,
+        elected: Option<Term>,
+    ) -> Duration {
         let backoff = self.succession_timer.on_attempt_finished(now, &self.timing);
         self.elected = elected;
         elected.map_or(backoff, |_| Duration::ZERO)
@@ -295,7 +307,12 @@ impl Leadership {
         }
     }
 
-    fn step_with_claim(&mut self, term: Term, claimant: Option<(Term, NodeId)>, observation: &Observation) -> Decision {
+    fn step_with_claim(
+        &mut self,
+        term: Term,
+        claimant: Option<(Term, NodeId)>,
+        observation: &Observation,
+    ) -> Decision {
         if let Some((rival_term, id)) = claimant
             && (rival_term > term || (rival_term == term && id < self.local_id))
         {
@@ -341,10 +358,12 @@ impl Leadership {
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
         let skip_settling = was_settled && !observation.have_all_responded;
         let contenders = observation.peers.iter().filter(|peer| {
-            peer.presence == Presence::Live && peer.is_eligible && !(skip_settling && peer.is_settling)
+            peer.presence == Presence::Live
+                && peer.is_eligible
+                && !(skip_settling && peer.is_settling)
         });
-        let nodes_ahead =
-            u32::try_from(contenders.filter(|peer| peer.id < self.local_id).count()).unwrap_or(u32::MAX);
+        let nodes_ahead = u32::try_from(contenders.filter(|peer| peer.id < self.local_id).count())
+            .unwrap_or(u32::MAX);
         if now < due + self.timing.fast_election_delay.saturating_mul(nodes_ahead) {
             self.role = Role::Settling {
                 reason: "waiting for a node with a lower ID to claim leadership",
@@ -369,7 +388,8 @@ impl Leadership {
         };
         // An old connection failure says little about the present, so the vacancy must also last for half the delay.
         let unreachable_delay = self.timing.unreachable_election_delay;
-        let sooner = (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
+        let sooner =
+            (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
         match sooner < due {
             true => (
                 sooner,
@@ -382,19 +402,29 @@ impl Leadership {
     /// Returns the time since which the last leader has been unreachable, if a connected majority has no heartbeats
     /// from it either.
     fn leader_unreachable_since(&self, now: Instant, observation: &Observation) -> Option<Instant> {
-        if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected {
+        if self.stale_until.is_some() || now < self.settled_at || !observation.is_majority_connected
+        {
             return None;
         }
         let last_leader = self.last_leader.as_ref()?;
-        let last_leader = observation.peers.iter().find(|peer| peer.id == *last_leader)?;
-        last_leader.unreachable_since
+        let last_leader = observation
+            .peers
+            .iter()
+            .find(|peer| peer.id == *last_leader)?;
+        last_leader
+            .unreachable_since
             .filter(|_| last_leader.presence == Presence::Silent)
     }
 
     /// Returns how long leadership must be vacant regardless of connection failures, and the reason for waiting.
     fn vacancy_delay(&self, now: Instant, observation: &Observation) -> (Duration, &'static str) {
         let last_leader = self.last_leader.as_ref();
-        let last_leader = last_leader.and_then(|last_leader| observation.peers.iter().find(|peer| peer.id == *last_leader));
+        let last_leader = last_leader.and_then(|last_leader| {
+            observation
+                .peers
+                .iter()
+                .find(|peer| peer.id == *last_leader)
+        });
         if self.stale_until.is_some() {
             return (
                 self.timing.election_delay,
@@ -407,15 +437,17 @@ impl Leadership {
                 "all nodes have responded and none is the leader; electing a leader",
             );
         }
-        if last_leader.is_some_and(|last_leader| last_leader.presence != Presence::Live) && now < self.settled_at {
+        if last_leader.is_some_and(|last_leader| last_leader.presence != Presence::Live)
+            && now < self.settled_at
+        {
             return (
                 self.timing.election_delay,
                 "this agent has not been up for long enough to replace the leader",
             );
         }
-        if last_leader
-            .is_some_and(|last_leader| last_leader.presence == Presence::Gone || last_leader.presence == Presence::Live)
-        {
+        if last_leader.is_some_and(|last_leader| {
+            last_leader.presence == Presence::Gone || last_leader.presence == Presence::Live
+        }) {
             // The leader has either exited or stepped down, so it cannot merely be slow.
             return (
                 self.timing.fast_election_delay,

@@ -55,7 +55,9 @@ impl Fixture {
             .observation
             .highest_term
             .max(candidate.claim.unwrap_or_default());
-        self.observation.peers.retain(|other| other.id != candidate.id);
+        self.observation
+            .peers
+            .retain(|other| other.id != candidate.id);
         self.observation.peers.push(candidate);
     }
 
@@ -330,16 +332,22 @@ fn unpersisted_claim_is_retried() {
     let mut fixture = Fixture::new("a", &[]);
     fixture.observation.have_all_responded = true;
     fixture.now += Duration::from_millis(900);
-    fixture.leadership.observe(fixture.now, &fixture.observation);
+    fixture
+        .leadership
+        .observe(fixture.now, &fixture.observation);
     fixture.now += Duration::from_millis(900);
     assert_eq!(
-        fixture.leadership.observe(fixture.now, &fixture.observation),
+        fixture
+            .leadership
+            .observe(fixture.now, &fixture.observation),
         Decision::Claim(Term(1))
     );
     assert!(!matches!(fixture.leadership.role(), Role::Leader(_)));
     fixture.now += Duration::from_millis(100);
     assert_eq!(
-        fixture.leadership.observe(fixture.now, &fixture.observation),
+        fixture
+            .leadership
+            .observe(fixture.now, &fixture.observation),
         Decision::Claim(Term(1))
     );
 }
@@ -498,7 +506,11 @@ fn with_unresponsive_leader(presence: Presence) -> Fixture {
     let mut fixture = Fixture::new("b", &["c"]);
     fixture.set_peer(peer("a", Presence::Live, Some(3)));
     assert_eq!(fixture.run_until(30_000), None);
-    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    assert!(
+        !fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
     fixture.set_peer(Candidate {
         is_responsive: false,
         ..peer("a", presence, Some(3))
@@ -511,9 +523,20 @@ fn succession_starts_immediately_and_claims_the_promised_term() {
     for presence in [Presence::Gone, Presence::Live] {
         let mut fixture = with_unresponsive_leader(presence);
         assert_eq!(fixture.step(), Decision::NoChange);
-        assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
-        assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation), "one attempt at a time");
-        let delay = fixture.leadership.on_succession_finished(fixture.now, Some(Term(4)));
+        assert!(
+            fixture
+                .leadership
+                .should_start_succession(fixture.now, &fixture.observation)
+        );
+        assert!(
+            !fixture
+                .leadership
+                .should_start_succession(fixture.now, &fixture.observation),
+            "one attempt at a time"
+        );
+        let delay = fixture
+            .leadership
+            .on_succession_finished(fixture.now, Some(Term(4)));
         assert!(delay.is_zero());
         fixture.observation.highest_term = Term(4);
         assert_eq!(fixture.step(), Decision::Claim(Term(4)));
@@ -524,8 +547,14 @@ fn succession_starts_immediately_and_claims_the_promised_term() {
 fn promised_term_is_discarded_after_a_higher_claim() {
     let mut fixture = with_unresponsive_leader(Presence::Live);
     fixture.step();
-    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
-    fixture.leadership.on_succession_finished(fixture.now, Some(Term(4)));
+    assert!(
+        fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
+    fixture
+        .leadership
+        .on_succession_finished(fixture.now, Some(Term(4)));
     fixture.set_peer(peer("c", Presence::Live, Some(5)));
     assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
@@ -535,9 +564,15 @@ fn promised_term_is_discarded_after_a_higher_claim() {
 fn election_winner_follows_a_leader_that_appeared_meanwhile() {
     let mut fixture = with_unresponsive_leader(Presence::Gone);
     fixture.step();
-    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    assert!(
+        fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
     fixture.set_peer(peer("c", Presence::Live, Some(4)));
-    fixture.leadership.on_succession_finished(fixture.now, Some(Term(5)));
+    fixture
+        .leadership
+        .on_succession_finished(fixture.now, Some(Term(5)));
     fixture.observation.highest_term = Term(5);
     assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
@@ -550,7 +585,10 @@ fn succession_attempts_back_off() {
     for _ in 0..100 {
         fixture.now += Duration::from_millis(100);
         fixture.step();
-        if fixture.leadership.should_start_succession(fixture.now, &fixture.observation) {
+        if fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+        {
             attempts += 1;
             fixture.leadership.on_succession_finished(fixture.now, None);
         }
@@ -563,10 +601,18 @@ fn succession_attempts_are_staggered_by_id() {
     let mut fixture = with_unresponsive_leader(Presence::Gone);
     fixture.set_peer(peer("a0", Presence::Live, None));
     fixture.step();
-    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    assert!(
+        !fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
     fixture.now += Duration::from_millis(250);
     fixture.step();
-    assert!(fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    assert!(
+        fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
 }
 
 #[test]
@@ -574,7 +620,11 @@ fn stalled_node_does_not_start_a_succession() {
     let mut fixture = with_unresponsive_leader(Presence::Live);
     fixture.now += Duration::from_secs(2);
     fixture.step();
-    assert!(!fixture.leadership.should_start_succession(fixture.now, &fixture.observation));
+    assert!(
+        !fixture
+            .leadership
+            .should_start_succession(fixture.now, &fixture.observation)
+    );
 }
 
 #[test]

@@ -50,22 +50,22 @@
 )]
 
 mod absent_node;
-mod startup;
+mod bootstrap;
 mod clock;
 mod cluster;
 mod config;
 mod documents;
 mod driver;
+mod duplicate_node;
 mod exchange;
 mod facts;
 mod fleet_identity;
-mod bootstrap;
 mod gather;
 mod gossip;
 mod gossip_reader;
-mod hung_disk;
 mod heartbeats;
 pub mod history;
+mod hung_disk;
 pub mod leadership;
 mod limits;
 mod links;
@@ -76,12 +76,12 @@ mod repair;
 mod revocation_check;
 mod roster;
 mod seeds;
+mod startup;
 mod storage;
 mod store;
 mod succession;
 mod terms;
 mod throttle;
-mod duplicate_node;
 pub mod view;
 mod vote;
 mod write;
@@ -92,18 +92,20 @@ mod write;
 /// return. This crate's tasks drive the same code.
 pub mod machines {
     pub use crate::clock::Clock;
-    pub use crate::documents::{AdoptError, Documents, GatherOutcome, AdoptOutcome};
-    pub use crate::exchange::handlers::{self, HandlerError};
+    pub use crate::documents::{AdoptError, AdoptOutcome, Documents, GatherOutcome};
     pub use crate::exchange::client::{PeerCallError, PushOutcome};
+    pub use crate::exchange::handlers::{self, HandlerError};
     pub use crate::facts::{Facts, blank_report};
     pub use crate::gather::{GatherError, rules as gather};
     pub use crate::links::LinkStatus;
-    pub use crate::membership::{MembershipUpdate, Membership, MembershipConfig, LocalReport, MembershipInputs};
+    pub use crate::membership::{
+        LocalReport, Membership, MembershipConfig, MembershipInputs, MembershipUpdate,
+    };
     pub use crate::repair::{RepairError, rules as repair};
     pub use crate::roster::{GossipNode, GossipState};
     pub use crate::seeds::ResolvedSeeds;
     pub use crate::storage::{Promises, Storage};
-    pub use crate::store::{StoreChange, HistoryRecord, KnownMember};
+    pub use crate::store::{HistoryRecord, KnownMember, StoreChange};
     pub use crate::succession::rules as succession;
     pub use crate::terms::{MAX_TERM_STEP, is_far_above};
     pub use crate::vote::TermVote;
@@ -111,18 +113,12 @@ pub mod machines {
 
     /// The behaviour of a node whose disk is unresponsive.
     pub mod hanging {
-        pub use crate::hung_disk::{DISK_TIMEOUT, leadership_status, degraded_facts};
+        pub use crate::hung_disk::{DISK_TIMEOUT, degraded_facts, leadership_status};
     }
 }
 
 /// The generated types and stubs of the peer protocol.
-#[allow(
-    missing_docs,
-    clippy::all,
-    clippy::pedantic,
-    unreachable_pub,
-    reason = "generated"
-)]
+#[allow(clippy::all, clippy::pedantic, unreachable_pub, reason = "generated")]
 mod proto {
     tonic::include_proto!("hafleet.v1");
 }
@@ -130,17 +126,22 @@ mod proto {
 pub use absent_node::AbsentNode;
 pub use cluster::{Cluster, ClusterError, EraseSummary};
 pub use config::{
-    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyProvider, MEMBER_RETENTION, RemovedNodesParser, Timing,
+    ClusterConfig, HISTORY_BYTES, HISTORY_LIMIT, KeyProvider, MEMBER_RETENTION, RemovedNodesParser,
+    Timing,
 };
+pub use duplicate_node::find_duplicate_node;
 pub use exchange::server::PeerService;
 pub use leadership::Role;
 pub use limits::{MAX_BODY_LEN, MAX_COMMENT_LEN};
 pub use network::Network;
 pub use revocation_check::{RevocationQuery, StartupRevocationCheck};
 pub use store::{Conflict, ConflictReason, Store, StoreError};
-pub use duplicate_node::find_duplicate_node;
-pub use view::{LinkState, Liveness, Member, SeedShortfall, ConnectionSide, LeadershipStatus, View};
-pub use write::{ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
+pub use view::{
+    ConnectionSide, LeadershipStatus, LinkState, Liveness, Member, SeedShortfall, View,
+};
+pub use write::{
+    ConfirmedRevision, Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest,
+};
 
 /// The gRPC service for peers, to be added to the agent's tonic server.
 pub type PeerServer = proto::peer_server::PeerServer<PeerService>;

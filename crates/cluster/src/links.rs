@@ -22,12 +22,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::duplicate_node::DuplicateTracker;
 use crate::gossip::{FrameSender, Inbox};
 use crate::limits::MAX_LINKS;
 use crate::network::Network;
 use crate::peer_set::{PeerSet, gossip_sample_rate};
 use crate::proto;
-use crate::duplicate_node::DuplicateTracker;
 use crate::view::LinkState;
 
 use runner::LinkRunner;
@@ -151,9 +151,15 @@ impl Links {
     }
 
     /// Registers a stream for sending gossip to the peer at `address` over its own incoming connection.
-    pub(crate) fn open_reverse_stream(&self, address: SocketAddr) -> (ReverseSender, ReverseStream) {
+    pub(crate) fn open_reverse_stream(
+        &self,
+        address: SocketAddr,
+    ) -> (ReverseSender, ReverseStream) {
         let (sender, stream) = mpsc::channel(QUEUE_LEN);
-        self.table.lock().reverse_streams.insert(address, sender.clone());
+        self.table
+            .lock()
+            .reverse_streams
+            .insert(address, sender.clone());
         (sender, ReceiverStream::new(stream))
     }
 
@@ -265,7 +271,8 @@ impl Links {
             let (due, attempts) = link.introduction.unwrap_or((now, 0));
             if due <= now && started.len() < MAX_INTRODUCTIONS {
                 let attempts = attempts.saturating_add(1);
-                let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF).delay(attempts);
+                let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF)
+                    .delay(attempts);
                 let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
                 link.introduction = Some((now + delay, attempts));
                 started.push(*address);
@@ -279,7 +286,9 @@ impl Links {
     pub(crate) fn unreachable_addresses(&self, now: Instant) -> HashSet<SocketAddr> {
         let is_unreachable = |link: &Link| match &link.status.state {
             LinkState::Unreachable { .. } => true,
-            LinkState::Connecting => now.saturating_duration_since(link.created_at) > UNREACHABLE_AFTER,
+            LinkState::Connecting => {
+                now.saturating_duration_since(link.created_at) > UNREACHABLE_AFTER
+            }
             LinkState::Connected | LinkState::Refused { .. } => false,
         };
         let table = self.table.lock();

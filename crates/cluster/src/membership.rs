@@ -4,23 +4,23 @@
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
 
-mod local_report;
 mod leader_evidence;
+mod local_report;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_model::{DocumentKind, NodeId, FleetId, Term};
+use hafleet_model::{DocumentKind, FleetId, NodeId, Term};
 
+use crate::bootstrap::SeedStatus;
 use crate::clock::Clock;
 use crate::config::{RemovedNodesParser, Timing};
 use crate::documents::Documents;
 use crate::exchange::handlers::HandlerError;
 use crate::facts::{Facts, MAX_ADMITTED};
-use crate::fleet_identity::{OriginInputs, NodeOrigin, OriginDecision};
-use crate::bootstrap::SeedStatus;
+use crate::fleet_identity::{NodeOrigin, OriginDecision, OriginInputs};
 use crate::leadership::{Decision, Leadership, Observation, Presence, Role, responsive_leader};
 use crate::links::LinkStatus;
 use crate::roster::{GossipState, RemovedNodes, Roster, highest_term};
@@ -30,7 +30,7 @@ use crate::store::StoreError;
 use crate::succession::rules::SuccessionOutcome;
 use crate::terms;
 use crate::throttle::LogThrottle;
-use crate::view::{LinkState, Liveness, Member, PeerObservation, LeadershipStatus, View};
+use crate::view::{LeadershipStatus, LinkState, Liveness, Member, PeerObservation, View};
 
 pub use local_report::LocalReport;
 
@@ -46,7 +46,8 @@ const UNFIT_NOT_ADMITTED: &str =
 const UNFIT_IMPLAUSIBLE_TERM: &str = "its term is far above those of all other nodes, which reject it: see the Troubleshooting page of the manual";
 
 /// The reason why a node with foreign documents is ineligible.
-const UNFIT_OTHER_FLEET: &str = "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
+const UNFIT_OTHER_FLEET: &str =
+    "its documents belong to a different fleet than the majority's, and will be kept as conflicts";
 
 /// A snapshot of the gossip, connection and seed state.
 #[derive(Debug, Default)]
@@ -193,12 +194,18 @@ impl Membership {
         self.reconcile_origin(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
         let highest = self.sync_highest_term(&observations);
-        let observation =
-            self.observation(&observations, inputs, seed_status.unreached_seeds.len(), highest);
+        let observation = self.observation(
+            &observations,
+            inputs,
+            seed_status.unreached_seeds.len(),
+            highest,
+        );
         // Read the clock again, so that time spent waiting for the disk counts as a stall.
         let decision = self.leadership.observe(self.clock.now(), &observation);
         let highest = self.execute(decision, highest);
-        let should_start_succession = self.leadership.should_start_succession(self.clock.now(), &observation);
+        let should_start_succession = self
+            .leadership
+            .should_start_succession(self.clock.now(), &observation);
         self.reachable_leader = match self.leadership.role() {
             Role::Leader(_) => Some(self.local_id.clone()),
             _ => responsive_leader(&observation.peers),
@@ -234,10 +241,13 @@ impl Membership {
                 let leader = self.leadership.last_leader().cloned();
                 let leader_name = leader.as_ref().map(ToString::to_string).unwrap_or_default();
                 tracing::info!(leader = leader_name, %term, "a quorum cannot reach the leader and has elected this node");
-                self.leader_evidence = leader.map_or(LeaderEvidence::None, LeaderEvidence::Unreachable);
+                self.leader_evidence =
+                    leader.map_or(LeaderEvidence::None, LeaderEvidence::Unreachable);
                 Some(term)
             }
-            SuccessionOutcome::LeaderReachable(leader) if self.leadership.is_leader_loss_persistent(now) => {
+            SuccessionOutcome::LeaderReachable(leader)
+                if self.leadership.is_leader_loss_persistent(now) =>
+            {
                 self.leader_evidence = LeaderEvidence::Reachable(leader, now + self.settle_delay);
                 None
             }
@@ -256,9 +266,12 @@ impl Membership {
                 && !peer.report.is_new
                 && !removed.contains(*id)
         };
-        let is_handing_over = self.local_report.is_handing_over() && self.leadership.claim().is_some();
+        let is_handing_over =
+            self.local_report.is_handing_over() && self.leadership.claim().is_some();
         let mut eligible = observations.iter().filter(can_lead);
-        is_handing_over.then(|| eligible.next())?.map(|(id, _)| id.clone())
+        is_handing_over
+            .then(|| eligible.next())?
+            .map(|(id, _)| id.clone())
     }
 
     /// Returns the new nodes that this node admits, as an established leader with a quorum.
@@ -319,7 +332,10 @@ impl Membership {
         let removed = self.removed.nodes();
         // When two halves have removed each other, only the half that leads can readmit the other. The half that follows has to
         // count the removed nodes, or it would keep its own documents, and with them the removals, forever.
-        let leader = self.reachable_leader.as_ref().filter(|id| **id != self.local_id);
+        let leader = self
+            .reachable_leader
+            .as_ref()
+            .filter(|id| **id != self.local_id);
         let follows_removed = leader.is_some_and(|id| removed.contains(id));
         let is_counted = |(id, peer): &(&NodeId, &PeerObservation)| {
             !removed.contains(*id) || (follows_removed && peer.liveness().is_live())
@@ -341,7 +357,10 @@ impl Membership {
             spec_origin: self.documents.effective_origin(),
             peers: &peers,
             member_count: 1 + counted().count() + unreached_seeds,
-            is_in_history: |revision_id| self.documents.is_in_history(DocumentKind::Spec, revision_id),
+            is_in_history: |revision_id| {
+                self.documents
+                    .is_in_history(DocumentKind::Spec, revision_id)
+            },
         };
         let now = self.clock.now();
         let (result, message) = match origin_inputs.decide() {
@@ -357,7 +376,9 @@ impl Membership {
                 )
             }
             OriginDecision::Switch(origin) => {
-                let previous = self.pending_switch.filter(|(previous, _)| *previous == origin);
+                let previous = self
+                    .pending_switch
+                    .filter(|(previous, _)| *previous == origin);
                 let since = previous.map_or(now, |(_, since)| since);
                 self.pending_switch = Some((origin, since));
                 if now.saturating_duration_since(since) < self.settle_delay {
@@ -372,7 +393,10 @@ impl Membership {
                 if result.is_ok() {
                     self.pending_switch = None;
                 }
-                (result, "replaced the local fleet identity and kept the old documents as conflicts")
+                (
+                    result,
+                    "replaced the local fleet identity and kept the old documents as conflicts",
+                )
             }
         };
         match result {
@@ -389,7 +413,10 @@ impl Membership {
     /// the majority.
     ///
     /// A term that most live nodes know is always accepted, so that a new node can join any fleet.
-    fn filter_implausible_terms(&mut self, observations: &mut BTreeMap<NodeId, PeerObservation>) -> bool {
+    fn filter_implausible_terms(
+        &mut self,
+        observations: &mut BTreeMap<NodeId, PeerObservation>,
+    ) -> bool {
         let Ok(local_term) = self.documents.highest_term() else {
             return false;
         };
@@ -424,8 +451,12 @@ impl Membership {
         }
         // Without live peers, compare with the documents, whose revisions record the terms of past leaders.
         let heads = self.documents.heads();
-        let written_term = heads.iter().map(|(_, revision_id)| revision_id.revision.term).max();
-        !observations.is_empty() && terms::is_far_above(local_term, written_term.unwrap_or_default())
+        let written_term = heads
+            .iter()
+            .map(|(_, revision_id)| revision_id.revision.term)
+            .max();
+        !observations.is_empty()
+            && terms::is_far_above(local_term, written_term.unwrap_or_default())
     }
 
     /// Returns the effect of the seeds on the quorum. They have none once this node has been part of a quorum that
@@ -476,7 +507,8 @@ impl Membership {
             return SeedStatus::default();
         };
         let seeds_short = SeedStatus::evaluate(observations, inputs).seed_shortfall;
-        let has_settled = self.clock.now().saturating_duration_since(founded_at) >= self.settle_delay;
+        let has_settled =
+            self.clock.now().saturating_duration_since(founded_at) >= self.settle_delay;
         let has_changes = self
             .documents
             .heads()
@@ -571,10 +603,9 @@ impl Membership {
     }
 
     fn unfit_reason(&self) -> Option<String> {
-        let store_error = self
-            .store_error
-            .as_ref()
-            .filter(|(since, _)| self.clock.now().saturating_duration_since(*since) < STORE_ERROR_COOLDOWN);
+        let store_error = self.store_error.as_ref().filter(|(since, _)| {
+            self.clock.now().saturating_duration_since(*since) < STORE_ERROR_COOLDOWN
+        });
         store_error
             .map(|(_, reason)| reason.clone())
             .or_else(|| self.local_report.resigned())
@@ -666,7 +697,8 @@ impl Membership {
         };
         members.push(local_member);
         members.sort_by(|a, b| a.report.id.cmp(&b.report.id));
-        let leadership = LeadershipStatus::from_role(self.leadership.role(), &self.local_id, highest);
+        let leadership =
+            LeadershipStatus::from_role(self.leadership.role(), &self.local_id, highest);
         View {
             members,
             unreached_seeds: seed_status.unreached_seeds,

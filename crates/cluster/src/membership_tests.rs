@@ -81,7 +81,10 @@ fn new_node_is_ineligible_until_admitted() {
     let mut leader = peer_facts("a", 2, Some(Term(3)));
     let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
     assert!(update.facts.report.is_new);
-    assert_eq!(update.facts.report.unfit.as_deref(), Some(UNFIT_NOT_ADMITTED));
+    assert_eq!(
+        update.facts.report.unfit.as_deref(),
+        Some(UNFIT_NOT_ADMITTED)
+    );
     assert!(!update.view.has_quorum(), "two seeds are missing");
     leader.admitted.insert(id("me"));
     let update = membership.refresh(&inputs_with(std::slice::from_ref(&leader)));
@@ -114,7 +117,8 @@ fn implausible_term_is_accepted_only_from_a_majority() {
     let liar = update.view.member(&id("c")).unwrap();
     assert_eq!((liar.report.claim, liar.report.held.len()), (None, 0));
 
-    let claims = [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(IMPLAUSIBLE_TERM)));
+    let claims =
+        [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(IMPLAUSIBLE_TERM)));
     let other_directory = tempfile::tempdir().unwrap();
     let (mut joining, documents) = start(&other_directory);
     joining.refresh(&inputs_with(&claims));
@@ -132,7 +136,10 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     documents.raise_term(IMPLAUSIBLE_TERM).unwrap();
     let peers = [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(Term(5))));
     let update = membership.refresh(&inputs_with(&peers));
-    assert_eq!(update.facts.report.unfit.as_deref(), Some(UNFIT_IMPLAUSIBLE_TERM));
+    assert_eq!(
+        update.facts.report.unfit.as_deref(),
+        Some(UNFIT_IMPLAUSIBLE_TERM)
+    );
     assert_eq!(update.view.leadership.leader, Some(id("a")));
 }
 
@@ -170,7 +177,8 @@ fn with_failed_leader_link(
 fn leader_is_kept_if_only_this_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
-    let (mut membership, _, inputs, elapsed_ms) = with_failed_leader_link(&directory, refused, true);
+    let (mut membership, _, inputs, elapsed_ms) =
+        with_failed_leader_link(&directory, refused, true);
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
     assert!(!membership.on_succession_finished(reachable()).is_zero());

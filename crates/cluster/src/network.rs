@@ -59,7 +59,12 @@ impl Network for TlsNetwork {
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
-        connect(&self.credentials, &address.to_string(), ExpectedPeer::AnyNode).await
+        connect(
+            &self.credentials,
+            &address.to_string(),
+            ExpectedPeer::AnyNode,
+        )
+        .await
     }
 
     fn connect_lazy(&self, address: SocketAddr, node: &NodeId) -> Result<Channel, ConnectError> {

@@ -49,7 +49,11 @@ pub(crate) enum PeerSet {
 
 impl PeerSet {
     /// Selects the peers of `local`. `peers` holds all other known members, whether live or not.
-    pub(crate) fn select(local: &TopologyNode, peers: &[TopologyNode], leader: Option<&NodeId>) -> Self {
+    pub(crate) fn select(
+        local: &TopologyNode,
+        peers: &[TopologyNode],
+        leader: Option<&NodeId>,
+    ) -> Self {
         if peers.len() < MAX_FULL_MESH_NODES {
             return Self::All;
         }
@@ -183,12 +187,14 @@ mod tests {
             // Traverse the neighbour links only, without the hubs.
             let mut reached = HashSet::from([30]);
             for _ in 0..6 {
-                let next_hop = reached.iter().flat_map(|from: &usize| match &peer_sets[*from] {
-                    PeerSet::All => Vec::new(),
-                    PeerSet::Partial { neighbours, .. } => (0..size)
-                        .filter(|to| neighbours.contains(&fleet[*to].address))
-                        .collect(),
-                });
+                let next_hop = reached
+                    .iter()
+                    .flat_map(|from: &usize| match &peer_sets[*from] {
+                        PeerSet::All => Vec::new(),
+                        PeerSet::Partial { neighbours, .. } => (0..size)
+                            .filter(|to| neighbours.contains(&fleet[*to].address))
+                            .collect(),
+                    });
                 let next_hop: Vec<_> = next_hop.collect();
                 reached.extend(next_hop);
             }
@@ -202,7 +208,10 @@ mod tests {
         fleet[1].can_lead = false;
         for hub in [0, 2, 3, 77] {
             assert!(peers_of(&fleet, hub, 77).is_all(), "{hub}");
-            assert!(peers_of(&fleet, 150, 77).contains(fleet[hub].address), "{hub}");
+            assert!(
+                peers_of(&fleet, 150, 77).contains(fleet[hub].address),
+                "{hub}"
+            );
         }
         assert!(!peers_of(&fleet, 1, 77).is_all());
     }

@@ -49,7 +49,11 @@ impl StartupRevocationCheck {
     /// Waits until the gate is open.
     pub async fn finished(&self) {
         // `self` owns the sender, so the channel cannot close during the wait.
-        let _ = self.is_finished.subscribe().wait_for(|is_finished| *is_finished).await;
+        let _ = self
+            .is_finished
+            .subscribe()
+            .wait_for(|is_finished| *is_finished)
+            .await;
     }
 }
 

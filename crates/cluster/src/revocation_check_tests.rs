@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::*;
 use crate::facts::blank_report;
 use crate::leadership::Role;
-use crate::view::{Liveness, Member, LeadershipStatus};
+use crate::view::{LeadershipStatus, Liveness, Member};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -37,7 +37,11 @@ fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
 fn check_finishes_once_all_peers_have_responded() {
     let now = Instant::now();
     let mut query = RevocationQuery::new(false, now);
-    assert_eq!(query.remaining(&view(&[], &[]), now), None, "no peer to query");
+    assert_eq!(
+        query.remaining(&view(&[], &[]), now),
+        None,
+        "no peer to query"
+    );
     let connected = view(&["a", "b"], &[]);
     assert_eq!(query.pending_peers(&connected), [id("a"), id("b")]);
     query.record_response(id("a"), now);
@@ -72,8 +76,14 @@ fn wait_for_unreached_seeds_is_bounded() {
     let partial = view(&["a"], &["seed:7400"]);
     assert_eq!(query.remaining(&partial, now + 60 * SECOND), None);
     query.record_response(id("a"), now);
-    assert_eq!(query.remaining(&partial, now + SECOND), Some(RESPONSE_TIMEOUT - SECOND));
-    assert_eq!(query.remaining(&partial, now + RESPONSE_TIMEOUT), Some(Duration::ZERO));
+    assert_eq!(
+        query.remaining(&partial, now + SECOND),
+        Some(RESPONSE_TIMEOUT - SECOND)
+    );
+    assert_eq!(
+        query.remaining(&partial, now + RESPONSE_TIMEOUT),
+        Some(Duration::ZERO)
+    );
 }
 
 #[test]
@@ -82,5 +92,8 @@ fn existing_list_suffices_if_no_peer_responds() {
     let query = RevocationQuery::new(true, now);
     let alone = view(&[], &["seed:7400"]);
     assert_eq!(query.remaining(&alone, now), Some(RESPONSE_TIMEOUT));
-    assert_eq!(query.remaining(&alone, now + RESPONSE_TIMEOUT), Some(Duration::ZERO));
+    assert_eq!(
+        query.remaining(&alone, now + RESPONSE_TIMEOUT),
+        Some(Duration::ZERO)
+    );
 }

@@ -263,7 +263,8 @@ impl Roster {
         let expired_ids: Vec<_> = expired.iter().map(ToString::to_string).collect();
         self.storage.update_members(&updated, &expired_ids)?;
         self.known.extend(
-            updated.into_iter()
+            updated
+                .into_iter()
                 .map(|member| (member.report.id.clone(), member)),
         );
         self.known.retain(|id, _| !expired.contains(id));
@@ -400,8 +401,14 @@ mod tests {
         roster.persist(&BTreeMap::new(), &none_removed).unwrap();
         assert!(is_observed(&roster, &none_removed) && is_observed(&load(&store), &none_removed));
         let removed = BTreeSet::from([a.clone()]);
-        assert!(!is_observed(&roster, &removed), "a removed node is hidden unless it is live");
-        assert!(!roster.addresses().is_empty(), "the address is retained in case the node returns");
+        assert!(
+            !is_observed(&roster, &removed),
+            "a removed node is hidden unless it is live"
+        );
+        assert!(
+            !roster.addresses().is_empty(),
+            "the address is retained in case the node returns"
+        );
         roster.persist(&BTreeMap::new(), &removed).unwrap();
         assert!(roster.addresses().is_empty() && load(&store).addresses().is_empty());
     }

@@ -53,8 +53,12 @@ impl ResolvedSeeds {
 
     /// Returns the seeds that have no address that matches `predicate`, including unresolved seeds.
     pub(crate) fn unmatched(&self, predicate: impl Fn(SocketAddr) -> bool) -> Vec<String> {
-        let has_no_match = |resolved: &[SocketAddr]| !resolved.iter().any(|address| predicate(*address));
-        let unmatched = self.seeds.iter().filter(|(_, resolved)| has_no_match(resolved));
+        let has_no_match =
+            |resolved: &[SocketAddr]| !resolved.iter().any(|address| predicate(*address));
+        let unmatched = self
+            .seeds
+            .iter()
+            .filter(|(_, resolved)| has_no_match(resolved));
         unmatched.map(|(name, _)| name.clone()).collect()
     }
 }
@@ -101,7 +105,10 @@ impl Seeds {
                 RETRY_INTERVAL
             };
             // The timeout serves as a sleep that cancellation interrupts.
-            if tokio::time::timeout(interval, stop.cancelled()).await.is_ok() {
+            if tokio::time::timeout(interval, stop.cancelled())
+                .await
+                .is_ok()
+            {
                 return;
             }
         }
@@ -116,7 +123,10 @@ impl Seeds {
                 addresses.insert(name.to_owned(), resolved);
                 warned_at.remove(name);
             }
-            Err(_) if warned_at.get(name).is_some_and(|time| time.elapsed() < WARNING_INTERVAL) => {}
+            Err(_)
+                if warned_at
+                    .get(name)
+                    .is_some_and(|time| time.elapsed() < WARNING_INTERVAL) => {}
             Err(error) => {
                 tracing::warn!(seed = name, %error, "failed to resolve a seed; will keep retrying");
                 warned_at.insert(name.to_owned(), Instant::now());

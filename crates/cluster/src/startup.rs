@@ -27,7 +27,7 @@ use crate::gossip::{FrameRules, GossipTransport, Inbox};
 use crate::gossip_reader::GossipReader;
 use crate::limits::MAX_MESSAGE_LEN;
 use crate::links::Links;
-use crate::membership::{Membership, MembershipConfig, LocalReport};
+use crate::membership::{LocalReport, Membership, MembershipConfig};
 use crate::network::Network;
 use crate::repair::Repairer;
 use crate::seeds::Seeds;
@@ -223,7 +223,15 @@ impl Components {
         };
         let (store, documents) = (Arc::clone(&self.store), Arc::clone(&self.documents));
         let local_report = Arc::clone(local_report);
-        let load = move || Membership::new(membership_config, store, documents, local_report, Clock::system());
+        let load = move || {
+            Membership::new(
+                membership_config,
+                store,
+                documents,
+                local_report,
+                Clock::system(),
+            )
+        };
         Ok(offload(load).await.ok_or(ClusterError::Stopping)??)
     }
 
@@ -232,8 +240,11 @@ impl Components {
         config: &ClusterConfig,
         frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
     ) -> Result<Arc<ChitchatHandle>, ClusterError> {
-        let transport =
-            GossipTransport::new(Arc::clone(&self.links), frames, Arc::clone(&self.gossip_processed));
+        let transport = GossipTransport::new(
+            Arc::clone(&self.links),
+            frames,
+            Arc::clone(&self.gossip_processed),
+        );
         let config = chitchat_config(config, self.generation);
         let started = spawn_chitchat(config, Vec::new(), &transport).await;
         started.map(Arc::new).map_err(|error| ClusterError::Gossip {
@@ -252,7 +263,11 @@ impl Components {
         }
     }
 
-    fn gatherer(&self, config: &ClusterConfig, view: watch::Receiver<Arc<View>>) -> ConflictGatherer {
+    fn gatherer(
+        &self,
+        config: &ClusterConfig,
+        view: watch::Receiver<Arc<View>>,
+    ) -> ConflictGatherer {
         ConflictGatherer {
             documents: Arc::clone(&self.documents),
             links: Arc::clone(&self.links),

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use hafleet_model::{Digest, DocumentKind, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
-use crate::store::{StoreChange, Conflict, HistoryRecord, KnownMember, Store, StoreError};
+use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, StoreError};
 
 /// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics.
 ///
@@ -66,7 +66,11 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
 
     /// Returns the body of a revision in the history or the conflicts.
-    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError>;
+    fn body(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+    ) -> Result<Option<String>, StoreError>;
 
     /// Returns the length in bytes of each stored body of `kind`, including conflicts.
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError>;
@@ -107,7 +111,8 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn members(&self) -> Result<Vec<KnownMember>, StoreError>;
 
     /// Stores the `updated` members and deletes the `expired` ones.
-    fn update_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError>;
+    fn update_members(&self, updated: &[KnownMember], expired: &[String])
+    -> Result<(), StoreError>;
 }
 
 /// A node's persisted voting state.
@@ -126,7 +131,9 @@ impl Promises {
             return Some(self.highest);
         }
         match &self.last {
-            Some((promised, promised_to)) if *promised == term && promised_to == leader => Some(term),
+            Some((promised, promised_to)) if *promised == term && promised_to == leader => {
+                Some(term)
+            }
             // Two nodes may claim the same term concurrently. Only one of them can get a quorum.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
@@ -179,7 +186,11 @@ impl Storage for Store {
         Self::history(self, kind)
     }
 
-    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError> {
+    fn body(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+    ) -> Result<Option<String>, StoreError> {
         Self::body(self, kind, revision_id)
     }
 
@@ -224,7 +235,11 @@ impl Storage for Store {
         Self::members(self)
     }
 
-    fn update_members(&self, updated: &[KnownMember], expired: &[String]) -> Result<(), StoreError> {
+    fn update_members(
+        &self,
+        updated: &[KnownMember],
+        expired: &[String],
+    ) -> Result<(), StoreError> {
         Self::update_members(self, updated, expired)
     }
 }

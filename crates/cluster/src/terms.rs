@@ -22,7 +22,10 @@ pub fn is_far_above(term: Term, known: Term) -> bool {
 
 /// Returns the highest term in a node's claim or revisions.
 pub(crate) fn highest_reported(report: &NodeReport) -> Term {
-    let held = report.held.values().map(|revision_id| revision_id.revision.term);
+    let held = report
+        .held
+        .values()
+        .map(|revision_id| revision_id.revision.term);
     held.chain(report.claim).max().unwrap_or_default()
 }
 
@@ -41,7 +44,9 @@ pub(crate) fn strip_implausible(report: &mut Arc<NodeReport>, known: Term) -> bo
     let report = Arc::make_mut(report);
     report.claim = report.claim.filter(|claim| !is_far_above(*claim, known));
     let is_plausible = |term| !is_far_above(term, known);
-    report.held.retain(|_, revision_id| is_plausible(revision_id.revision.term));
+    report
+        .held
+        .retain(|_, revision_id| is_plausible(revision_id.revision.term));
     true
 }
 
@@ -55,10 +60,18 @@ mod tests {
 
     #[test]
     fn single_node_cannot_forge_the_majority_term() {
-        let majority_of = |terms: &[u64]| majority_term(terms.iter().copied().map(Term).collect()).0;
+        let majority_of =
+            |terms: &[u64]| majority_term(terms.iter().copied().map(Term).collect()).0;
         assert_eq!(majority_of(&[5, 1 << 50, 4]), 5);
-        assert_eq!(majority_of(&[5, 1 << 50]), 5, "a majority of two nodes is both");
-        assert_eq!(majority_of(&[0, 7_000_000, 7_000_001, 7_000_000]), 7_000_000);
+        assert_eq!(
+            majority_of(&[5, 1 << 50]),
+            5,
+            "a majority of two nodes is both"
+        );
+        assert_eq!(
+            majority_of(&[0, 7_000_000, 7_000_001, 7_000_000]),
+            7_000_000
+        );
         assert_eq!(majority_of(&[9]), 9);
         assert_eq!(majority_of(&[]), 0);
     }
@@ -81,7 +94,10 @@ mod tests {
         assert!(strip_implausible(&mut stripped, Term(4)));
         assert_eq!(stripped.claim, None);
         assert_eq!(stripped.held.len(), 1);
-        assert!(!strip_implausible(&mut stripped, Term(4)), "nothing is left to strip");
+        assert!(
+            !strip_implausible(&mut stripped, Term(4)),
+            "nothing is left to strip"
+        );
         assert!(!is_far_above(Term(MAX_TERM_STEP + 4), Term(4)));
         assert!(is_far_above(Term(MAX_TERM_STEP + 5), Term(4)));
     }

@@ -15,7 +15,12 @@ pub(crate) struct LogThrottle {
 impl LogThrottle {
     /// Returns whether to log `error`, because it differs from the operation's previous error or that was logged long
     /// ago.
-    pub(crate) fn should_log(&mut self, now: Instant, operation: &'static str, error: &str) -> bool {
+    pub(crate) fn should_log(
+        &mut self,
+        now: Instant,
+        operation: &'static str,
+        error: &str,
+    ) -> bool {
         let is_repeat = |(logged_at, message): &(Instant, String)| {
             message == error && now.saturating_duration_since(*logged_at) < REPEAT_INTERVAL
         };
@@ -36,7 +41,8 @@ mod tests {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
         let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let logged = (0..600).filter(|tenths| throttle.should_log(at(*tenths), "term", "read-only"));
+        let logged =
+            (0..600).filter(|tenths| throttle.should_log(at(*tenths), "term", "read-only"));
         assert_eq!(logged.collect::<Vec<_>>(), [0, 300]);
         assert!(throttle.should_log(at(600), "members", "read-only"));
         assert!(throttle.should_log(at(600), "term", "full"));

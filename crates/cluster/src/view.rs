@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_model::report::NodeReport;
-use hafleet_model::{Digest, DocumentKind, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::absent_node::AbsentNode;
 use crate::documents::{Documents, origins_differ};
@@ -24,9 +24,7 @@ pub enum LinkState {
     /// The peer is connected and authenticated.
     Connected,
     /// The peer's port refuses connections, so no process listens on it.
-    Refused {
-        since: Instant,
-    },
+    Refused { since: Instant },
     /// The connection failed for any other reason.
     Unreachable {
         since: Instant,
@@ -49,13 +47,9 @@ pub enum Liveness {
     /// The member is connected, or alive in gossip and not known to have exited.
     Live,
     /// The member is alive in gossip, but this node cannot connect to it.
-    Suspect {
-        reason: String,
-    },
+    Suspect { reason: String },
     /// The member has exited or stopped responding.
-    Dead {
-        reason: String,
-    },
+    Dead { reason: String },
 }
 
 impl Liveness {
@@ -246,7 +240,10 @@ impl View {
     pub fn quorum_counts(&self) -> (usize, usize) {
         let (live, known) = (self.live_count(), self.known_count());
         match &self.seed_shortfall {
-            Some(shortfall) if live * 2 > known => (shortfall.total - shortfall.unreachable.len(), shortfall.total),
+            Some(shortfall) if live * 2 > known => (
+                shortfall.total - shortfall.unreachable.len(),
+                shortfall.total,
+            ),
             None if self.lacks_admitted_members() => {
                 self.count_admitted(|member| member.liveness.is_live())
             }
@@ -275,7 +272,9 @@ impl View {
         let ranked = identities
             .into_iter()
             .map(|origin| (holders(Some(origin)).count(), origin));
-        let rival = ranked.max().filter(|(_, origin)| Some(*origin) != member_origin);
+        let rival = ranked
+            .max()
+            .filter(|(_, origin)| Some(*origin) != member_origin);
         let others = holders(None).count() + rival.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
         others * 2 > self.known_count() && holders(None).any(has_spec)
@@ -294,7 +293,9 @@ impl View {
             .members
             .iter()
             .filter(|member| member.report.origin.is_some());
-        self.has_quorum() && with_origin.next().is_none() && self.without_origin_support().next().is_none()
+        self.has_quorum()
+            && with_origin.next().is_none()
+            && self.without_origin_support().next().is_none()
     }
 
     /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.
@@ -332,7 +333,11 @@ impl View {
     }
 
     /// Returns the live members that report this revision as their newest of `kind`.
-    pub fn holders(&self, kind: DocumentKind, revision_id: RevisionId) -> impl Iterator<Item = &NodeId> {
+    pub fn holders(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+    ) -> impl Iterator<Item = &NodeId> {
         let live = self.live();
         live.filter(move |member| member.report.held.get(&kind) == Some(&revision_id))
             .map(|member| &member.report.id)
@@ -398,7 +403,9 @@ impl PeerObservation {
         match &self.link {
             _ if self.has_left || !self.is_current => false,
             Some(LinkState::Connected) => true,
-            Some(LinkState::Refused { .. }) => self.is_refusal_outweighed && self.has_recent_heartbeat,
+            Some(LinkState::Refused { .. }) => {
+                self.is_refusal_outweighed && self.has_recent_heartbeat
+            }
             _ => self.has_recent_heartbeat,
         }
     }
@@ -414,7 +421,8 @@ impl PeerObservation {
                 reason: reason.clone(),
             },
             (Presence::Live, Some(LinkState::Refused { .. })) => Liveness::Suspect {
-                reason: "alive in gossip, but its port refuses connections from this node".to_owned(),
+                reason: "alive in gossip, but its port refuses connections from this node"
+                    .to_owned(),
             },
             (Presence::Live, _) => Liveness::Live,
             (Presence::Gone, _) if self.has_left => Liveness::Dead {

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::fitness::Fitness;
 use crate::fitness::resources::{Probe, RequiredResources};
-use crate::fitness::rule::{JobFault, Job};
+use crate::fitness::rule::{Job, JobFault};
 use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
@@ -101,7 +101,10 @@ impl AccessLoop {
 
     fn publish(&self, view: &View, access: impl Iterator<Item = (String, bool)>) {
         let access = Some(access.take(NodeReport::MAX_ACCESS).collect());
-        if view.local_member().is_none_or(|own| own.report.access != access) {
+        if view
+            .local_member()
+            .is_none_or(|own| own.report.access != access)
+        {
             self.cluster.update_report(|report| report.access = access);
         }
     }

@@ -51,7 +51,9 @@ impl ConditionReporter {
             let since = *self.first_seen.entry(*kind).or_insert(now);
             let is_due = match self.reported.get(kind) {
                 None => now.saturating_duration_since(since) >= REPORT_DELAY,
-                Some((reported, at)) => reported != message && now.saturating_duration_since(*at) >= MIN_UPDATE_INTERVAL,
+                Some((reported, at)) => {
+                    reported != message && now.saturating_duration_since(*at) >= MIN_UPDATE_INTERVAL
+                }
             };
             if is_due {
                 self.reported.insert(*kind, (message.clone(), now));
@@ -64,7 +66,9 @@ impl ConditionReporter {
         let (kinds, reported) = (self.kinds, &self.reported);
         self.cluster.update_report(|report| {
             report.troubles.retain(|kind, _| !kinds.contains(kind));
-            let reported = reported.iter().map(|(kind, (message, _))| (*kind, message.clone()));
+            let reported = reported
+                .iter()
+                .map(|(kind, (message, _))| (*kind, message.clone()));
             report.troubles.extend(reported);
         });
     }

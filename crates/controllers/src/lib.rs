@@ -11,10 +11,7 @@
 //! - [`fitness`] and [`access_probe`]: the transfer of leadership to a node that can do the work.
 #![cfg_attr(
     test,
-    allow(
-        clippy::disallowed_methods,
-        reason = "tests use temporary directories"
-    )
+    allow(clippy::disallowed_methods, reason = "tests use temporary directories")
 )]
 
 pub mod access_probe;

@@ -19,9 +19,9 @@ use maud::html;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
+use crate::browser_session::BrowserSession;
 use crate::page::{document, with_commands};
 use crate::session::Session;
-use crate::browser_session::BrowserSession;
 
 /// The Content Security Policy, which limits resources and form targets to this origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
@@ -120,7 +120,8 @@ impl Authenticator {
     fn sign_in(&self, session: Arc<Session>) -> Response {
         let ((path_secret, _), (value, _)) = (new_secret(), new_secret());
         let expires_at = Instant::now() + SESSION_TTL;
-        let browser = BrowserSession::new(session, Some(expires_at), self.provider.offline_message());
+        let browser =
+            BrowserSession::new(session, Some(expires_at), self.provider.offline_message());
         let mut browsers = self.browsers();
         browsers.push_back((session_key(&path_secret, &value), Arc::new(browser)));
         if browsers.len() > MAX_BROWSERS
@@ -136,7 +137,8 @@ impl Authenticator {
             "{}={value}; Path={SESSION_PREFIX}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name()
         );
-        let mut response = Redirect::to(&format!("{SESSION_PREFIX}{path_secret}/fleet")).into_response();
+        let mut response =
+            Redirect::to(&format!("{SESSION_PREFIX}{path_secret}/fleet")).into_response();
         if let Ok(cookie) = HeaderValue::from_str(&cookie) {
             response.headers_mut().insert(header::SET_COOKIE, cookie);
         }
@@ -181,16 +183,27 @@ impl Authenticator {
         }
         let is_change = !request.method().is_safe();
         if is_change && !self.is_same_origin(headers) {
-            return deny("Request rejected", "Cross-site requests are not allowed. Nothing was changed.");
+            return deny(
+                "Request rejected",
+                "Cross-site requests are not allowed. Nothing was changed.",
+            );
         }
         if let Some(secret) = path.strip_prefix(LOGIN_PREFIX) {
-            return Err(Box::new(self.handle_login(secret, request.extensions().get())));
+            return Err(Box::new(
+                self.handle_login(secret, request.extensions().get()),
+            ));
         }
         let rest = path.strip_prefix(SESSION_PREFIX);
         let (path_secret, page) = rest.and_then(|path| path.split_once('/')).unzip();
         let by_certificate = || {
-            let session = self.provider.certificate_session(request.extensions().get()?)?;
-            Some(Arc::new(BrowserSession::new(session, None, self.provider.offline_message())))
+            let session = self
+                .provider
+                .certificate_session(request.extensions().get()?)?;
+            Some(Arc::new(BrowserSession::new(
+                session,
+                None,
+                self.provider.offline_message(),
+            )))
         };
         let browser = path_secret.and_then(|path_secret| self.find_browser(path_secret, headers));
         let Some(browser) = browser.or_else(by_certificate) else {
@@ -220,7 +233,9 @@ impl Authenticator {
         if let Some(page) = page {
             *request.uri_mut() = page;
         }
-        request.extensions_mut().insert(Arc::clone(&browser.session));
+        request
+            .extensions_mut()
+            .insert(Arc::clone(&browser.session));
         request.extensions_mut().insert(browser);
         Ok(())
     }

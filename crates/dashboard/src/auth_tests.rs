@@ -9,7 +9,7 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::router;
-use crate::session::{Connector, Connection, DashboardUser};
+use crate::session::{Connection, Connector, DashboardUser};
 
 /// A connector that never reaches an agent, for a user whose certificate can be revoked.
 #[derive(Default)]
@@ -88,7 +88,12 @@ impl Browser {
         }
     }
 
-    async fn send(&self, method: Method, path: &str, headers: &[(&'static str, &str)]) -> TestResponse {
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&'static str, &str)],
+    ) -> TestResponse {
         let (_, host) = self.origin.split_once("//").unwrap();
         let mut request = Request::builder().uri(path).method(method);
         let request_headers = request.headers_mut().unwrap();
@@ -155,7 +160,10 @@ async fn requests_need_session_and_same_origin() {
     let fleet = format!("{prefix}fleet?done=1");
     assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
     let rebound = [("cookie", &*cookie), ("host", "evil.example:80")];
-    assert_eq!(browser.send(Method::GET, &fleet, &rebound).await.status, 403);
+    assert_eq!(
+        browser.send(Method::GET, &fleet, &rebound).await.status,
+        403
+    );
     // The path secret and the cookie are both required.
     for (path, cookie) in [
         ("/fleet", &*cookie),
@@ -182,7 +190,11 @@ async fn session_ends_on_sign_out_or_expiry() {
     assert_eq!(browser.get(&fleet, &cookie).await, 200);
     let sign_out = format!("{prefix}sign-out");
     let sign_out = browser.post(&sign_out, &cookie, browser.origin).await;
-    assert!(sign_out.text.contains("You are signed out"), "{}", sign_out.text);
+    assert!(
+        sign_out.text.contains("You are signed out"),
+        "{}",
+        sign_out.text
+    );
     assert_eq!(browser.get(&fleet, &cookie).await, 403);
 
     let browser = Browser::new("https://lb1.example:7443");
@@ -213,7 +225,12 @@ async fn revocation_ends_streams_sessions_and_links() {
     assert_eq!(browser.get(&format!("{prefix}fleet"), &cookie).await, 403);
 
     let revoked_browser = Browser::new("https://lb1.example:7443");
-    revoked_browser.connector.is_revoked.store(true, Ordering::Relaxed);
-    let response = revoked_browser.send(Method::GET, &revoked_browser.link, &[]).await;
+    revoked_browser
+        .connector
+        .is_revoked
+        .store(true, Ordering::Relaxed);
+    let response = revoked_browser
+        .send(Method::GET, &revoked_browser.link, &[])
+        .await;
     assert!(response.text.contains("revoked") && response.cookie.is_empty());
 }

@@ -34,7 +34,9 @@ impl BrowserSession {
 
     /// Returns whether the login has expired or been closed.
     pub(crate) fn has_ended(&self) -> bool {
-        let is_expired = self.expires_at.is_some_and(|expiry| expiry <= Instant::now());
+        let is_expired = self
+            .expires_at
+            .is_some_and(|expiry| expiry <= Instant::now());
         is_expired || self.is_closed.load(Ordering::Relaxed)
     }
 

@@ -14,10 +14,10 @@ use http::StatusCode;
 use tokio::time::sleep;
 
 use crate::Session;
-use crate::fields::{Fields, url_encode};
 use crate::client::RequestError;
-use crate::notice::Notice;
+use crate::fields::{Fields, url_encode};
 use crate::formatting;
+use crate::notice::Notice;
 
 /// How many times to poll an agent until it has received a write.
 const MAX_POLLS: usize = 50;
@@ -86,8 +86,13 @@ impl Session {
             admin.drain_node(request).await
         };
         let min_revision = revision(&self.fleet.call(drain).await?);
-        let message = format!("{node} is drained: it is removed from DNS, and its health endpoint reports the drain.");
-        let since = self.drain_version(node, min_revision).await.unwrap_or_default();
+        let message = format!(
+            "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
+        );
+        let since = self
+            .drain_version(node, min_revision)
+            .await
+            .unwrap_or_default();
         let undo_fields = vec![form_field("node", node), form_field("since", &since)];
         Ok(Notice::success(message).with_undo("undrain-node", undo_fields))
     }
@@ -219,7 +224,9 @@ impl Session {
             }
             (_, weight) => weight.ok(),
         };
-        let previous_versions = self.server_override_versions(backend, &servers, None).await?;
+        let previous_versions = self
+            .server_override_versions(backend, &servers, None)
+            .await?;
         let expected_versions: Vec<_> = fields.all("since").collect();
         if !expected_versions.is_empty() && expected_versions != previous_versions {
             return Err(conflict_error(&formatting::names(servers.iter().copied())));
@@ -257,7 +264,9 @@ impl Session {
         }
         let mut undo_fields = vec![form_field("backend", backend), form_field("do", "ready")];
         undo_fields.extend(servers.iter().map(|server| form_field("server", server)));
-        let new_versions = self.server_override_versions(backend, &servers, last_revision).await;
+        let new_versions = self
+            .server_override_versions(backend, &servers, last_revision)
+            .await;
         let new_versions = new_versions.unwrap_or_default();
         undo_fields.extend(new_versions.iter().map(|since| form_field("since", since)));
         Ok(Notice::success(message).with_undo("servers", undo_fields))
@@ -336,7 +345,9 @@ impl Session {
         };
         let response = self.fleet.call(confirm).await?;
         let removed = formatting::names(response.gone.iter().map(String::as_str));
-        Ok(Notice::success(format!("Removed {removed} from {backend}.")))
+        Ok(Notice::success(format!(
+            "Removed {removed} from {backend}."
+        )))
     }
 }
 

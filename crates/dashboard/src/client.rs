@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Response, Status};
 
-use crate::session::{Connector, Connection};
+use crate::session::{Connection, Connector};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may take to report its metrics before it is shown as unreachable.
@@ -161,12 +161,16 @@ impl FleetClient {
     }
 
     async fn overview(&self) -> Result<Overview, RequestError> {
-        let expression = Overview::query().map_err(|error| RequestError::from(error.to_string()))?;
+        let expression =
+            Overview::query().map_err(|error| RequestError::from(error.to_string()))?;
         Overview::from_evaluation(self.evaluate(&expression).await?).map_err(RequestError::from)
     }
 
     /// Evaluates `expression` across all load balancers.
-    pub(crate) async fn evaluate(&self, expression: &Expression) -> Result<Evaluation, RequestError> {
+    pub(crate) async fn evaluate(
+        &self,
+        expression: &Expression,
+    ) -> Result<Evaluation, RequestError> {
         let options = QueryOptions {
             // Unreachable nodes are displayed as such, and do not fail the query.
             allow_missing: u32::MAX,
@@ -221,5 +225,8 @@ impl FleetClient {
 }
 
 fn timeout_message() -> String {
-    format!("the agent did not respond within {} s", CALL_TIMEOUT.as_secs())
+    format!(
+        "the agent did not respond within {} s",
+        CALL_TIMEOUT.as_secs()
+    )
 }

@@ -166,19 +166,26 @@ impl CursorContext {
             let next = schemas.into_iter().filter_map(|subschema| match segment {
                 PathSegment::Item => subschema.get("items"),
                 PathSegment::Key(name) => {
-                    let field = subschema.get("properties").and_then(|fields| fields.get(name));
+                    let field = subschema
+                        .get("properties")
+                        .and_then(|fields| fields.get(name));
                     field.or_else(|| subschema.get("additionalProperties"))
                 }
             });
-            schemas = next.flat_map(|subschema| alternatives(schema, subschema)).collect();
+            schemas = next
+                .flat_map(|subschema| alternatives(schema, subschema))
+                .collect();
         }
-        let candidates = schemas.into_iter().flat_map(|subschema| match self.is_value {
-            true => value_suggestions(subschema),
-            false => field_suggestions(schema, subschema),
-        });
+        let candidates = schemas
+            .into_iter()
+            .flat_map(|subschema| match self.is_value {
+                true => value_suggestions(subschema),
+                false => field_suggestions(schema, subschema),
+            });
         let is_applicable = |suggestion: &Suggestion| {
             let name = suggestion.text.trim_end_matches([' ', ':']);
-            name.starts_with(&self.prefix) && !self.existing_fields.iter().any(|existing| existing == name)
+            name.starts_with(&self.prefix)
+                && !self.existing_fields.iter().any(|existing| existing == name)
         };
         candidates.filter(is_applicable).collect()
     }
@@ -205,7 +212,11 @@ fn field_suggestions(schema: &Value, subschema: &Value) -> Vec<Suggestion> {
         let branches = alternatives(schema, field);
         let is_nested =
             |branch: &&Value| branch.get("properties").is_some() || branch.get("items").is_some();
-        let space = if branches.iter().any(is_nested) { "" } else { " " };
+        let space = if branches.iter().any(is_nested) {
+            ""
+        } else {
+            " "
+        };
         Suggestion {
             text: format!("{name}:{space}"),
             help: help(&branches),
@@ -241,7 +252,8 @@ fn help(branches: &[&Value]) -> String {
         .iter()
         .filter_map(|branch| branch.get("description")?.as_str());
     let description = descriptions.next().unwrap_or_default().replace('\n', " ");
-    description.split_inclusive(". ")
+    description
+        .split_inclusive(". ")
         .next()
         .unwrap_or_default()
         .trim()
@@ -256,7 +268,10 @@ mod tests {
 
     fn texts(before: &str) -> Vec<String> {
         let (_, suggestions) = complete(before, &Spec::json_schema());
-        suggestions.into_iter().map(|suggestion| suggestion.text).collect()
+        suggestions
+            .into_iter()
+            .map(|suggestion| suggestion.text)
+            .collect()
     }
 
     fn suggests(before: &str, text: &str) -> bool {

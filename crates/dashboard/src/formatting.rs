@@ -69,7 +69,8 @@ pub(crate) fn time(at: Option<&Stamp>) -> String {
 }
 
 fn format_time(at: Timestamp, now: Timestamp) -> String {
-    let is_same = |pattern: &str| at.strftime(pattern).to_string() == now.strftime(pattern).to_string();
+    let is_same =
+        |pattern: &str| at.strftime(pattern).to_string() == now.strftime(pattern).to_string();
     let is_near = (at.as_second() - now.as_second()).abs() < OMIT_YEAR_WITHIN_SECS;
     let pattern = match () {
         () if is_same("%F") => "%H:%M",
@@ -85,7 +86,8 @@ mod tests {
 
     #[test]
     fn year_is_shown_only_when_ambiguous() {
-        let formatted = |at: &str| format_time(at.parse().unwrap(), "2026-12-22T10:00:00Z".parse().unwrap());
+        let formatted =
+            |at: &str| format_time(at.parse().unwrap(), "2026-12-22T10:00:00Z".parse().unwrap());
         assert_eq!(formatted("2026-12-22T09:05:00Z"), "09:05");
         assert_eq!(formatted("2026-11-19T16:02:00Z"), "19 Nov 16:02");
         assert_eq!(formatted("2026-03-01T16:02:00Z"), "1 Mar 2026 16:02");

@@ -11,18 +11,18 @@
 //! - `live` streams page updates as server-sent events.
 //! - `completion` suggests fields and values in the spec editor.
 
-mod change;
 mod auth;
-mod fields;
-mod completion;
+mod browser_session;
+mod change;
 mod client;
+mod completion;
+mod fields;
+mod formatting;
 mod live;
 mod notice;
 mod page;
 mod pages;
 mod session;
-mod browser_session;
-mod formatting;
 
 use std::sync::Arc;
 
@@ -36,11 +36,11 @@ use tower::Layer as _;
 
 pub use auth::{Authenticator, SessionProvider, login_path, new_secret};
 pub use client::Cache;
-pub use session::{Connector, Connection, DashboardUser, Session, connection};
+pub use session::{Connection, Connector, DashboardUser, Session, connection};
 
+use browser_session::BrowserSession;
 use fields::Fields;
 use page::{Tab, layout};
-use browser_session::BrowserSession;
 
 /// Returns the dashboard's routes, protected by `authenticator`.
 pub fn router(authenticator: Arc<Authenticator>) -> Router {

@@ -13,10 +13,10 @@ use http::StatusCode;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::fields::Fields;
-use crate::client::{RequestError, Snapshot};
-use crate::page::{Tab, unavailable_message};
 use crate::browser_session::BrowserSession;
+use crate::client::{RequestError, Snapshot};
+use crate::fields::Fields;
+use crate::page::{Tab, unavailable_message};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -86,7 +86,10 @@ impl PageStream {
             Ok(snapshot) => snapshot,
             Err(error) => return self.send_error(&error),
         };
-        let is_unchanged = self.last_snapshot.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot));
+        let is_unchanged = self
+            .last_snapshot
+            .as_ref()
+            .is_some_and(|last| Arc::ptr_eq(last, &snapshot));
         self.last_snapshot = Some(snapshot);
         // The audit page is not refreshed, because each read of the audit log adds an entry to it.
         if is_unchanged || self.tab == Tab::Audit {

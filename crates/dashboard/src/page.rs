@@ -6,9 +6,9 @@ use hafleet_api::v1::problem::Level;
 use hafleet_identity::Role;
 use maud::{DOCTYPE, Markup, html};
 
-use crate::fields::Fields;
-use crate::client::{RequestError, Snapshot};
 use crate::browser_session::BrowserSession;
+use crate::client::{RequestError, Snapshot};
+use crate::fields::Fields;
 use crate::{DashboardUser, Session, notice, pages};
 
 /// A page in the navigation bar.
@@ -154,7 +154,11 @@ pub(crate) fn unavailable_message(error: &RequestError) -> String {
 }
 
 /// Renders the complete document for `page`, or an error banner if it failed.
-pub(crate) fn layout(browser: &BrowserSession, tab: Tab, page: Result<Page, RequestError>) -> String {
+pub(crate) fn layout(
+    browser: &BrowserSession,
+    tab: Tab,
+    page: Result<Page, RequestError>,
+) -> String {
     let (title, body, parts, error_message) = match page {
         Ok(page) => (page.title, page.body, page.parts, None),
         Err(error) => (

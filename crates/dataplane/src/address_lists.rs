@@ -134,7 +134,11 @@ impl ListsCache {
     pub(crate) fn embed_in(&self, spec: &mut Spec) {
         for (list, text) in self.current(spec) {
             let name = list.name();
-            for access in spec.frontends.iter_mut().flat_map(|frontend| &mut frontend.access) {
+            for access in spec
+                .frontends
+                .iter_mut()
+                .flat_map(|frontend| &mut frontend.access)
+            {
                 let field = match list.is_deny_list {
                     true => &mut access.deny_file,
                     false => &mut access.allow_file,
@@ -187,8 +191,15 @@ impl ListsCache {
     /// Records that an update of the spec's list `name` was rejected, and that `text` remains in effect.
     pub fn record_rejection(&self, name: &str, reason: String, text: Arc<str>) {
         let rejected_at = Instant::now();
-        let rejection = RejectedUpdate { rejected_at, reason, text };
-        self.state.lock().rejected.insert(name.to_owned(), rejection);
+        let rejection = RejectedUpdate {
+            rejected_at,
+            reason,
+            text,
+        };
+        self.state
+            .lock()
+            .rejected
+            .insert(name.to_owned(), rejection);
     }
 
     /// Returns the node conditions for held-back lists and for bad lines. Each is `FILE: reason` for the first affected
@@ -242,7 +253,11 @@ impl TrackedList {
         if self.last_read.as_ref() == Some(&fingerprint) {
             return;
         }
-        if self.text.is_some() && fingerprint.as_ref().is_ok_and(|mark| is_recently_modified(*mark)) {
+        if self.text.is_some()
+            && fingerprint
+                .as_ref()
+                .is_ok_and(|mark| is_recently_modified(*mark))
+        {
             return;
         }
         let content = fingerprint.clone().and_then(|_| read(&list.path));
@@ -282,7 +297,10 @@ impl TrackedList {
             return Ok(previous.as_ref().to_owned());
         }
         let previous_count = NetworkList::leading_networks(&previous).count();
-        if let Some(objection) = list.shrink_warning(previous_count).filter(|_| !self.is_approved) {
+        if let Some(objection) = list
+            .shrink_warning(previous_count)
+            .filter(|_| !self.is_approved)
+        {
             return Err(objection);
         }
         self.line_errors = list.problems();
@@ -324,13 +342,19 @@ fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
 }
 
 fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
-    let metadata = fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
+    let metadata =
+        fs::metadata(path).map_err(|error| format!("the file cannot be read: {error}"))?;
     if !metadata.is_file() {
         return Err("not a regular file".to_owned());
     }
     let max_bytes = SpecFile::MAX_BYTES;
     if usize::try_from(metadata.size()).is_ok_and(|bytes| bytes <= max_bytes) {
-        return Ok((metadata.mtime(), metadata.mtime_nsec(), metadata.size(), metadata.ino()));
+        return Ok((
+            metadata.mtime(),
+            metadata.mtime_nsec(),
+            metadata.size(),
+            metadata.ino(),
+        ));
     }
     Err(format!(
         "the file has {} bytes; the limit is {max_bytes}",
@@ -340,7 +364,8 @@ fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
 
 fn is_recently_modified((seconds, ..): FileFingerprint) -> bool {
     let mtime_secs = u64::try_from(seconds).unwrap_or_default();
-    let age = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
+    let age =
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
     age.is_ok_and(|age| age < SETTLE_TIME)
 }
 

@@ -26,19 +26,31 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     };
     let hold_reason = |lists: &ListsCache| lists.conditions(None)[0].1.clone();
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
-    assert_eq!(networks(&lists), None, "a missing list is left for HAProxy to report");
+    assert_eq!(
+        networks(&lists),
+        None,
+        "a missing list is left for HAProxy to report"
+    );
     write(&path, 40);
     assert_eq!((networks(&lists), hold_reason(&lists)), (Some(40), None));
     lists.persist(&spec);
     write(&path, 3);
     assert_eq!(networks(&lists), Some(40));
-    assert!(hold_reason(&lists).unwrap().contains("has 3 networks, and had 40"));
+    assert!(
+        hold_reason(&lists)
+            .unwrap()
+            .contains("has 3 networks, and had 40")
+    );
 
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(networks(&lists), Some(40), "after a restart");
     fs::remove_file(&path).unwrap();
     lists.approve(false);
-    assert_eq!(networks(&lists), Some(40), "a missing file cannot be approved");
+    assert_eq!(
+        networks(&lists),
+        Some(40),
+        "a missing file cannot be approved"
+    );
     assert!(hold_reason(&lists).unwrap().contains("cannot be read"));
     write(&path, 0);
     assert_eq!(networks(&lists), Some(40));

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use hafleet_model::report::{LocalConfiguration, CanaryState};
-use hafleet_model::rollout::{Rollout, DesiredConfig, desired_config};
+use hafleet_model::report::{CanaryState, LocalConfiguration};
+use hafleet_model::rollout::{DesiredConfig, Rollout, desired_config};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId};
 use hafleet_state::Outcome;
 
@@ -22,7 +22,9 @@ impl Renderer {
         let node = &self.inspector.node().id;
         let now_ms = stored.clock.now_ms();
         let digest = spec.revision_id().digest;
-        let DesiredConfig::Candidate(change) = desired_config(false, digest, &stored.value, now_ms, node) else {
+        let DesiredConfig::Candidate(change) =
+            desired_config(false, digest, &stored.value, now_ms, node)
+        else {
             return None;
         };
         let rollout = stored.value.rollout.clone()?;
@@ -88,7 +90,13 @@ impl SpecSubstitute {
                     error,
                 };
                 let is_running = running_candidate == Some(*spec);
-                (local_config, Some(CanaryState { spec: *spec, runs: is_running }))
+                (
+                    local_config,
+                    Some(CanaryState {
+                        spec: *spec,
+                        runs: is_running,
+                    }),
+                )
             }
         }
     }

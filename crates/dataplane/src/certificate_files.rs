@@ -8,7 +8,7 @@ use std::sync::Arc;
 use hafleet_haproxy::{Certificates, FileError, FleetCertificate};
 use hafleet_identity::Bundle;
 use hafleet_model::secrets::{CertificateName, Confidential};
-use hafleet_model::{Document, Secrets, RevisionId};
+use hafleet_model::{Document, RevisionId, Secrets};
 use hafleet_state::{SecretStore, Vault, VaultError};
 use parking_lot::Mutex;
 
@@ -47,7 +47,9 @@ struct ParsedSecrets {
 impl CertificateFiles {
     pub(crate) fn new(secrets: SecretStore, certificates: Certificates) -> Self {
         match Bundle::placeholder() {
-            Ok(bundle) => certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone()),
+            Ok(bundle) => {
+                certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone())
+            }
             Err(error) => {
                 tracing::error!(%error, "cannot create a placeholder certificate; binds must wait until their ACME certificates are issued");
             }
@@ -81,7 +83,9 @@ impl CertificateFiles {
                 thumbprint: thumbprint(&secrets),
             });
         }
-        let account_thumbprint = cache.as_ref().and_then(|parsed| parsed.thumbprint.as_deref());
+        let account_thumbprint = cache
+            .as_ref()
+            .and_then(|parsed| parsed.thumbprint.as_deref());
         self.certificates.set_acme_thumbprint(account_thumbprint);
         let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
         let result = self.certificates.store(parsed.unwrap_or_default());
@@ -120,7 +124,8 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
         (cached.pem == *pem).then(|| cached.clone())
     };
     let entries = secrets.iter();
-    entries.filter_map(|(name, pem)| reuse(name, pem).or_else(|| parse_certificate((name, pem))))
+    entries
+        .filter_map(|(name, pem)| reuse(name, pem).or_else(|| parse_certificate((name, pem))))
         .collect()
 }
 

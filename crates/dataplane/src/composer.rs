@@ -13,7 +13,7 @@ use hafleet_haproxy::{ApplyError, RenderedConfig};
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Document, Revision, RevisionId, with_causes};
-use hafleet_state::{PreviousEndpoints, EndpointsRevision};
+use hafleet_state::{EndpointsRevision, PreviousEndpoints};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -156,8 +156,12 @@ impl Composer {
         }
         self.load(document)?;
         self.addresses = self.renderer.resolver.known();
-        let has_shared_limits = |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
-        let share_count = self.spec.as_ref().filter(|loaded| has_shared_limits(loaded));
+        let has_shared_limits =
+            |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
+        let share_count = self
+            .spec
+            .as_ref()
+            .filter(|loaded| has_shared_limits(loaded));
         let share_count = share_count.map(|_| self.renderer.shared_limits.share_count());
         let lists = self.spec.as_ref();
         let lists = lists.map_or_else(Lists::new, |loaded| {
@@ -207,7 +211,10 @@ impl Composer {
 
     /// Records that HAProxy now runs the desired configuration.
     pub(crate) fn mark_applied(&mut self) {
-        self.applied_endpoints = self.desired.as_ref().map(|desired| desired.endpoints.clone());
+        self.applied_endpoints = self
+            .desired
+            .as_ref()
+            .map(|desired| desired.endpoints.clone());
         self.applied_overrides = self.active_overrides.revision;
         if let Some(loaded) = &self.spec {
             block_in_place(|| self.renderer.lists.persist(&loaded.spec));
@@ -231,7 +238,12 @@ impl Composer {
         let is_caused_by_endpoints = match error {
             ApplyError::Invalid(_) => {
                 without_endpoints.digest() != desired.rendered.digest()
-                    && self.renderer.inspector.check(&without_endpoints).await.is_ok()
+                    && self
+                        .renderer
+                        .inspector
+                        .check(&without_endpoints)
+                        .await
+                        .is_ok()
             }
             // A discovered service listens on an address that is already in use on this machine.
             ApplyError::Start(_) | ApplyError::Verify(_) => {
@@ -249,7 +261,10 @@ impl Composer {
     pub(crate) fn endpoints(&self) -> (Option<&EndpointsRevision>, Option<String>) {
         let rejection = self.rejected.iter().next_back();
         let rejection = rejection.map(|(stamp, reason)| format!("{}: {reason}", stamp.revision));
-        (self.applied_endpoints.as_ref(), self.endpoints_error.clone().or(rejection))
+        (
+            self.applied_endpoints.as_ref(),
+            self.endpoints_error.clone().or(rejection),
+        )
     }
 
     fn reject_revision(&mut self, stamp: RevisionId, reason: String) {
@@ -259,8 +274,14 @@ impl Composer {
     }
 
     /// Returns `endpoints`, or the latest earlier revision that has not been rejected.
-    fn last_usable_endpoints(&self, mut endpoints: EndpointsRevision) -> Result<EndpointsRevision, ComposeError> {
-        while let Some(stamp) = endpoints.id.filter(|stamp| self.rejected.contains_key(stamp)) {
+    fn last_usable_endpoints(
+        &self,
+        mut endpoints: EndpointsRevision,
+    ) -> Result<EndpointsRevision, ComposeError> {
+        while let Some(stamp) = endpoints
+            .id
+            .filter(|stamp| self.rejected.contains_key(stamp))
+        {
             let applied = self.applied_endpoints.as_ref();
             let applied = applied.filter(|applied| applied.id < Some(stamp));
             let earlier = match applied {
@@ -268,7 +289,9 @@ impl Composer {
                 None => PreviousEndpoints::before(stamp, &self.renderer.fleet.cluster),
             };
             endpoints = match earlier {
-                _ if self.rejected.len() > MAX_REJECTED_REVISIONS => return Err(self.endpoints_rejection()),
+                _ if self.rejected.len() > MAX_REJECTED_REVISIONS => {
+                    return Err(self.endpoints_rejection());
+                }
                 PreviousEndpoints::Found(earlier) => earlier,
                 PreviousEndpoints::Absent => EndpointsRevision::default(),
                 PreviousEndpoints::Unknown => return Err(self.endpoints_rejection()),

@@ -100,7 +100,11 @@ async fn unparsable_endpoints_fall_back_to_previous_revision() {
     for composer in [&mut composer, &mut node.composer()] {
         assert!(composer.compose(&spec).is_ok());
         composer.mark_applied();
-        assert_eq!(servers(composer), ["s1"], "a restarted agent must also fall back");
+        assert_eq!(
+            servers(composer),
+            ["s1"],
+            "a restarted agent must also fall back"
+        );
         assert!(error(composer).contains("version 9"), "{}", error(composer));
         let (applied, _) = composer.endpoints();
         assert_eq!(applied.unwrap().id, Some(good.revision_id()));
@@ -181,5 +185,9 @@ async fn stored_spec_is_exempt_from_newer_validation_rules() {
 /// Returns HAProxy's error for the desired configuration, which must be invalid.
 async fn expect_check_error(node: &Node, composer: &Composer) -> ApplyError {
     let desired = composer.desired().unwrap();
-    node.proxy.check(&desired.rendered).await.unwrap_err().into()
+    node.proxy
+        .check(&desired.rendered)
+        .await
+        .unwrap_err()
+        .into()
 }

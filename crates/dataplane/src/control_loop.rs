@@ -7,21 +7,23 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use hafleet_api::v1::trace_part::Work;
 use hafleet_cluster::Cluster;
-use hafleet_haproxy::{ApplyOutcome, ApplyError, Plan, ProcessId, Proxy, RestoreOutcome};
+use hafleet_haproxy::{ApplyError, ApplyOutcome, Plan, ProcessId, Proxy, RestoreOutcome};
 use hafleet_kit::{Stopwatch, block_in_place};
-use hafleet_model::report::{ApplyState, ApplyMethod, DataPlane, DataPlaneHealth, EndpointsState};
+use hafleet_model::report::{ApplyMethod, ApplyState, DataPlane, DataPlaneHealth, EndpointsState};
 use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, with_causes};
-use hafleet_state::{Activation, EndpointsRevision, Outcome, Schedule, Reconcile, Traces, wait_until};
+use hafleet_state::{
+    Activation, EndpointsRevision, Outcome, Reconcile, Schedule, Traces, wait_until,
+};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::canary::SpecSubstitute;
-use crate::composer::{Composer, ComposeError};
+use crate::composer::{ComposeError, Composer};
 use crate::local_config::{LocalConfig, LocalConfigStore};
-use crate::local_node::{ProxyObservation, LocalNode};
+use crate::local_node::{LocalNode, ProxyObservation};
 use crate::metrics::ApplyMetrics;
-use crate::reloads::{Reload, ReloadLog, ReloadLimiter};
-use crate::report::{shorten, reported_apply_state};
+use crate::reloads::{Reload, ReloadLimiter, ReloadLog};
+use crate::report::{reported_apply_state, shorten};
 use crate::resolver::HostAddresses;
 use crate::shared_limits::SharedLimits;
 
@@ -81,7 +83,12 @@ pub struct DataPlaneLoop {
 
 impl DataPlaneLoop {
     /// Creates the loop, and reports what `proxy` already runs.
-    pub fn new(proxy: Proxy, local: LocalNode, reload_limiter: ReloadLimiter, traces: Traces) -> Self {
+    pub fn new(
+        proxy: Proxy,
+        local: LocalNode,
+        reload_limiter: ReloadLimiter,
+        traces: Traces,
+    ) -> Self {
         let (cluster, local_config) = (local.fleet.cluster, local.local_config);
         let composer = Composer::new(local.renderer);
         let mut spec = cluster.document(DocumentKind::Spec);
@@ -96,7 +103,9 @@ impl DataPlaneLoop {
                 change: ApplyMethod::Nothing,
             });
         let reported_state = reported_apply_state(&state);
-        let local_config_report = local_config.current().map(|local_config| local_config.report(None));
+        let local_config_report = local_config
+            .current()
+            .map(|local_config| local_config.report(None));
         cluster.update_report(|report| {
             report.apply = reported_state;
             report.own_configuration = local_config_report;
@@ -172,7 +181,12 @@ impl DataPlaneLoop {
         );
     }
 
-    fn record_restart(&self, at_ms: i64, restart: Result<Option<RestoreOutcome>, ApplyError>, reason: &str) {
+    fn record_restart(
+        &self,
+        at_ms: i64,
+        restart: Result<Option<RestoreOutcome>, ApplyError>,
+        reason: &str,
+    ) {
         let restart = match restart {
             Ok(Some(restart)) => restart,
             Ok(None) => return,
@@ -201,14 +215,22 @@ impl DataPlaneLoop {
 
     /// Makes one attempt to apply `document`. Returns `None` if the endpoints were rejected and the caller should retry
     /// with earlier ones.
-    async fn try_apply_document(&mut self, document: &Document, trust_cache: bool) -> Option<Outcome> {
+    async fn try_apply_document(
+        &mut self,
+        document: &Document,
+        trust_cache: bool,
+    ) -> Option<Outcome> {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
         self.composer.prepare(document).await;
         match block_in_place(|| self.composer.compose(document)) {
             Ok(()) => self.key_missing_since = None,
-            Err(ComposeError::Rejected(reason)) => return Some(self.record_failure(revision, &reason)),
-            Err(ComposeError::KeyMissing(reason)) => return Some(self.wait_for_key(revision, &reason)),
+            Err(ComposeError::Rejected(reason)) => {
+                return Some(self.record_failure(revision, &reason));
+            }
+            Err(ComposeError::KeyMissing(reason)) => {
+                return Some(self.wait_for_key(revision, &reason));
+            }
         }
         if self.state.running() != Some(revision) {
             self.publish(ApplyState::Applying { revision });
@@ -220,7 +242,9 @@ impl DataPlaneLoop {
             false => self.proxy.plan(&desired.rendered).await,
         };
         let plan = match plan {
-            Ok(plan) if *self.reload_requests.borrow() > self.handled_reload_requests => plan.into_reload("reload requested"),
+            Ok(plan) if *self.reload_requests.borrow() > self.handled_reload_requests => {
+                plan.into_reload("reload requested")
+            }
             Ok(plan) => plan,
             Err(error) => return Some(self.record_failure(revision, &with_causes(&error))),
         };
@@ -254,8 +278,11 @@ impl DataPlaneLoop {
         let mut steps = self.stopwatch.take();
         let execution = self.proxy.execute(plan, &desired.rendered, revision);
         let outcome = execution.await;
-        let change = outcome.as_ref().map_or(planned_change, |applied| applied.change);
-        self.metrics.record_attempt(change, outcome.is_ok(), started_at.elapsed());
+        let change = outcome
+            .as_ref()
+            .map_or(planned_change, |applied| applied.change);
+        self.metrics
+            .record_attempt(change, outcome.is_ok(), started_at.elapsed());
         steps.extend(self.proxy.take_steps());
         self.metrics.record_steps(&steps);
         if let Some(header) = self.pending_trace.take() {
@@ -268,7 +295,8 @@ impl DataPlaneLoop {
         }
         if was_reload(&outcome) {
             let table_sync_timeout = desired.rendered.stick_table_sync_timeout();
-            self.reload_limiter.record_reload(started_at, table_sync_timeout, rand::random());
+            self.reload_limiter
+                .record_reload(started_at, table_sync_timeout, rand::random());
             let applied = outcome.as_ref().ok();
             self.reloads.add(Reload {
                 id: 0,
@@ -350,7 +378,8 @@ impl DataPlaneLoop {
         let error = shorten(reason);
         if let Some(header) = self.pending_trace.take() {
             let steps = self.stopwatch.take();
-            self.traces.record(&header, Work::Apply, &steps, Some(&error));
+            self.traces
+                .record(&header, Work::Apply, &steps, Some(&error));
         }
         let running = self.proxy.applied_revision();
         self.publish(ApplyState::Failed {
@@ -382,7 +411,8 @@ impl DataPlaneLoop {
             // HAProxy still runs the withdrawn candidate, so the previous report remains accurate.
             return;
         }
-        let reported = substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
+        let reported =
+            substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
             report.own_configuration = local_config;
@@ -397,7 +427,10 @@ impl DataPlaneLoop {
         if let Some(local_config) = local_config
             && let Some(document) = local_config.document()
         {
-            return (Some(Arc::new(document)), Some(SpecSubstitute::Local(local_config)));
+            return (
+                Some(Arc::new(document)),
+                Some(SpecSubstitute::Local(local_config)),
+            );
         }
         let renderer = self.composer.renderer();
         let candidate = spec.as_ref();
@@ -409,7 +442,10 @@ impl DataPlaneLoop {
         };
         self.candidate = Some(Arc::clone(&candidate));
         let digest = candidate.revision_id().digest;
-        (Some(candidate), Some(SpecSubstitute::Canary(digest, rollout)))
+        (
+            Some(candidate),
+            Some(SpecSubstitute::Canary(digest, rollout)),
+        )
     }
 
     /// Reports the applied endpoints. Returns the reason if they are not the latest.
@@ -421,7 +457,8 @@ impl DataPlaneLoop {
         };
         if self.endpoints_state != state {
             self.endpoints_state = state.clone();
-            self.cluster.update_report(|report| report.endpoints = state);
+            self.cluster
+                .update_report(|report| report.endpoints = state);
         }
         error
     }
@@ -430,7 +467,10 @@ impl DataPlaneLoop {
     async fn refresh_certificates(&mut self) {
         match self.proxy.refresh_certificates().await {
             Ok(names) if names.is_empty() => {}
-            Ok(names) => tracing::info!(certificates = names.join(", "), "updated certificates in the running HAProxy"),
+            Ok(names) => tracing::info!(
+                certificates = names.join(", "),
+                "updated certificates in the running HAProxy"
+            ),
             Err(error) => {
                 let error = with_causes(&error);
                 tracing::warn!(error, "cannot update certificates in the running HAProxy");
@@ -517,7 +557,9 @@ impl Reconcile for DataPlaneLoop {
             let digest = document.revision_id().digest;
             match &outcome {
                 Outcome::Done => self.local_config.record_outcome(digest, Ok(())),
-                Outcome::Failed(reason) => self.local_config.record_outcome(digest, Err(reason.clone())),
+                Outcome::Failed(reason) => self
+                    .local_config
+                    .record_outcome(digest, Err(reason.clone())),
                 Outcome::Deferred { .. } | Outcome::Idle(_) => {}
             }
         }
@@ -528,7 +570,10 @@ impl Reconcile for DataPlaneLoop {
         }
         // A burst of changes must not cause more health checks than the timer would.
         let is_same_process = trust_cache && self.observed_process == self.proxy.process();
-        match is_same_process && outcome == Outcome::Done && is_recent(self.last_observed, SCHEDULE.interval) {
+        match is_same_process
+            && outcome == Outcome::Done
+            && is_recent(self.last_observed, SCHEDULE.interval)
+        {
             true => self.publish_observation(),
             false => drop(self.observe().await),
         }
@@ -562,7 +607,10 @@ pub fn log_restart(restart: &RestoreOutcome) {
         "restarted HAProxy with its last configuration"
     );
     for missing in &restart.omitted {
-        tracing::error!(missing, "HAProxy is running without this resource until it becomes available");
+        tracing::error!(
+            missing,
+            "HAProxy is running without this resource until it becomes available"
+        );
     }
 }
 

@@ -19,8 +19,12 @@ async fn change_coinciding_with_timer_is_not_lost() {
     let local_config = LocalConfigStore::open(path.join("own")).unwrap();
     let renderer = Renderer::new(node.fleet(), node.proxy.inspector(), &path);
     let local = LocalNode::new(renderer, local_config, &path);
-    let mut control_loop =
-        DataPlaneLoop::new(node.proxy, local, ReloadLimiter::new(Duration::ZERO), traces);
+    let mut control_loop = DataPlaneLoop::new(
+        node.proxy,
+        local,
+        ReloadLimiter::new(Duration::ZERO),
+        traces,
+    );
     let start_outcome = control_loop.reconcile(Activation::Start).await;
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
@@ -28,7 +32,8 @@ async fn change_coinciding_with_timer_is_not_lost() {
     control_loop.overrides.mark_changed();
     let previous_comparison = control_loop.last_compared;
     control_loop.reconcile(Activation::Timer).await;
-    let is_change_detected = control_loop.last_compared != previous_comparison || control_loop.changed().now_or_never().is_some();
+    let is_change_detected = control_loop.last_compared != previous_comparison
+        || control_loop.changed().now_or_never().is_some();
     control_loop.proxy.stop(Duration::from_secs(5)).await;
     assert_eq!((start_outcome, is_change_detected), (Outcome::Done, true));
 }

@@ -93,10 +93,7 @@ impl LocalConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
-    Persist {
-        path: String,
-        source: io::Error,
-    },
+    Persist { path: String, source: io::Error },
     /// The apply failed, and the previous configuration was restored.
     #[error("HAProxy could not be brought to it, and runs what it ran before: {0}")]
     Rejected(String),
@@ -131,8 +128,14 @@ impl LocalConfigStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        if let Some(config) = config.as_ref().filter(|config| config.version != FORMAT_VERSION) {
-            let message = format!("unsupported format version {} (expected {FORMAT_VERSION})", config.version);
+        if let Some(config) = config
+            .as_ref()
+            .filter(|config| config.version != FORMAT_VERSION)
+        {
+            let message = format!(
+                "unsupported format version {} (expected {FORMAT_VERSION})",
+                config.version
+            );
             return Err(io::Error::other(message));
         }
         Ok(Self {
@@ -162,7 +165,11 @@ impl LocalConfigStore {
         self.outcome.send_replace(None);
         self.persist(Some(Arc::new(config)))?;
         let mut outcome = self.outcome.subscribe();
-        let result = outcome.wait_for(|result| result.as_ref().is_some_and(|(applied_digest, _)| *applied_digest == digest));
+        let result = outcome.wait_for(|result| {
+            result
+                .as_ref()
+                .is_some_and(|(applied_digest, _)| *applied_digest == digest)
+        });
         let result = timeout(APPLYING, result)
             .await
             .map_err(|_| LocalConfigError::TimedOut)?;
@@ -232,11 +239,18 @@ mod tests {
     }
 
     /// Spawns a fake control loop that reports `outcome` for the next configuration.
-    fn spawn_fake_loop(store: &LocalConfigStore, outcome: Result<(), String>) -> tokio::task::JoinHandle<()> {
+    fn spawn_fake_loop(
+        store: &LocalConfigStore,
+        outcome: Result<(), String>,
+    ) -> tokio::task::JoinHandle<()> {
         let (store, mut changes) = (store.clone(), store.watch());
         tokio::spawn(async move {
             changes.changed().await.unwrap();
-            let digest = changes.borrow().as_ref().map(|config| config.digest()).unwrap();
+            let digest = changes
+                .borrow()
+                .as_ref()
+                .map(|config| config.digest())
+                .unwrap();
             store.record_outcome(digest, outcome);
         })
     }
@@ -272,7 +286,10 @@ mod tests {
         store.apply(local_config("version: 1")).await.unwrap();
         fake_loop.await.unwrap();
         let fake_loop = spawn_fake_loop(&store, Err("a port is taken".into()));
-        let error = store.apply(local_config("version: 1 # b")).await.unwrap_err();
+        let error = store
+            .apply(local_config("version: 1 # b"))
+            .await
+            .unwrap_err();
         fake_loop.await.unwrap();
         assert!(error.to_string().contains("a port is taken"), "{error}");
         for store in [store, LocalConfigStore::open(path).unwrap()] {

@@ -79,14 +79,20 @@ impl LockoutGuard {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());
         }
-        if let Some((node, address)) = self.nodes.iter().find(|(_, node_address)| network.contains(*node_address)) {
+        if let Some((node, address)) = self
+            .nodes
+            .iter()
+            .find(|(_, node_address)| network.contains(*node_address))
+        {
             return Some(format!("{address} is the load balancer {node}"));
         }
         if network.address().is_loopback()
             || network.contains(Ipv4Addr::LOCALHOST.into())
             || network.contains(Ipv6Addr::LOCALHOST.into())
         {
-            return Some("programs on the load balancers themselves connect from this address".to_owned());
+            return Some(
+                "programs on the load balancers themselves connect from this address".to_owned(),
+            );
         }
         let (frontend, proxy) = self
             .trusted

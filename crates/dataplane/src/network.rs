@@ -36,7 +36,11 @@ impl Networks {
             let parse_hex = |text| Some(u32::from_str_radix(text, 16).ok()?.swap_bytes());
             let prefix_len = parse_hex(mask)?.leading_ones().try_into().ok()?;
             let is_on_link = parse_hex(gateway)? == 0 && prefix_len > 0;
-            is_on_link.then_some((Ipv4Addr::from(parse_hex(destination)?).into(), prefix_len, name.to_owned()))
+            is_on_link.then_some((
+                Ipv4Addr::from(parse_hex(destination)?).into(),
+                prefix_len,
+                name.to_owned(),
+            ))
         });
         let ipv6 = interfaces.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
@@ -62,17 +66,20 @@ impl Networks {
 
     /// Returns the interface whose network contains `address`. The longest prefix wins.
     pub fn interface(&self, address: IpAddr) -> Option<&str> {
-        let contains_address = |(network, prefix_len, _): &&(IpAddr, u8, String)| match (address, network) {
-            (IpAddr::V4(target), IpAddr::V4(prefix)) => {
-                *prefix_len < 32
-                    && (target.to_bits() ^ prefix.to_bits()).leading_zeros() >= (*prefix_len).into()
-            }
-            (IpAddr::V6(target), IpAddr::V6(prefix)) => {
-                *prefix_len < 128
-                    && (target.to_bits() ^ prefix.to_bits()).leading_zeros() >= (*prefix_len).into()
-            }
-            _ => false,
-        };
+        let contains_address =
+            |(network, prefix_len, _): &&(IpAddr, u8, String)| match (address, network) {
+                (IpAddr::V4(target), IpAddr::V4(prefix)) => {
+                    *prefix_len < 32
+                        && (target.to_bits() ^ prefix.to_bits()).leading_zeros()
+                            >= (*prefix_len).into()
+                }
+                (IpAddr::V6(target), IpAddr::V6(prefix)) => {
+                    *prefix_len < 128
+                        && (target.to_bits() ^ prefix.to_bits()).leading_zeros()
+                            >= (*prefix_len).into()
+                }
+                _ => false,
+            };
         let best_match = self
             .0
             .iter()

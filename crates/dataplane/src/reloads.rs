@@ -140,7 +140,9 @@ fn read(file: &Path) -> std::io::Result<VecDeque<Reload>> {
     };
     match contents.version {
         FORMAT_VERSION => Ok(contents.reloads),
-        version => Err(std::io::Error::other(format!("unsupported format version {version}"))),
+        version => Err(std::io::Error::other(format!(
+            "unsupported format version {version}"
+        ))),
     }
 }
 
@@ -180,7 +182,12 @@ impl ReloadLimiter {
 
     /// Records a reload that started at `now`. The next one waits for at least `table_sync_timeout`. `random`, between
     /// 0 and 1, determines the jitter.
-    pub(crate) fn record_reload(&mut self, now: Instant, table_sync_timeout: Duration, random: f64) {
+    pub(crate) fn record_reload(
+        &mut self,
+        now: Instant,
+        table_sync_timeout: Duration,
+        random: f64,
+    ) {
         let interval = self.interval.max(table_sync_timeout);
         let jitter = interval.mul_f64(JITTER * random.clamp(0.0, 1.0));
         self.not_before = Some(now + interval + jitter);
@@ -218,7 +225,10 @@ mod tests {
             log.add(reload(sequence));
         }
         let entries = ReloadLog::open(file).newest_first();
-        assert_eq!((entries.len(), entries[0].id, entries[99].id), (100, 103, 4));
+        assert_eq!(
+            (entries.len(), entries[0].id, entries[99].id),
+            (100, 103, 4)
+        );
         assert_eq!(
             entries[0],
             Reload {
@@ -244,12 +254,21 @@ mod tests {
         let now = Instant::now();
         assert_eq!(limiter.deferred_until(now), None);
         limiter.record_reload(now, Duration::ZERO, 0.5);
-        assert_eq!(limiter.deferred_until(now), Some(now + Duration::from_millis(2_200)));
+        assert_eq!(
+            limiter.deferred_until(now),
+            Some(now + Duration::from_millis(2_200))
+        );
         assert_eq!(limiter.rollback_deferred_until(now), None);
-        assert_eq!(limiter.deferred_until(now + Duration::from_millis(2_200)), None);
+        assert_eq!(
+            limiter.deferred_until(now + Duration::from_millis(2_200)),
+            None
+        );
         let table_sync_timeout = Duration::from_secs(6);
         limiter.record_reload(now, table_sync_timeout, 0.0);
         assert_eq!(limiter.deferred_until(now), Some(now + table_sync_timeout));
-        assert_eq!(limiter.rollback_deferred_until(now), Some(now + table_sync_timeout));
+        assert_eq!(
+            limiter.rollback_deferred_until(now),
+            Some(now + table_sync_timeout)
+        );
     }
 }

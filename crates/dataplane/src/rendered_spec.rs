@@ -69,7 +69,9 @@ impl Renderer {
             advice = spec::hash_type_warnings(&loaded.spec, current);
             let view = self.fleet.view();
             advice.extend(vip_checks::warnings(&loaded.spec, current, &view));
-            advice.extend(block_in_place(|| lockout_warnings(&loaded.spec, current, &view)));
+            advice.extend(block_in_place(|| {
+                lockout_warnings(&loaded.spec, current, &view)
+            }));
             let errors = vip_checks::errors(&loaded.spec, &view).into_iter();
             let errors: Vec<_> = errors.map(|diagnostic| loaded.locate(diagnostic)).collect();
             if !errors.is_empty() {
@@ -79,7 +81,8 @@ impl Renderer {
         let synced = self.certificates.sync();
         synced.map_err(|error| Failure::Internal(with_causes(&error)))?;
         let overrides = ServerOverrides::from(&self.fleet.overrides.unexpired());
-        let mut rendered = block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
+        let mut rendered =
+            block_in_place(|| self.render_loaded(loaded, origin.permission(), &overrides))?;
         if origin.permission() == SpecPermission::Preview {
             rendered.check_evaluated_files(current)?;
         }
@@ -115,19 +118,29 @@ impl Renderer {
         let without_endpoints = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
         let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
-        let merged_spec = has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
-        let (spec, rendered, without_endpoints, endpoints_warning) = match merged_spec.filter(|spec| *spec != static_spec) {
-            None => (static_spec, without_endpoints, None, None),
-            Some(spec) => match render(spec.clone()) {
-                Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
-                Err(diagnostics) => (spec, without_endpoints, None, Some(endpoints_conflict_warning(&diagnostics))),
-            },
-        };
+        let merged_spec =
+            has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
+        let (spec, rendered, without_endpoints, endpoints_warning) =
+            match merged_spec.filter(|spec| *spec != static_spec) {
+                None => (static_spec, without_endpoints, None, None),
+                Some(spec) => match render(spec.clone()) {
+                    Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
+                    Err(diagnostics) => (
+                        spec,
+                        without_endpoints,
+                        None,
+                        Some(endpoints_conflict_warning(&diagnostics)),
+                    ),
+                },
+            };
         let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        let misplaced = invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
+        let misplaced =
+            invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
         warnings.extend(misplaced.map(|item| Diagnostic::new("load_balancers", item.to_string())));
-        let warnings = warnings.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+        let warnings = warnings
+            .into_iter()
+            .map(|diagnostic| loaded.locate(diagnostic));
         let warnings = endpoints_warning.into_iter().chain(warnings).collect();
         Ok(RenderedSpec {
             permission,
@@ -200,9 +213,9 @@ impl RenderedSpec {
                 warnings.extend(self.locate(diagnostics));
                 Ok(warnings)
             }
-            Err(CheckError::Invalid(diagnostics)) => {
-                Err(Failure::InvalidSpec(Diagnostics(self.locate(diagnostics.0))))
-            }
+            Err(CheckError::Invalid(diagnostics)) => Err(Failure::InvalidSpec(Diagnostics(
+                self.locate(diagnostics.0),
+            ))),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }
@@ -219,9 +232,9 @@ impl RenderedSpec {
                 .into_iter()
                 .map(|trace| trace.map(|trace| trace.with_line_numbers(locate)))
                 .collect()),
-            Err(CheckError::Invalid(diagnostics)) => {
-                Err(Failure::InvalidSpec(Diagnostics(self.locate(diagnostics.0))))
-            }
+            Err(CheckError::Invalid(diagnostics)) => Err(Failure::InvalidSpec(Diagnostics(
+                self.locate(diagnostics.0),
+            ))),
             Err(error) => Err(Failure::Internal(with_causes(&error))),
         }
     }

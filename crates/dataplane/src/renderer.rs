@@ -94,7 +94,11 @@ impl Renderer {
         self.shared_limits.divide(&mut spec);
         self.lists.embed_in(&mut spec);
         let mut rendered = self.inspector.render(spec).map_err(|error| {
-            let diagnostics = error.0.0.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+            let diagnostics = error
+                .0
+                .0
+                .into_iter()
+                .map(|diagnostic| loaded.locate(diagnostic));
             Diagnostics(diagnostics.collect())
         })?;
         overrides.apply_states(&mut rendered);

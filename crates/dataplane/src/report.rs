@@ -90,12 +90,18 @@ mod tests {
             running,
         };
         assert_eq!(reported_apply_state(&applied(spec)), applied(spec));
-        assert_eq!(reported_apply_state(&applied(Revision::LOCAL)), ApplyState::Waiting);
+        assert_eq!(
+            reported_apply_state(&applied(Revision::LOCAL)),
+            ApplyState::Waiting
+        );
         assert_eq!(
             reported_apply_state(&failed(Revision::LOCAL, Some(spec))),
             ApplyState::Waiting
         );
-        assert_eq!(reported_apply_state(&failed(spec, Some(Revision::LOCAL))), failed(spec, None));
+        assert_eq!(
+            reported_apply_state(&failed(spec, Some(Revision::LOCAL))),
+            failed(spec, None)
+        );
     }
 
     #[test]

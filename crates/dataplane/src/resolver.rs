@@ -14,7 +14,7 @@ use hafleet_haproxy::Inspector;
 use hafleet_haproxy::elb::instances::{AddressContext, host_names};
 use hafleet_model::{AgentPorts, Spec};
 use hafleet_query::{RowKind, Statistics};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, SpecCache};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, SpecCache};
 use tokio::sync::watch;
 
 /// The interval and backoff for resolving host names again.
@@ -71,8 +71,9 @@ impl HostResolver {
         }
         let results = join_all(names.into_iter().map(resolve)).await;
         let mut cache = self.names.borrow().clone();
-        let is_new_and_unresolved =
-            |(name, addresses): &(String, Vec<IpAddr>)| addresses.is_empty() && !cache.contains_key(name);
+        let is_new_and_unresolved = |(name, addresses): &(String, Vec<IpAddr>)| {
+            addresses.is_empty() && !cache.contains_key(name)
+        };
         let running = match results.iter().any(is_new_and_unresolved) {
             true => self.running_addresses().await,
             false => BTreeMap::new(),
@@ -81,7 +82,8 @@ impl HostResolver {
             let previous = cache.get(&name).copied().flatten();
             let previous = previous.or_else(|| running.get(&name).copied());
             // Keep the previous address while DNS still returns it, because all addresses of a name are equivalent.
-            let retained = previous.filter(|previous| addresses.is_empty() || addresses.contains(previous));
+            let retained =
+                previous.filter(|previous| addresses.is_empty() || addresses.contains(previous));
             cache.insert(name, retained.or_else(|| addresses.first().copied()));
         }
         self.names.send_if_modified(|names| {
@@ -93,7 +95,10 @@ impl HostResolver {
 
     /// Returns the addresses of the running HAProxy's servers, by server name.
     async fn running_addresses(&self) -> BTreeMap<String, IpAddr> {
-        let response = self.inspector.raw_stats(RowKind::Server.mask(), false).await;
+        let response = self
+            .inspector
+            .raw_stats(RowKind::Server.mask(), false)
+            .await;
         let page = response
             .ok()
             .flatten()
@@ -117,7 +122,8 @@ pub fn agent_ports(view: &View) -> AgentPorts {
 
 /// Resolves `name` and sorts its addresses with IPv4 first, as HAProxy prefers. Returns no addresses on failure.
 async fn resolve(name: String) -> (String, Vec<IpAddr>) {
-    let result = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
+    let result =
+        tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
     let resolved = result.ok().and_then(Result::ok);
     let mut addresses: Vec<_> = resolved
         .into_iter()
@@ -178,7 +184,11 @@ mod tests {
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::from_reports(&reports);
-        let owner_of = |socket_address: &str| ports.node_at(socket_address.parse().unwrap()).map(ToString::to_string);
+        let owner_of = |socket_address: &str| {
+            ports
+                .node_at(socket_address.parse().unwrap())
+                .map(ToString::to_string)
+        };
         for (socket_address, node) in [
             ("192.0.2.1:7000", Some("new")),
             ("192.0.2.99:7000", Some("new")),
@@ -189,7 +199,11 @@ mod tests {
             ("192.0.2.2:7450", Some("old")),
             ("192.0.2.2:7000", None),
         ] {
-            assert_eq!(owner_of(socket_address).as_deref(), node, "{socket_address}");
+            assert_eq!(
+                owner_of(socket_address).as_deref(),
+                node,
+                "{socket_address}"
+            );
         }
     }
 

@@ -55,7 +55,10 @@ pub async fn follow_fleet(
     let removed = local.local_config.remove().await;
     let removed = removed.map_err(|error| Failure::Internal(error.to_string()))?;
     if let Some(config) = &removed {
-        tracing::info!(was = config.describe(), "removed the local configuration; following the fleet's spec again");
+        tracing::info!(
+            was = config.describe(),
+            "removed the local configuration; following the fleet's spec again"
+        );
     }
     Ok(Response::new(v1::FollowFleetResponse {
         node_id: local.fleet.node.to_string(),
@@ -71,7 +74,9 @@ pub async fn own_configuration(
     this_node(&request.get_ref().node_id)?;
     audit_context(&request).set_subject(local.fleet.node.as_str());
     let config = local.local_config.current();
-    let files = config.as_ref().map(|config| block_in_place(|| referenced_files(local, config.spec())));
+    let files = config
+        .as_ref()
+        .map(|config| block_in_place(|| referenced_files(local, config.spec())));
     Ok(Response::new(v1::GetOwnConfigurationResponse {
         node_id: local.fleet.node.to_string(),
         files: files.unwrap_or_default(),
@@ -94,13 +99,16 @@ fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
         .referenced_files(&text.unwrap_or_default());
     // Limit the total size, so that all files fit in one response.
     let mut remaining_bytes = SpecFile::MAX_BYTES;
-    let files = referenced.into_iter().filter(|file| file.kind.is_allowed_in_spec());
+    let files = referenced
+        .into_iter()
+        .filter(|file| file.kind.is_allowed_in_spec());
     let files = files.map(|file| {
         let content = file.read(FileAudience::AllViewers);
         let content = content.and_then(|content| {
             let after_file = remaining_bytes.checked_sub(content.len());
-            remaining_bytes =
-                after_file.ok_or_else(|| "the total size of this node's files exceeds the limit".to_owned())?;
+            remaining_bytes = after_file.ok_or_else(|| {
+                "the total size of this node's files exceeds the limit".to_owned()
+            })?;
             Ok(content)
         });
         v1::OwnFile {

@@ -25,7 +25,9 @@ impl From<Timed<Overrides>> for ActiveOverrides {
         Self {
             revision: stored.revision,
             servers: ServerOverrides::from(&active),
-            next_expiry: active.next_expiry().and_then(|ms| stored.clock.instant_at(ms)),
+            next_expiry: active
+                .next_expiry()
+                .and_then(|ms| stored.clock.instant_at(ms)),
         }
     }
 }
@@ -67,7 +69,11 @@ impl ServerOverrides {
 
     /// Discards the manual state, set before the agent took over HAProxy, of each server that now has a state override.
     pub(crate) fn release_manual_states(&self, manual_states: &ManualStates) {
-        for (path, _) in self.by_server.iter().filter(|(_, (state, _))| state.is_some()) {
+        for (path, _) in self
+            .by_server
+            .iter()
+            .filter(|(_, (state, _))| state.is_some())
+        {
             manual_states.release(&path.backend, &path.server);
         }
     }

@@ -39,8 +39,12 @@ impl SharedLimits {
 
     /// Waits until the count differs from its value when this method last returned. Cancel-safe.
     pub async fn changed(&mut self) {
-        let (overrides, last_count, notified_count) = (&self.overrides, &self.last_count, self.notified_count);
-        watch_for(&mut self.view, |view| count(view, overrides, last_count) != notified_count).await;
+        let (overrides, last_count, notified_count) =
+            (&self.overrides, &self.last_count, self.notified_count);
+        watch_for(&mut self.view, |view| {
+            count(view, overrides, last_count) != notified_count
+        })
+        .await;
         self.notified_count = self.share_count();
     }
 
@@ -62,7 +66,9 @@ impl SharedLimits {
     /// Warns about limits in `spec` that are lower than the number of load balancers.
     pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
         let share_count = self.share_count();
-        let too_low = spec.shared_limits().filter(|(_, limit)| *limit < share_count);
+        let too_low = spec
+            .shared_limits()
+            .filter(|(_, limit)| *limit < share_count);
         let too_low = too_low.map(|(path, limit)| {
             let message = format!(
                 "a limit of {limit} is too low for {share_count} load balancers: each allows at least one \
@@ -88,7 +94,10 @@ fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32
 /// 0, the largest possible fleet size: an agent that has just started sees only itself and must not claim the whole
 /// limit.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
-    let members = view.members.iter().filter(|member| !member.report.is_witness);
+    let members = view
+        .members
+        .iter()
+        .filter(|member| !member.report.is_witness);
     let total = match (&view.leadership.leader, previous) {
         (Some(_), _) => {
             let serving = members.filter(|member| {
@@ -108,7 +117,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use hafleet_cluster::machines::blank_report;
-    use hafleet_cluster::{Liveness, Member, Role, LeadershipStatus};
+    use hafleet_cluster::{LeadershipStatus, Liveness, Member, Role};
     use hafleet_model::Term;
 
     use super::*;
@@ -150,16 +159,28 @@ mod tests {
         };
         let none_drained = |_: &NodeId| false;
         let with_leader = Some("n1");
-        assert_eq!(count_in_service(&view(with_leader, &|_, _| {}), none_drained, 0), 4);
-        assert_eq!(count_in_service(&view(with_leader, &dead), none_drained, 4), 1);
+        assert_eq!(
+            count_in_service(&view(with_leader, &|_, _| {}), none_drained, 0),
+            4
+        );
+        assert_eq!(
+            count_in_service(&view(with_leader, &dead), none_drained, 4),
+            1
+        );
         assert_eq!(count_in_service(&view(None, &dead), none_drained, 4), 4);
         assert_eq!(count_in_service(&view(None, &dead), none_drained, 0), 5);
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
         let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
-        assert_eq!(sharing_nodes, 3, "n3, n4 and this node, although it is drained");
+        assert_eq!(
+            sharing_nodes, 3,
+            "n3, n4 and this node, although it is drained"
+        );
         let witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };
-        assert_eq!(count_in_service(&view(with_leader, &witness), none_drained, 0), 3);
+        assert_eq!(
+            count_in_service(&view(with_leader, &witness), none_drained, 0),
+            3
+        );
     }
 }

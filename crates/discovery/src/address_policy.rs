@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use hafleet_model::endpoints::Endpoint;
-use hafleet_model::{AgentPorts, Endpoints, AddressVerdict};
+use hafleet_model::{AddressVerdict, AgentPorts, Endpoints};
 
-use crate::response::SkippedItem;
 use crate::mapping::MappedServers;
+use crate::response::SkippedItem;
 
 /// The address restrictions of one backend.
 pub(crate) struct AddressPolicy<'a> {
@@ -22,7 +22,8 @@ impl<'a> AddressPolicy<'a> {
     /// Creates the policy for a backend whose servers are `current`.
     pub(crate) fn new(agents: &'a AgentPorts, current: &[Endpoint]) -> Self {
         let socket_addrs = current.iter().map(Endpoint::socket_addr);
-        let on_loopback = socket_addrs.filter(|socket_addr| agents.check(*socket_addr) == AddressVerdict::Loopback);
+        let on_loopback = socket_addrs
+            .filter(|socket_addr| agents.check(*socket_addr) == AddressVerdict::Loopback);
         Self {
             agents,
             existing_loopback: on_loopback.collect(),
@@ -31,7 +32,11 @@ impl<'a> AddressPolicy<'a> {
 
     /// Moves servers with forbidden addresses to `mapped.skipped`, and returns them. `allow_loopback` is the source's
     /// `loopback` setting.
-    pub(crate) fn enforce(&self, mapped: &mut MappedServers, allow_loopback: bool) -> Vec<SkippedItem> {
+    pub(crate) fn enforce(
+        &self,
+        mapped: &mut MappedServers,
+        allow_loopback: bool,
+    ) -> Vec<SkippedItem> {
         let mut rejected = Vec::new();
         mapped.endpoints.retain(|endpoint| {
             let Some(reason) = self.rejection_reason(endpoint.socket_addr(), allow_loopback) else {
@@ -48,7 +53,9 @@ impl<'a> AddressPolicy<'a> {
     fn rejection_reason(&self, socket_addr: SocketAddr, allow_loopback: bool) -> Option<String> {
         match self.agents.check(socket_addr) {
             AddressVerdict::Forbidden(reason) => Some(reason),
-            AddressVerdict::Loopback if !allow_loopback && !self.existing_loopback.contains(&socket_addr) => {
+            AddressVerdict::Loopback
+                if !allow_loopback && !self.existing_loopback.contains(&socket_addr) =>
+            {
                 Some(loopback_message(socket_addr))
             }
             AddressVerdict::Allowed | AddressVerdict::Loopback => None,
@@ -65,7 +72,10 @@ pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
 
 /// Returns `endpoints` without the servers at addresses that are always forbidden, which an earlier leader may have
 /// accepted.
-pub(crate) fn without_forbidden<'e>(endpoints: &'e Endpoints, agents: &AgentPorts) -> Cow<'e, Endpoints> {
+pub(crate) fn without_forbidden<'e>(
+    endpoints: &'e Endpoints,
+    agents: &AgentPorts,
+) -> Cow<'e, Endpoints> {
     let is_forbidden = |endpoint: &Endpoint| agents.check(endpoint.socket_addr()).is_forbidden();
     if !endpoints.backends.values().flatten().any(is_forbidden) {
         return Cow::Borrowed(endpoints);

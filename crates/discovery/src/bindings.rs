@@ -18,7 +18,11 @@ pub(crate) struct SourceBinding {
 }
 
 /// Returns the bindings of the spec's backends in spec order, followed by those of the etcd services.
-pub(crate) fn source_bindings(spec: &Spec, services: &[Service], fleet: &str) -> Vec<SourceBinding> {
+pub(crate) fn source_bindings(
+    spec: &Spec,
+    services: &[Service],
+    fleet: &str,
+) -> Vec<SourceBinding> {
     let from_spec = spec.backends.iter().flat_map(|backend| {
         backend.sources.iter().map(|source| SourceBinding {
             backend: backend.name.clone(),
@@ -26,14 +30,16 @@ pub(crate) fn source_bindings(spec: &Spec, services: &[Service], fleet: &str) ->
             source: source.clone(),
         })
     });
-    let from_services = usable_services(spec, services).into_iter().filter_map(|service| {
-        let source = Source::Dns(dns_source(spec.discovery.services.as_ref()?, service)?);
-        Some(SourceBinding {
-            backend: service.name.clone(),
-            query: Query::from_source(&source, &service.name, spec, fleet),
-            source,
-        })
-    });
+    let from_services = usable_services(spec, services)
+        .into_iter()
+        .filter_map(|service| {
+            let source = Source::Dns(dns_source(spec.discovery.services.as_ref()?, service)?);
+            Some(SourceBinding {
+                backend: service.name.clone(),
+                query: Query::from_source(&source, &service.name, spec, fleet),
+                source,
+            })
+        });
     from_spec.chain(from_services).collect()
 }
 

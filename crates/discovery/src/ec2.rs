@@ -12,7 +12,9 @@ use async_trait::async_trait;
 use hafleet_aws::{Ec2Api, Instance, InstanceQuery};
 use tokio::time::{sleep, timeout};
 
-use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SourceError};
+use crate::response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SourceError, SourceResponse,
+};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 

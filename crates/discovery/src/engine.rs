@@ -9,13 +9,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::response::{SourceResponse, SourceError};
-use crate::evaluator::{Evaluator, Evaluation};
+use crate::bindings;
+use crate::evaluator::{Evaluation, Evaluator};
 use crate::query::Query;
-use crate::source::{ResponseSender, SourceUpdate, Source, SourceSettings};
+use crate::response::{SourceError, SourceResponse};
+use crate::source::{ResponseSender, Source, SourceSettings, SourceUpdate};
 use crate::states::SourceStates;
 use crate::status::{Status, status};
-use crate::bindings;
 
 /// A factory that creates the [`Source`] for a query.
 pub trait SourceFactory: Send + Sync + 'static {
@@ -119,7 +119,9 @@ impl Engine {
         self.record_updates();
         self.reconcile_sources(current);
         let now = Instant::now();
-        self.evaluation = self.evaluator.evaluate(&self.spec, &self.states, current, now);
+        self.evaluation = self
+            .evaluator
+            .evaluate(&self.spec, &self.states, current, now);
         let endpoints = self.evaluation.endpoints.clone();
         self.reconcile_sources(&endpoints);
         &self.evaluation

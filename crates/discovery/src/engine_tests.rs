@@ -21,7 +21,8 @@ struct FakeSource {
 impl Source for FakeSource {
     async fn discover(&self, sender: &ResponseSender) {
         let running = &self.registry.running;
-        running.lock()
+        running
+            .lock()
             .unwrap()
             .insert(self.name.clone(), sender.clone());
         std::future::pending::<()>().await;
@@ -37,7 +38,11 @@ impl Drop for FakeSource {
 struct FakeFactory(Arc<Registry>);
 
 impl SourceFactory for FakeFactory {
-    fn create_source(&self, query: &Query, _: SourceSettings) -> Result<Box<dyn Source>, SourceError> {
+    fn create_source(
+        &self,
+        query: &Query,
+        _: SourceSettings,
+    ) -> Result<Box<dyn Source>, SourceError> {
         if query.kind() == "etcd" {
             return Err(SourceError::unconfigured(
                 query.to_string(),

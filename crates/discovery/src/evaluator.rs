@@ -12,16 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE, Service, skipped_services};
 use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_model::spec::Backend;
-use hafleet_model::{AgentPorts, Endpoints, AddressVerdict, Spec};
+use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 use tokio::time::Instant;
 
-use crate::response::SkippedItem;
-use crate::address_policy::{AddressPolicy, without_forbidden, loopback_message};
-use crate::guard::{RemovalGuard, DeferredRemoval, GuardLimits};
+use crate::address_policy::{AddressPolicy, loopback_message, without_forbidden};
+use crate::bindings::{self, SourceBinding};
+use crate::guard::{DeferredRemoval, GuardLimits, RemovalGuard};
 use crate::mapping::{self, MappedServers, merge};
 use crate::query::Query;
+use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
-use crate::bindings::{self, SourceBinding};
 
 /// The pseudo-backend that represents all etcd services, so that their removals are guarded like those of servers.
 pub const SERVICES: &str = "services";
@@ -124,12 +124,20 @@ impl Evaluator {
             let policy = AddressPolicy::new(&agents, stored);
             let upstream_servers = match (service, Query::for_services(spec)) {
                 (Some(service), Some(query)) => {
-                    let (label, allow_loopback) = (query.to_string(), services_allow_loopback(spec));
+                    let (label, allow_loopback) =
+                        (query.to_string(), services_allow_loopback(spec));
                     evaluation.filter_allowed(&label, upstreams(service), &policy, allow_loopback)
                 }
                 _ => Vec::new(),
             };
-            let desired = desired_servers(states, bindings, upstream_servers, &current, &policy, &mut evaluation);
+            let desired = desired_servers(
+                states,
+                bindings,
+                upstream_servers,
+                &current,
+                &policy,
+                &mut evaluation,
+            );
             let servers = match desired {
                 DesiredServers::Waiting(waiting) => {
                     evaluation.set_state(name, BackendState::Waiting(waiting));
@@ -144,7 +152,9 @@ impl Evaluator {
                         true => stored.to_vec(),
                         false => current,
                     };
-                    let names = |list: &[Endpoint]| list.iter().map(|endpoint| endpoint.name.clone()).collect();
+                    let names = |list: &[Endpoint]| {
+                        list.iter().map(|endpoint| endpoint.name.clone()).collect()
+                    };
                     let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
                     let (old, new) = (names(&current), names(&discovered));
                     let guard = self.guard(name, spec);
@@ -201,10 +211,12 @@ impl Evaluator {
         let is_kept = |service: &&Service| kept.contains(&service.name);
         services.extend(previous.services.iter().filter(is_kept).cloned());
         services.sort();
-        let unplaced = skipped_services(spec, &services).into_iter().map(|item| SkippedItem {
-            name: item.service,
-            reason: item.reason,
-        });
+        let unplaced = skipped_services(spec, &services)
+            .into_iter()
+            .map(|item| SkippedItem {
+                name: item.service,
+                reason: item.reason,
+            });
         evaluation.record_skipped(&query.to_string(), unplaced);
         evaluation.endpoints.services = services;
     }
@@ -276,7 +288,11 @@ impl Evaluation {
     }
 
     /// Records the guard's decision for `name`, and returns the names whose removal is deferred.
-    fn record_decision(&mut self, name: &str, decision: crate::guard::GuardDecision<String>) -> BTreeSet<String> {
+    fn record_decision(
+        &mut self,
+        name: &str,
+        decision: crate::guard::GuardDecision<String>,
+    ) -> BTreeSet<String> {
         let state = decision
             .deferred
             .map_or(BackendState::InSync, BackendState::Deferred);
@@ -292,7 +308,8 @@ impl Evaluation {
         policy: &AddressPolicy<'_>,
         allow_loopback: bool,
     ) -> Vec<Endpoint> {
-        self.rejected.extend(policy.enforce(&mut mapped, allow_loopback));
+        self.rejected
+            .extend(policy.enforce(&mut mapped, allow_loopback));
         self.record_skipped(label, mapped.skipped);
         mapped.endpoints
     }
@@ -309,17 +326,21 @@ impl Evaluation {
             STATIC_SOURCE => true,
             SERVICES => services_allow_loopback(spec),
             _ => {
-                let mut bindings = bindings.iter().filter(|binding| binding.source.allows_loopback());
+                let mut bindings = bindings
+                    .iter()
+                    .filter(|binding| binding.source.allows_loopback());
                 bindings.any(|binding| is_from(endpoint, &binding.query))
             }
         };
         let unapproved = servers.iter().filter(|endpoint| {
-            agents.check(endpoint.socket_addr()) == AddressVerdict::Loopback && !is_allowed(endpoint)
+            agents.check(endpoint.socket_addr()) == AddressVerdict::Loopback
+                && !is_allowed(endpoint)
         });
-        self.on_loopback.extend(unapproved.map(|endpoint| SkippedItem {
-            name: endpoint.name.clone(),
-            reason: loopback_message(endpoint.socket_addr()),
-        }));
+        self.on_loopback
+            .extend(unapproved.map(|endpoint| SkippedItem {
+                name: endpoint.name.clone(),
+                reason: loopback_message(endpoint.socket_addr()),
+            }));
     }
 
     fn record_skipped(&mut self, source: &str, items: impl IntoIterator<Item = SkippedItem>) {
@@ -339,7 +360,11 @@ fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpo
 
 /// Returns the stored servers that came from the backend's current sources. The servers of a source that was removed
 /// from the spec are omitted, so they bypass the guard.
-fn current_servers(stored: &[Endpoint], bindings: &[SourceBinding], service: Option<&Service>) -> Vec<Endpoint> {
+fn current_servers(
+    stored: &[Endpoint],
+    bindings: &[SourceBinding],
+    service: Option<&Service>,
+) -> Vec<Endpoint> {
     let has_current_source = |endpoint: &&Endpoint| {
         let is_origin = |binding: &SourceBinding| is_from(endpoint, &binding.query);
         bindings.iter().any(is_origin) || service.is_some_and(|_| endpoint.source == SERVICES)
@@ -352,7 +377,8 @@ fn current_servers(stored: &[Endpoint], bindings: &[SourceBinding], service: Opt
 fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
         let mut static_servers = backend.servers.iter();
-        endpoint.source == STATIC_SOURCE && static_servers.any(|server| server.name == endpoint.name)
+        endpoint.source == STATIC_SOURCE
+            && static_servers.any(|server| server.name == endpoint.name)
     };
     previous
         .for_backend(&backend.name)
@@ -406,7 +432,8 @@ fn desired_servers(
         let mut map = |label: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(label, response.skipped.iter().cloned());
-            let mapped = mapping::endpoints(&binding.source, &binding.backend, label, &response.servers);
+            let mapped =
+                mapping::endpoints(&binding.source, &binding.backend, label, &response.servers);
             Some(evaluation.filter_allowed(label, mapped, policy, binding.source.allows_loopback()))
         };
         if binding.query == Query::Docker {

@@ -6,7 +6,9 @@ use hafleet_model::endpoints::ServiceKind;
 use hafleet_model::spec;
 
 use super::*;
-use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SourceError};
+use crate::response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SourceError, SourceResponse,
+};
 use crate::source::SourceUpdate;
 
 const SPEC: &str = "
@@ -36,7 +38,9 @@ fn discovered_server(id: &str, last_octet: u8) -> DiscoveredServer {
 }
 
 fn ok_response(ids: &[u8]) -> Result<SourceResponse, SourceError> {
-    let servers = ids.iter().map(|id| discovered_server(&format!("s{id}"), *id));
+    let servers = ids
+        .iter()
+        .map(|id| discovered_server(&format!("s{id}"), *id));
     Ok(SourceResponse {
         servers: servers.collect(),
         ..SourceResponse::default()
@@ -82,7 +86,11 @@ impl Leader {
             at: self.now,
             result,
         };
-        self.states.by_query.entry(query).or_default().record(update);
+        self.states
+            .by_query
+            .entry(query)
+            .or_default()
+            .record(update);
     }
 
     fn receive_file(&mut self, path: &str, result: Result<SourceResponse, SourceError>) {
@@ -91,11 +99,15 @@ impl Leader {
 
     /// Evaluates the sources and stores the endpoints. Returns the server names and state of the backend `app`.
     fn evaluate(&mut self) -> (String, BackendState) {
-        let evaluation = self
-            .evaluator
-            .evaluate(&self.spec, &self.states, &self.document, self.now);
+        let evaluation =
+            self.evaluator
+                .evaluate(&self.spec, &self.states, &self.document, self.now);
         self.document = evaluation.endpoints;
-        let servers = self.document.for_backend("app").iter().map(|endpoint| endpoint.name.clone());
+        let servers = self
+            .document
+            .for_backend("app")
+            .iter()
+            .map(|endpoint| endpoint.name.clone());
         let servers: Vec<_> = servers.collect();
         (servers.join(" "), evaluation.backends["app"].clone())
     }
@@ -324,9 +336,10 @@ fn services_become_backends_and_their_removal_is_guarded() {
     ];
     leader.receive(query.clone(), services(initial));
     leader.evaluate();
-    let evaluation = leader
-        .evaluator
-        .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
+    let evaluation =
+        leader
+            .evaluator
+            .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
     assert_eq!(leader.document.for_backend("shop")[0].name, "192.0.2.7:80");
     let waiting = BackendState::Waiting(vec!["dns db A".into()]);
     assert_eq!(evaluation.backends["db"], waiting);
@@ -363,7 +376,9 @@ fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
 }
 
 fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError> {
-    let servers = addresses.iter().map(|(id, socket_addr)| server_at(id, socket_addr));
+    let servers = addresses
+        .iter()
+        .map(|(id, socket_addr)| server_at(id, socket_addr));
     Ok(SourceResponse {
         servers: servers.collect(),
         ..SourceResponse::default()
@@ -394,9 +409,10 @@ fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceErr
     } else {
         leader.receive(binding.query, result);
     }
-    let evaluation = leader
-        .evaluator
-        .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
+    let evaluation =
+        leader
+            .evaluator
+            .evaluate(&leader.spec, &leader.states, &leader.document, leader.now);
     leader.document = evaluation.endpoints.clone();
     evaluation
 }
@@ -498,7 +514,10 @@ fn servers_that_share_a_name_are_never_renamed() {
     let mut leader = Leader::new(SPEC);
     let mut poll = |addresses: &[u8]| {
         leader.now += Duration::from_secs(10);
-        let servers = addresses.iter().map(|last_octet| discovered_server("web", *last_octet)).collect();
+        let servers = addresses
+            .iter()
+            .map(|last_octet| discovered_server("web", *last_octet))
+            .collect();
         let shared = SourceResponse {
             servers,
             ..SourceResponse::default()

@@ -141,9 +141,14 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         let shrink_reason = self.excessive_shrink(desired);
         let is_deferred = |key: &K| {
             let is_suspect = shrink_reason.is_some() || self.is_flapping(key);
-            is_suspect && self.absent_polls.get(key).copied().unwrap_or(0) < self.limits.required_polls
+            is_suspect
+                && self.absent_polls.get(key).copied().unwrap_or(0) < self.limits.required_polls
         };
-        let kept: BTreeSet<K> = missing.iter().filter(|key| is_deferred(key)).cloned().collect();
+        let kept: BTreeSet<K> = missing
+            .iter()
+            .filter(|key| is_deferred(key))
+            .cloned()
+            .collect();
         let removed = missing.difference(&kept).cloned().collect();
         let deferred = (!kept.is_empty()).then(|| DeferredRemoval {
             reason: shrink_reason.unwrap_or(DeferralReason::Flapping),
@@ -163,7 +168,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     /// Records reappearances, expires old history, and starts a new interval if the current one has elapsed.
     fn update_history(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
         let window = self.limits.flap_window();
-        self.removed_at.retain(|_, at| now.duration_since(*at) < window);
+        self.removed_at
+            .retain(|_, at| now.duration_since(*at) < window);
         for times in self.reappearances.values_mut() {
             times.retain(|at| now.duration_since(*at) < window);
         }
@@ -171,7 +177,10 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         for key in desired {
             let was_missing = self.absent_polls.contains_key(key);
             if self.removed_at.remove(key).is_some() || was_missing {
-                self.reappearances.entry(key.clone()).or_default().push_back(now);
+                self.reappearances
+                    .entry(key.clone())
+                    .or_default()
+                    .push_back(now);
             }
         }
         match &mut self.baseline {

@@ -60,7 +60,10 @@ fn recently_added_items_count_toward_the_shrink_limit() {
     let mut fixture = Fixture::new("");
     assert_eq!(fixture.respond("abcd"), ("abcd".into(), None));
     fixture.now += INTERVAL / 2;
-    let shrink = DeferralReason::Shrink { removed: 3, total: 4 };
+    let shrink = DeferralReason::Shrink {
+        removed: 3,
+        total: 4,
+    };
     assert_eq!(fixture.respond("a"), ("abcd".into(), Some(shrink)));
 }
 
@@ -95,7 +98,10 @@ fn full_response_resets_the_poll_count() {
     fixture.poll("");
     assert_eq!(fixture.poll("abcd"), ("abcd".into(), None));
     for _ in 0..2 {
-        assert_eq!(fixture.poll(""), ("abcd".into(), Some(DeferralReason::Empty)));
+        assert_eq!(
+            fixture.poll(""),
+            ("abcd".into(), Some(DeferralReason::Empty))
+        );
     }
 }
 
@@ -115,7 +121,10 @@ fn source_failure_resets_the_poll_count() {
 fn burst_of_responses_counts_as_one_poll() {
     let mut fixture = Fixture::new("ab");
     for _ in 0..10 {
-        assert_eq!(fixture.respond(""), ("ab".into(), Some(DeferralReason::Empty)));
+        assert_eq!(
+            fixture.respond(""),
+            ("ab".into(), Some(DeferralReason::Empty))
+        );
     }
 }
 
@@ -127,7 +136,13 @@ fn removals_within_an_interval_add_up() {
     assert_eq!(fixture.respond("abc").0, "abc");
     let (served, reason) = fixture.respond("ab");
     assert_eq!(served, "abc");
-    assert_eq!(reason, Some(DeferralReason::Shrink { removed: 4, total: 6 }));
+    assert_eq!(
+        reason,
+        Some(DeferralReason::Shrink {
+            removed: 4,
+            total: 6
+        })
+    );
     assert_eq!(
         fixture.poll("ab").0,
         "ab",
@@ -142,7 +157,11 @@ fn approval_applies_a_deferred_removal() {
     fixture.guard.approve();
     assert_eq!(fixture.respond(""), (String::new(), None));
     fixture.poll("abc");
-    assert_eq!(fixture.poll("").1, Some(DeferralReason::Empty), "an approval applies only once");
+    assert_eq!(
+        fixture.poll("").1,
+        Some(DeferralReason::Empty),
+        "an approval applies only once"
+    );
 }
 
 #[test]
@@ -151,7 +170,10 @@ fn approval_is_discarded_if_the_items_reappear() {
     fixture.poll("");
     fixture.guard.approve();
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
-    assert_eq!(fixture.poll(""), ("abc".into(), Some(DeferralReason::Empty)));
+    assert_eq!(
+        fixture.poll(""),
+        ("abc".into(), Some(DeferralReason::Empty))
+    );
 }
 
 #[test]
@@ -161,8 +183,14 @@ fn removal_of_a_flapping_item_is_deferred() {
         assert_eq!(fixture.poll("abc").1, None);
         fixture.poll("abcd");
     }
-    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(DeferralReason::Flapping)));
-    assert_eq!(fixture.poll("abc"), ("abcd".into(), Some(DeferralReason::Flapping)));
+    assert_eq!(
+        fixture.poll("abc"),
+        ("abcd".into(), Some(DeferralReason::Flapping))
+    );
+    assert_eq!(
+        fixture.poll("abc"),
+        ("abcd".into(), Some(DeferralReason::Flapping))
+    );
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
     fixture.now += INTERVAL * 40;
     fixture.poll("abcd");

@@ -20,29 +20,31 @@
     )
 )]
 
-pub mod response;
+mod address_policy;
+mod bindings;
 pub mod dns;
 pub mod docker;
 pub mod ec2;
 pub mod engine;
 pub mod etcd;
-pub mod file;
-mod address_policy;
-pub mod guard;
 pub mod evaluator;
+pub mod file;
+pub mod guard;
 pub mod mapping;
-mod schedule;
 pub mod query;
+pub mod response;
+mod schedule;
 pub mod services;
 pub mod source;
 mod states;
 pub mod status;
-mod bindings;
 
-pub use response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
 pub use engine::{Engine, SourceFactory};
-pub use file::watch::DirectoryWatch;
 pub use evaluator::{BackendState, Evaluation};
+pub use file::watch::DirectoryWatch;
 pub use query::Query;
+pub use response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
+};
 pub use source::{ResponseSender, Source, SourceSettings};
 pub use status::{BackendStatus, SourceStatus, Status};

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::{DockerSource, Ec2Address, Ec2Source, Server, Source, Standby};
 
-use crate::response::{AddressKind, Readiness, DiscoveredServer, SkippedItem};
+use crate::response::{AddressKind, DiscoveredServer, Readiness, SkippedItem};
 
 /// The container label that names the container's backend.
 pub const BACKEND_LABEL: &str = "hafleet.backend";
@@ -24,7 +24,12 @@ pub struct MappedServers {
 
 /// Converts `servers` to endpoints of `backend`, according to the settings of `source`. `label` is the source name to
 /// store in each endpoint. The result does not depend on the order of `servers`.
-pub fn endpoints(source: &Source, backend: &str, label: &str, servers: &[DiscoveredServer]) -> MappedServers {
+pub fn endpoints(
+    source: &Source,
+    backend: &str,
+    label: &str,
+    servers: &[DiscoveredServer],
+) -> MappedServers {
     let mut sorted: Vec<_> = servers.iter().collect();
     sorted.sort();
     let mut mapped = MappedServers::default();
@@ -151,7 +156,10 @@ fn address(source: &Source, server: &DiscoveredServer) -> Result<IpAddr, String>
             Ec2Address::Ipv6 => (find_address(&AddressKind::Ipv6), "IPv6 address"),
         },
         Source::Docker(docker) => return container_address(docker, server),
-        _ => (server.addresses.first().map(|address| address.ip), "address"),
+        _ => (
+            server.addresses.first().map(|address| address.ip),
+            "address",
+        ),
     };
     address.ok_or_else(|| format!("no {missing}"))
 }
@@ -197,7 +205,11 @@ fn port(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
 fn weight(source: &Source, server: &DiscoveredServer) -> Result<u16, String> {
     let weight = match source {
         Source::Ec2(ec2) => match tag(server, ec2.weight_tag.as_deref()) {
-            Some(text) => Some(parse_tag_number(ec2.weight_tag.as_deref(), text, Server::MAX_WEIGHT)?),
+            Some(text) => Some(parse_tag_number(
+                ec2.weight_tag.as_deref(),
+                text,
+                Server::MAX_WEIGHT,
+            )?),
             None => ec2.weight,
         },
         Source::Dns(dns) => dns.weight.or(server.weight),

@@ -126,7 +126,9 @@ fn containers_are_selected_by_label_and_network() {
     };
     let map = |source| endpoints(&source, "app", "docker", &[matching.clone(), other.clone()]);
     let ambiguous = map(source(None));
-    assert!(ambiguous.endpoints.is_empty() && skip_reasons(&ambiguous)[0].contains("several networks"));
+    assert!(
+        ambiguous.endpoints.is_empty() && skip_reasons(&ambiguous)[0].contains("several networks")
+    );
     assert_eq!(
         map(source(Some("b"))).endpoints[0].address,
         network("b", 2).ip
@@ -144,7 +146,10 @@ fn result_is_independent_of_server_order() {
         resolvers: Vec::new(),
         loopback: false,
     });
-    let (first, second) = (discovered_server("192.0.2.1", 1), discovered_server("192.0.2.2", 2));
+    let (first, second) = (
+        discovered_server("192.0.2.1", 1),
+        discovered_server("192.0.2.2", 2),
+    );
     let forward = endpoints(&source, "app", "dns", &[first.clone(), second.clone()]);
     assert_eq!(forward, endpoints(&source, "app", "dns", &[second, first]));
 }
@@ -157,8 +162,13 @@ fn merge_drops_duplicate_addresses_and_qualifies_duplicate_names() {
         weight: None,
         loopback: false,
     });
-    let map_server = |id: &str, last_octet| endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints;
+    let map_server = |id: &str, last_octet| {
+        endpoints(&source, "app", "file", &[discovered_server(id, last_octet)]).endpoints
+    };
     let servers = merge([map_server("a", 1), map_server("b", 1), map_server("a", 2)].concat());
-    let names: Vec<_> = servers.iter().map(|endpoint| endpoint.name.as_str()).collect();
+    let names: Vec<_> = servers
+        .iter()
+        .map(|endpoint| endpoint.name.as_str())
+        .collect();
     assert_eq!(names, ["a", "a-192.0.2.2:80"]);
 }

@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::response::{SourceResponse, SourceError};
+use crate::response::{SourceError, SourceResponse};
 
 /// A provider of servers that is either polled or watched.
 ///

@@ -6,8 +6,8 @@ use hafleet_model::NodeId;
 use hafleet_model::endpoints::Service;
 use tokio::time::Instant;
 
-use crate::response::{SourceResponse, DiscoveredServer, SourceError};
 use crate::query::Query;
+use crate::response::{DiscoveredServer, SourceError, SourceResponse};
 use crate::source::SourceUpdate;
 
 /// The recorded state of every source.

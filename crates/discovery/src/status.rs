@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_model::Spec;
 use tokio::time::Instant;
 
-use crate::response::{SkippedItem, SourceError};
+use crate::bindings;
 use crate::evaluator::{BackendState, Evaluation, SERVICES};
 use crate::query::Query;
+use crate::response::{SkippedItem, SourceError};
 use crate::states::{Change, SourceState, SourceStates};
-use crate::bindings;
 
 /// The status of all sources and of the backends that use them.
 #[derive(Debug, Clone, Default)]
@@ -70,7 +70,10 @@ pub(crate) fn status(
     }
     let services = Query::for_services(spec);
     if let Some(query) = &services {
-        backends_by_query.entry(query).or_default().insert(SERVICES.to_owned());
+        backends_by_query
+            .entry(query)
+            .or_default()
+            .insert(SERVICES.to_owned());
     }
     let empty_state = SourceState::default();
     let mut sources = Vec::new();
@@ -89,7 +92,13 @@ pub(crate) fn status(
             continue;
         }
         let state = states.by_query.get(query).unwrap_or(&empty_state);
-        sources.push(source_status(query.to_string(), query, backends, state, evaluation));
+        sources.push(source_status(
+            query.to_string(),
+            query,
+            backends,
+            state,
+            evaluation,
+        ));
     }
     let backends = evaluation
         .backends
@@ -123,7 +132,9 @@ fn source_status(
         kind: query.kind(),
         backends,
         responded_at: state.response.as_ref().map(|(at, _)| *at),
-        item_count: response.map_or(0, |response| response.servers.len() + response.services.len()),
+        item_count: response.map_or(0, |response| {
+            response.servers.len() + response.services.len()
+        }),
         change: state.change,
         error: state.error.clone(),
         skipped: evaluation.skipped.get(&name).cloned().unwrap_or_default(),

@@ -15,7 +15,10 @@ use crate::record::{RecordSet, RecordType};
 ///
 /// # Errors
 /// Fails if the zone cannot be read, or if the write fails for any reason other than its content.
-pub async fn check_access(zones: &dyn ZoneLookup, record: &PublishedName) -> Result<(), ProviderError> {
+pub async fn check_access(
+    zones: &dyn ZoneLookup,
+    record: &PublishedName,
+) -> Result<(), ProviderError> {
     let provider = zones.open(&record.provider, &record.zone).await?;
     provider.records_at(&BTreeSet::new()).await?;
     let name = Ownership::record_name(&record.name);

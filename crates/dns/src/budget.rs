@@ -97,7 +97,8 @@ impl Budget {
         state.full_at = Some(full_at);
         let scheduled = now + wait;
         let last_and_spacing = state.last_request.zip(state.spacing_at(now));
-        let scheduled = last_and_spacing.map_or(scheduled, |(last, spacing)| scheduled.max(last + spacing));
+        let scheduled =
+            last_and_spacing.map_or(scheduled, |(last, spacing)| scheduled.max(last + spacing));
         state.last_request = Some(scheduled);
         scheduled
     }

@@ -77,7 +77,10 @@ fn required_capacity(
     };
     let node_addresses = nodes.get(id).map(|node| &node.addresses);
     let kinds = published.addresses.iter();
-    let addresses: BTreeSet<_> = kinds.filter_map(|kind| node_addresses?.get(kind)).copied().collect();
+    let addresses: BTreeSet<_> = kinds
+        .filter_map(|kind| node_addresses?.get(kind))
+        .copied()
+        .collect();
     let mut required = BTreeMap::new();
     for address in addresses {
         let count: &mut usize = required.entry((address.is_ipv4(), shared_set)).or_default();
@@ -95,7 +98,10 @@ mod tests {
 
     use super::*;
 
-    const CAPACITY: NameCapacity = NameCapacity { max_sets: 3, max_values: 4 };
+    const CAPACITY: NameCapacity = NameCapacity {
+        max_sets: 3,
+        max_values: 4,
+    };
 
     fn published_name(extra_fields: &str) -> PublishedName {
         let record = format!("{{zone: test, name: w.test{extra_fields}}}");
@@ -137,7 +143,13 @@ mod tests {
             held_back: None,
         };
         let previous = previous.iter().map(|node| id(node)).collect();
-        let excluded = enforce_capacity(&published_name(extra_fields), &nodes, &previous, &mut selection, CAPACITY);
+        let excluded = enforce_capacity(
+            &published_name(extra_fields),
+            &nodes,
+            &previous,
+            &mut selection,
+            CAPACITY,
+        );
         assert!(excluded.iter().all(|id| !selection.published.contains(id)));
         excluded.iter().map(ToString::to_string).collect()
     }
@@ -146,10 +158,16 @@ mod tests {
     fn published_nodes_have_priority_over_new_nodes() {
         let multivalue = ", routing: multivalue";
         assert_eq!(excluded_nodes(multivalue, &[], &[]), ["n4", "n5", "n6"]);
-        assert_eq!(excluded_nodes(multivalue, &["n5", "n6"], &[]), ["n2", "n3", "n4"]);
+        assert_eq!(
+            excluded_nodes(multivalue, &["n5", "n6"], &[]),
+            ["n2", "n3", "n4"]
+        );
         assert_eq!(excluded_nodes("", &["n6"], &[]), ["n4", "n5"]);
         let two_addresses = ", addresses: [public, private]";
-        assert_eq!(excluded_nodes(two_addresses, &[], &[]), ["n3", "n4", "n5", "n6"]);
+        assert_eq!(
+            excluded_nodes(two_addresses, &[], &[]),
+            ["n3", "n4", "n5", "n6"]
+        );
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::time::Duration;
 use hafleet_model::NodeId;
 use hafleet_model::spec::{PublishedName, Routing};
 
+use crate::desired::HealthCheckIds;
 use crate::provider::ProviderError;
 use crate::record::normalize_name;
 use crate::service::{NodeObservation, NodeSelection};
-use crate::desired::HealthCheckIds;
 
 /// Identifies a health check within a fleet.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -96,11 +96,13 @@ pub fn is_checkable(address: IpAddr) -> bool {
         IpAddr::V4(v4) => {
             let [first, second, ..] = v4.octets();
             let is_shared = first == 100 && (64..128).contains(&second);
-            let is_internal = v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared;
+            let is_internal =
+                v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared;
             !is_internal && !v4.is_unspecified() && !v4.is_multicast() && !v4.is_broadcast()
         }
         IpAddr::V6(v6) => {
-            let is_internal = v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local();
+            let is_internal =
+                v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local();
             !is_internal && !v6.is_unspecified() && !v6.is_multicast()
         }
     }
@@ -122,8 +124,8 @@ pub fn uncheckable_nodes<'a>(
     selection: &NodeSelection,
 ) -> Vec<&'a NodeId> {
     let nodes = nodes.iter();
-    let needing_check =
-        nodes.filter(|(id, _)| published.health_check.is_some() && selection.published.contains(*id));
+    let needing_check = nodes
+        .filter(|(id, _)| published.health_check.is_some() && selection.published.contains(*id));
     needing_check
         .filter(|(_, node)| check_address(published, node).is_none())
         .map(|(id, _)| id)

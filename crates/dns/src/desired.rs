@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use hafleet_model::spec::{DnsAliasType, PublishedName, Routing};
 use hafleet_model::{Digest, FleetName, NodeId};
 
-use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType, normalize_name};
+use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 use crate::service::{NodeObservation, NodeSelection};
 
 /// The IDs of a name's existing health checks.
@@ -59,7 +59,10 @@ pub fn desired_records(
         ttl: u32::try_from(published.ttl.duration().as_secs()).unwrap_or(u32::MAX),
     };
     let address_sets = builder.address_sets();
-    let types: BTreeSet<_> = address_sets.iter().map(|set| set.key.record_type.clone()).collect();
+    let types: BTreeSet<_> = address_sets
+        .iter()
+        .map(|set| set.key.record_type.clone())
+        .collect();
     let mut names: BTreeMap<_, _> = published
         .aliases
         .iter()
@@ -92,11 +95,19 @@ impl RecordSetBuilder<'_> {
             match &self.published.routing {
                 Routing::Simple => {
                     let nodes = self.selection.published.iter();
-                    sets.extend(self.address_set(&record_type, None, nodes, RoutingPolicy::Simple, None));
+                    sets.extend(self.address_set(
+                        &record_type,
+                        None,
+                        nodes,
+                        RoutingPolicy::Simple,
+                        None,
+                    ));
                 }
                 Routing::Multivalue => {
                     let nodes = &self.selection.published;
-                    sets.extend(self.sets_per_node(&record_type, nodes, |_| RoutingPolicy::Multivalue));
+                    sets.extend(
+                        self.sets_per_node(&record_type, nodes, |_| RoutingPolicy::Multivalue),
+                    );
                 }
                 Routing::Weighted => {
                     let nodes = self
@@ -105,9 +116,9 @@ impl RecordSetBuilder<'_> {
                         .union(&self.selection.draining)
                         .cloned()
                         .collect();
-                    sets.extend(
-                        self.sets_per_node(&record_type, &nodes, |id| RoutingPolicy::Weighted(self.weight(id))),
-                    );
+                    sets.extend(self.sets_per_node(&record_type, &nodes, |id| {
+                        RoutingPolicy::Weighted(self.weight(id))
+                    }));
                 }
                 Routing::Failover { primary } => {
                     let is_primary = |id: &&NodeId| primary.contains(id);

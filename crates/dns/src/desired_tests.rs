@@ -62,7 +62,13 @@ fn desired_sets(routing: Routing) -> BTreeMap<String, Vec<RecordSet>> {
         by_node: [(id("a"), "hc-a".to_owned())].into(),
         primaries: Some("hc-p".into()),
     };
-    desired_records(&published_name(routing), &fleet(), &nodes, &selection, &checks)
+    desired_records(
+        &published_name(routing),
+        &fleet(),
+        &nodes,
+        &selection,
+        &checks,
+    )
 }
 
 fn format_sets(sets: &[RecordSet]) -> Vec<String> {
@@ -146,7 +152,10 @@ fn weighted_routing_uses_node_weights_and_zero_when_drained() {
 
 #[test]
 fn multivalue_has_a_set_for_each_node_in_service() {
-    assert_eq!(desired_sets(Routing::Multivalue)["www.example.com"].len(), 4);
+    assert_eq!(
+        desired_sets(Routing::Multivalue)["www.example.com"].len(),
+        4
+    );
 }
 
 #[test]

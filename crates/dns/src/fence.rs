@@ -163,7 +163,10 @@ mod tests {
             ca_fingerprint: Some("0a1b".to_owned()),
             ..ownership()
         };
-        assert_eq!(with_fingerprint.to_string(), format!("{old},authority=0a1b"));
+        assert_eq!(
+            with_fingerprint.to_string(),
+            format!("{old},authority=0a1b")
+        );
         assert_eq!(with_fingerprint.to_string().parse(), Ok(with_fingerprint));
         assert_eq!(old.parse(), Ok(ownership()));
     }

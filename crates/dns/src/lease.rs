@@ -42,18 +42,11 @@ pub enum Lease {
     /// The claimant may take over if there is no write for this much longer.
     Wait(Duration),
     /// Another leader made the last write in the same term. Only a higher term breaks the tie.
-    Tied {
-        leader: NodeId,
-    },
+    Tied { leader: NodeId },
     /// A leader with a higher term holds the name. The claimant must step down or claim a higher term.
-    Superseded {
-        term: Term,
-        leader: NodeId,
-    },
+    Superseded { term: Term, leader: NodeId },
     /// Another fleet owns the name, so it must not be modified.
-    Foreign {
-        fleet: FleetName,
-    },
+    Foreign { fleet: FleetName },
 }
 
 impl Lease {
@@ -158,7 +151,10 @@ mod tests {
             lease_after(&minority, &written_by("shop", "b", 2), 20),
             Lease::Wait(Duration::from_secs(40))
         );
-        assert_eq!(lease_after(&minority, &written_by("shop", "b", 2), 60), Lease::Acquirable);
+        assert_eq!(
+            lease_after(&minority, &written_by("shop", "b", 2), 60),
+            Lease::Acquirable
+        );
     }
 
     #[test]

@@ -35,8 +35,10 @@
 
 mod access;
 pub mod budget;
+pub mod capacity;
 pub mod challenge;
 pub mod checks;
+pub mod desired;
 pub mod fence;
 pub mod lease;
 pub mod plan;
@@ -45,11 +47,9 @@ pub mod publisher;
 pub mod record;
 #[cfg(feature = "providers")]
 pub mod rfc2136;
-pub mod capacity;
 #[cfg(feature = "providers")]
 pub mod route53;
 pub mod service;
-pub mod desired;
 #[cfg(feature = "providers")]
 pub mod zones;
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::FleetName;
 
+use crate::desired::identifier_prefix;
 use crate::fence::Ownership;
 use crate::provider::Change;
-use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType, normalize_name};
-use crate::desired::identifier_prefix;
+use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 
 /// The records that currently exist for one name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -134,7 +134,10 @@ pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -
 }
 
 /// Returns the ownership with the highest term among all records that satisfy `is_own`.
-pub fn highest_ownership(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> Option<Ownership> {
+pub fn highest_ownership(
+    is_own: impl Fn(&Ownership) -> bool,
+    records: &[RecordSet],
+) -> Option<Ownership> {
     let txt_sets = records
         .iter()
         .filter(|set| set.key.record_type == RecordType::Txt);
@@ -174,8 +177,9 @@ pub fn diff_records(
         });
     }
     let existing_by_key: BTreeMap<_, _> = current.sets.iter().map(|set| (&set.key, set)).collect();
-    let is_new_cname =
-        |set: &RecordSet| set.key.record_type == RecordType::Cname && !existing_by_key.contains_key(&set.key);
+    let is_new_cname = |set: &RecordSet| {
+        set.key.record_type == RecordType::Cname && !existing_by_key.contains_key(&set.key)
+    };
     if desired.iter().any(is_new_cname)
         && let Some(conflicting) = current.others.first()
     {
@@ -210,7 +214,8 @@ pub fn diff_records(
 fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
     let mut identifier = set.key.identifier.iter();
-    identifier.all(|identifier| identifier.starts_with(&prefix)) && set.policy != RoutingPolicy::Other
+    identifier.all(|identifier| identifier.starts_with(&prefix))
+        && set.policy != RoutingPolicy::Other
 }
 
 /// Returns only the changes that remove addresses that are not `allowed`. These can be applied even if the name's other
@@ -218,14 +223,19 @@ fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
 ///
 /// Returns no changes for a name without an ownership record. A record type that would lose its last address is left
 /// unchanged (invariant I8).
-pub fn removal_changes(current: &CurrentRecords, allowed: &AllowedAddresses, fleet: &FleetName) -> Vec<Change> {
+pub fn removal_changes(
+    current: &CurrentRecords,
+    allowed: &AllowedAddresses,
+    fleet: &FleetName,
+) -> Vec<Change> {
     let mut changes = Vec::new();
     if current.ownership.is_none() {
         return changes;
     }
     for record_type in [RecordType::A, RecordType::Aaaa] {
         let sets = current.sets.iter();
-        let sets = sets.filter(|set| set.key.record_type == record_type && is_managed_by(set, fleet));
+        let sets =
+            sets.filter(|set| set.key.record_type == record_type && is_managed_by(set, fleet));
         let candidates: Vec<_> = sets
             .filter_map(|set| Some((set, remaining_addresses(set, allowed)?)))
             .collect();
@@ -295,12 +305,20 @@ pub fn with_fence(
     let create_ownership = Change::Create(next.record(name));
     NameChanges {
         name: normalize_name(name),
-        changes: delete_ownership.into_iter().chain([create_ownership]).chain(changes).collect(),
+        changes: delete_ownership
+            .into_iter()
+            .chain([create_ownership])
+            .chain(changes)
+            .collect(),
     }
 }
 
 /// Returns the changes that delete a name's record sets and its ownership record.
-pub fn release_changes(name: &str, current: &CurrentRecords, fleet: &FleetName) -> Result<NameChanges, PlanError> {
+pub fn release_changes(
+    name: &str,
+    current: &CurrentRecords,
+    fleet: &FleetName,
+) -> Result<NameChanges, PlanError> {
     let changes = diff_records(name, current, &[], fleet)?;
     let delete_ownership = current.ownership_record.clone().map(Change::Delete);
     Ok(NameChanges {

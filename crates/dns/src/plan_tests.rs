@@ -90,12 +90,23 @@ fn foreign_records_are_never_modified() {
     for (sets, expected) in [
         (vec![a_record("192.0.2.1")], "adopt www.test"),
         (vec![txt], "not a valid ownership record"),
-        (vec![ownership_record.clone(), multivalue_set("theirs")], "www.test A theirs"),
-        (vec![ownership_record.clone(), multivalue_set("hafleet-shop2-a")], "hafleet-shop2-a"),
+        (
+            vec![ownership_record.clone(), multivalue_set("theirs")],
+            "www.test A theirs",
+        ),
+        (
+            vec![ownership_record.clone(), multivalue_set("hafleet-shop2-a")],
+            "hafleet-shop2-a",
+        ),
         (vec![ownership_record, unsupported], "will not modify"),
     ] {
-        let error =
-            diff_records("www.test", &current_from(&sets), &[a_record("192.0.2.2")], &fleet()).unwrap_err();
+        let error = diff_records(
+            "www.test",
+            &current_from(&sets),
+            &[a_record("192.0.2.2")],
+            &fleet(),
+        )
+        .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
     }
 }
@@ -113,7 +124,10 @@ fn routing_change_deletes_before_creating() {
     .unwrap();
     assert_eq!(
         changes,
-        [Change::Delete(a_record("192.0.2.1")), Change::Create(desired)]
+        [
+            Change::Delete(a_record("192.0.2.1")),
+            Change::Create(desired)
+        ]
     );
 }
 

@@ -7,9 +7,9 @@ use async_trait::async_trait;
 use hafleet_model::FleetName;
 use hafleet_model::spec::DnsProvider;
 
+use crate::capacity::NameCapacity;
 use crate::checks::{CheckSyncResult, DesiredCheck};
 use crate::record::RecordSet;
-use crate::capacity::NameCapacity;
 
 /// One change in an atomic batch.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

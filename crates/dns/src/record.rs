@@ -47,10 +47,7 @@ pub enum RecordData {
         values: BTreeSet<String>,
     },
     /// A Route 53 alias to another record set in the same zone.
-    Alias {
-        zone: String,
-        target: String,
-    },
+    Alias { zone: String, target: String },
 }
 
 /// The routing policy of a record set.

@@ -67,9 +67,9 @@ impl NodeObservation {
             (true, None | Some(ProbeResult::Failed)) if !self.is_serving => {
                 PublicationState::OutOfService("HAProxy is not responding")
             }
-            (true, _) if !self.is_serving => {
-                PublicationState::Uncertain("agent has just started and has not checked HAProxy yet")
-            }
+            (true, _) if !self.is_serving => PublicationState::Uncertain(
+                "agent has just started and has not checked HAProxy yet",
+            ),
             (true, _) => PublicationState::InService,
         }
     }
@@ -100,10 +100,10 @@ pub fn select_nodes(
         .map(|(id, node)| (id, node.service_state()))
         .collect();
     let nodes_where = |predicate: fn(&PublicationState) -> bool| {
-        let matching = states
-            .iter()
-            .filter(move |(_, state)| predicate(state));
-        matching.map(|(id, _)| (*id).clone()).collect::<BTreeSet<_>>()
+        let matching = states.iter().filter(move |(_, state)| predicate(state));
+        matching
+            .map(|(id, _)| (*id).clone())
+            .collect::<BTreeSet<_>>()
     };
     let mut published = nodes_where(|state| *state == PublicationState::InService);
     let uncertain = nodes_where(|state| matches!(state, PublicationState::Uncertain(_)));

@@ -47,7 +47,11 @@ fn unreachable_agent_alone_does_not_remove_a_node() {
         probe,
         ..agent_down.clone()
     };
-    for node in [agent_down.clone(), with_probe(None), with_probe(Some(ProbeResult::Inconclusive))] {
+    for node in [
+        agent_down.clone(),
+        with_probe(None),
+        with_probe(Some(ProbeResult::Inconclusive)),
+    ] {
         let nodes = fleet(&[("a", healthy()), ("b", node)]);
         assert_eq!(select_nodes(&nodes, &ids("a b"), 1).published, ids("a b"));
         assert_eq!(
@@ -94,7 +98,10 @@ fn last_nodes_stay_published_when_all_are_down() {
 #[test]
 fn removals_respect_min_published() {
     let nodes = fleet(&[("a", healthy()), ("b", dead()), ("c", dead())]);
-    assert_eq!(select_nodes(&nodes, &ids("a b c"), 2).published, ids("a b c"));
+    assert_eq!(
+        select_nodes(&nodes, &ids("a b c"), 2).published,
+        ids("a b c")
+    );
     assert_eq!(select_nodes(&nodes, &ids("a"), 2).published, ids("a"));
 }
 
@@ -107,10 +114,16 @@ fn drained_node_is_removed_unless_it_is_the_last() {
     let nodes = fleet(&[("a", healthy()), ("b", drained.clone())]);
     let select = |nodes: &BTreeMap<_, _>, previous| select_nodes(nodes, &ids(previous), 1);
     let selection = select(&nodes, "a b");
-    assert_eq!((selection.published, selection.draining), (ids("a"), ids("b")));
+    assert_eq!(
+        (selection.published, selection.draining),
+        (ids("a"), ids("b"))
+    );
     let nodes = fleet(&[("b", drained)]);
     let selection = select(&nodes, "b");
-    assert_eq!((selection.published, selection.draining), (ids("b"), ids("")));
+    assert_eq!(
+        (selection.published, selection.draining),
+        (ids("b"), ids(""))
+    );
 }
 
 #[test]

@@ -62,7 +62,9 @@ impl InstanceBatcher {
             let result = fetch(batch_ids.clone()).await;
             let by_id = |instances: Vec<Instance>| {
                 let instances = instances.into_iter();
-                instances.map(|instance| (instance.id.clone(), instance)).collect()
+                instances
+                    .map(|instance| (instance.id.clone(), instance))
+                    .collect()
             };
             *cache = Some(CachedBatch {
                 fetched_at,
@@ -74,7 +76,10 @@ impl InstanceBatcher {
             return Ok(Vec::new());
         };
         let instances = result.as_ref().map_err(Clone::clone)?;
-        Ok(ids.iter().filter_map(|id| instances.get(id).cloned()).collect())
+        Ok(ids
+            .iter()
+            .filter_map(|id| instances.get(id).cloned())
+            .collect())
     }
 
     fn register(&self, ids: &BTreeSet<String>) {

@@ -10,9 +10,9 @@ use hafleet_aws::connect::default_region;
 use hafleet_aws::{Ec2Api, Ec2Settings, Instance, InstanceQuery, SourceError};
 use tokio::sync::Mutex;
 
+use crate::batcher::InstanceBatcher;
 use crate::pagination::Instances;
 use crate::region_client::{RegionClient, RoleAndRegion};
-use crate::batcher::InstanceBatcher;
 use crate::{lifecycle, pagination, spot};
 
 /// A client of EC2 and Auto Scaling. Callers share its connections, credentials, rate limits and responses.
@@ -54,7 +54,10 @@ impl Ec2Api for Ec2Client {
             for filters in calls {
                 pagination::instances(client, filters, &mut instances).await?;
             }
-            let Instances { all: mut by_id, spot } = instances;
+            let Instances {
+                all: mut by_id,
+                spot,
+            } = instances;
             if self.settings.lifecycle {
                 lifecycle::set_lifecycles(client, &mut by_id).await?;
                 spot::mark_interrupted(client, &spot, &mut by_id).await?;
@@ -104,7 +107,10 @@ impl Ec2Api for Ec2Client {
         Ok(states)
     }
 
-    async fn regions(&self, fallback_region: &str) -> Result<Option<BTreeSet<String>>, SourceError> {
+    async fn regions(
+        &self,
+        fallback_region: &str,
+    ) -> Result<Option<BTreeSet<String>>, SourceError> {
         let mut cache = self.cache.lock().await;
         let default_region = cache.default_region(&self.settings).await;
         let target = RoleAndRegion {

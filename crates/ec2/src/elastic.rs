@@ -41,9 +41,11 @@ impl ElasticIpApi for Ec2Client {
             let sdk = client.acquire().await;
             let request = sdk.ec2.describe_addresses().filters(filter);
             let response = Box::pin(request.send()).await;
-            let response = response.map_err(|error| convert_error(&client, "DescribeAddresses", &error))?;
+            let response =
+                response.map_err(|error| convert_error(&client, "DescribeAddresses", &error))?;
             let addresses = response.addresses().iter();
-            elastic_ips.extend(addresses.filter_map(|address| elastic_ip(address, &client.target.region)));
+            elastic_ips
+                .extend(addresses.filter_map(|address| elastic_ip(address, &client.target.region)));
         }
         Ok(elastic_ips)
     }
@@ -62,7 +64,9 @@ impl ElasticIpApi for Ec2Client {
             loop {
                 let sdk = client.acquire().await;
                 let request = sdk.ec2.describe_network_interfaces();
-                let request = request.filters(filter.clone()).set_next_token(pages.token());
+                let request = request
+                    .filters(filter.clone())
+                    .set_next_token(pages.token());
                 let page = Box::pin(request.send()).await;
                 let page = page.map_err(|error| convert_error(&client, ACTION, &error))?;
                 interfaces.extend(page.network_interfaces().iter().cloned());
@@ -82,7 +86,11 @@ impl ElasticIpApi for Ec2Client {
             .collect())
     }
 
-    async fn dry_run_move(&self, address: &ElasticIp, to: &PrivateAddress) -> Result<(), SourceError> {
+    async fn dry_run_move(
+        &self,
+        address: &ElasticIp,
+        to: &PrivateAddress,
+    ) -> Result<(), SourceError> {
         let client = self.in_region(Some(&address.region)).await?;
         let sdk = client.acquire().await;
         let request = sdk.ec2.associate_address().dry_run(true);
@@ -159,11 +167,12 @@ fn no_retries() -> aws_sdk_ec2::config::Builder {
 fn filters(name: &str, values: &BTreeSet<String>) -> Vec<Filter> {
     let values: Vec<_> = values.iter().cloned().collect();
     let chunks = values.chunks(MAX_FILTER_VALUES);
-    chunks.map(|chunk| {
-        let filter = Filter::builder().name(name);
-        filter.set_values(Some(chunk.to_vec())).build()
-    })
-    .collect()
+    chunks
+        .map(|chunk| {
+            let filter = Filter::builder().name(name);
+            filter.set_values(Some(chunk.to_vec())).build()
+        })
+        .collect()
 }
 
 fn error_code<E: ProvideErrorMetadata>(error: &SdkError<E>) -> Option<&str> {
@@ -177,9 +186,15 @@ where
 {
     let converted = client.convert_error(&client.operation_name(&format!("EC2 {action}")), error);
     match converted {
-        SourceError::Denied { what: operation, reason } if error_code(error) == Some("UnauthorizedOperation") => {
+        SourceError::Denied {
+            what: operation,
+            reason,
+        } if error_code(error) == Some("UnauthorizedOperation") => {
             let reason = format!("the permission ec2:{action} is missing ({reason})");
-            SourceError::Denied { what: operation, reason }
+            SourceError::Denied {
+                what: operation,
+                reason,
+            }
         }
         converted => converted,
     }

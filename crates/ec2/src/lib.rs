@@ -5,13 +5,13 @@
 //!
 //! Callers decide when to poll and which results to trust.
 
+mod batcher;
 mod client;
+mod convert;
 mod elastic;
 mod lifecycle;
 mod pagination;
-mod convert;
 mod region_client;
 mod spot;
-mod batcher;
 
 pub use client::connect;

@@ -103,7 +103,11 @@ impl Paginator {
 
     /// Records a page's `next` token and returns whether more pages follow. A repeated token is an error, because it
     /// would cause an infinite loop.
-    pub(crate) fn advance(&mut self, operation: &str, next: Option<&str>) -> Result<bool, SourceError> {
+    pub(crate) fn advance(
+        &mut self,
+        operation: &str,
+        next: Option<&str>,
+    ) -> Result<bool, SourceError> {
         let Some(next) = next.filter(|token| !token.is_empty()) else {
             return Ok(false);
         };

@@ -10,7 +10,7 @@ use aws_config::sts::AssumeRoleProvider;
 use aws_credential_types::provider::SharedCredentialsProvider;
 use aws_sdk_ec2::error::{ProvideErrorMetadata, SdkError};
 use hafleet_aws::connect::loader;
-use hafleet_aws::{Ec2Settings, CallRateLimit, Reloadable, SourceError, ResponseInterceptor};
+use hafleet_aws::{CallRateLimit, Ec2Settings, Reloadable, ResponseInterceptor, SourceError};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -78,7 +78,8 @@ impl RegionClient {
         }
         let config = config.build();
         let ec2 = aws_sdk_ec2::config::Builder::from(&config).interceptor(ResponseInterceptor);
-        let auto_scaling = aws_sdk_autoscaling::config::Builder::from(&config).interceptor(ResponseInterceptor);
+        let auto_scaling =
+            aws_sdk_autoscaling::config::Builder::from(&config).interceptor(ResponseInterceptor);
         SdkClients {
             ec2: aws_sdk_ec2::Client::from_conf(ec2.build()),
             auto_scaling: aws_sdk_autoscaling::Client::from_conf(auto_scaling.build()),
@@ -121,13 +122,14 @@ impl RegionClient {
                 let regions: BTreeSet<_> =
                     regions.filter_map(|region| region.region_name).collect();
                 match regions.is_empty() {
-                    true => Err(SourceError::malformed(operation, "the list of regions is empty")),
+                    true => Err(SourceError::malformed(
+                        operation,
+                        "the list of regions is empty",
+                    )),
                     false => Ok(Some(regions)),
                 }
             }
-            Err(SdkError::ServiceError(error)) if error.raw().status().as_u16() == 403 => {
-                Ok(None)
-            }
+            Err(SdkError::ServiceError(error)) if error.raw().status().as_u16() == 403 => Ok(None),
             Err(error) => Err(self.convert_error(&operation, &error)),
         }
     }

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use aws::{MockAws, AwsFault, FaultProxy, ACCESS_KEY_ID, BulkInstanceServer, REGION};
+use aws::{ACCESS_KEY_ID, AwsFault, BulkInstanceServer, FaultProxy, MockAws, REGION};
 use hafleet_aws::{Ec2Api, Ec2Settings, Instance, InstanceQuery, SourceError, StaticKey};
 use hafleet_ec2::connect;
 
@@ -56,7 +56,10 @@ fn sorted(mut ids: Vec<String>) -> Vec<String> {
 async fn instances_match_every_kind_of_filter() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
-    let (web, api) = (cloud.add_security_group("web"), cloud.add_security_group("api"));
+    let (web, api) = (
+        cloud.add_security_group("web"),
+        cloud.add_security_group("api"),
+    );
     let front = cloud.launch_instance(&web, &[("role", "front"), ("port", "81")]);
     let back = cloud.launch_instance(&api, &[("role", "back")]);
     let stopped = cloud.launch_instance(&web, &[]);
@@ -207,7 +210,11 @@ async fn queries_span_regions_and_accounts() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let local = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
-    let remote = cloud.launch_instance_in("us-east-1", &cloud.add_security_group_in("us-east-1", "web"), &[]);
+    let remote = cloud.launch_instance_in(
+        "us-east-1",
+        &cloud.add_security_group_in("us-east-1", "web"),
+        &[],
+    );
     let query = InstanceQuery {
         regions: ["eu-west-1".to_owned(), "us-east-1".to_owned()].into(),
         ..in_groups(&["web"])
@@ -217,7 +224,10 @@ async fn queries_span_regions_and_accounts() {
         sorted(vec![local.clone(), remote.clone()])
     );
     let regions = ec2.instances(&query).await.unwrap();
-    let regions: BTreeSet<_> = regions.into_iter().map(|instance| instance.region).collect();
+    let regions: BTreeSet<_> = regions
+        .into_iter()
+        .map(|instance| instance.region)
+        .collect();
     assert_eq!(regions, query.regions);
 
     let (role, other_account_instance) = cloud.add_account("222222222222");
@@ -282,7 +292,10 @@ async fn clock_skew_is_corrected() {
     });
     let instance_id = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
     cloud.proxy().set_fault(AwsFault::ClockSkew);
-    assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id.as_str()]);
+    assert_eq!(
+        ids(&ec2, &in_groups(&["web"])).await,
+        [instance_id.as_str()]
+    );
     assert_eq!(cloud.proxy().call_count("DescribeInstances"), 2);
     assert_eq!(ids(&ec2, &in_groups(&["web"])).await, [instance_id]);
     let calls = cloud.proxy().call_count("DescribeInstances");

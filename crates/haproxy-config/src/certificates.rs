@@ -105,7 +105,8 @@ impl InstalledCertificates {
             let previous = self.by_name.get(&name);
             let unchanged = previous.filter(|previous| previous.0.certificate == certificate);
             let installed = unchanged.cloned();
-            let installed = installed.unwrap_or_else(|| InstalledCertificate::new(&self.dir, certificate));
+            let installed =
+                installed.unwrap_or_else(|| InstalledCertificate::new(&self.dir, certificate));
             (name, installed)
         };
         Self {

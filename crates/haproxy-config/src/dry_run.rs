@@ -170,7 +170,8 @@ impl DryRun {
         let candidates: Vec<_> = self.binds.iter().enumerate().collect();
         let candidates: Vec<_> = candidates.iter().filter(has_port).collect();
         let find_by_address = |address: Option<IpAddr>| {
-            let is_match = |listener: &Listener| (listener.port, listener.address) == (port, address);
+            let is_match =
+                |listener: &Listener| (listener.port, listener.address) == (port, address);
             let matching = candidates
                 .iter()
                 .find(|(_, entrance)| entrance.listeners.iter().any(is_match));
@@ -190,7 +191,10 @@ impl DryRun {
                 "no frontend listens on port {port}; to use another port, add it after the host in the URL"
             )),
             (_, Some(to)) => Err(format!("no frontend listens on {to} port {port}")),
-            ([_], None) => Ok(candidates.first().map(|(index, _)| *index).unwrap_or_default()),
+            ([_], None) => Ok(candidates
+                .first()
+                .map(|(index, _)| *index)
+                .unwrap_or_default()),
             (several, None) => Err(format!(
                 "{} listen on port {port} on different addresses: select one with `to`",
                 several.join(" and ")

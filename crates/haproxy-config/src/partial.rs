@@ -94,7 +94,9 @@ impl UnavailableBinds {
                 None => result.push_str(line),
                 Some(missing) => {
                     let bind_addresses = addresses(line).into_iter();
-                    let kept: Vec<_> = bind_addresses.filter(|address| !missing.contains_key(*address)).collect();
+                    let kept: Vec<_> = bind_addresses
+                        .filter(|address| !missing.contains_key(*address))
+                        .collect();
                     match kept.is_empty() {
                         true => result.push_str("    # bind omitted: currently unavailable"),
                         false => result.push_str(&with_addresses(line, &kept)),
@@ -109,7 +111,8 @@ impl UnavailableBinds {
     /// Returns a message for each bind, with its address and the reason.
     pub fn messages(&self) -> Vec<String> {
         let entries = self.0.values().flatten();
-        entries.map(|(address, reason)| format!("bind {address}: {reason}"))
+        entries
+            .map(|(address, reason)| format!("bind {address}: {reason}"))
             .collect()
     }
 }
@@ -155,7 +158,9 @@ fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, S
                 (true, Some(_)) => written,
                 _ => exact,
             };
-            chosen.into_iter().map(move |address| (index, address.to_owned()))
+            chosen
+                .into_iter()
+                .map(move |address| (index, address.to_owned()))
         })
         .collect()
 }
@@ -164,7 +169,9 @@ fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, S
 fn alert_reason(message: &str) -> &str {
     let text = message.split_once(") : ").map_or(message, |(_, rest)| rest);
     let text = match text.split_once("cannot bind") {
-        Some(_) => text.find("cannot bind").map_or(text, |start| &text[start..]),
+        Some(_) => text
+            .find("cannot bind")
+            .map_or(text, |start| &text[start..]),
         None => text.split_once("' : ").map_or(text, |(_, rest)| rest),
     };
     text.trim().trim_end_matches('.')
@@ -205,7 +212,10 @@ mod tests {
         );
         assert!(!binds.remove_from(TEXT).contains("443"));
         let messages = binds.messages().join("\n");
-        assert!(messages.starts_with("bind :443: unable to stat"), "{messages}");
+        assert!(
+            messages.starts_with("bind :443: unable to stat"),
+            "{messages}"
+        );
     }
 
     #[test]

@@ -137,14 +137,20 @@ fn emit_file<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, 
 
 /// Finds files that are the argument of a keyword or option.
 fn scan_keywords<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
-    let Some(first) = words.first().map(|word| tokenizer::strip_redundant_quotes(word)) else {
+    let Some(first) = words
+        .first()
+        .map(|word| tokenizer::strip_redundant_quotes(word))
+    else {
         return;
     };
     if let Some((_, index, kind)) = FILE_KEYWORDS.iter().find(|(keyword, ..)| *keyword == first) {
         if let Some(word) = words.get(*index) {
             emit_file(*kind, word, emit);
         }
-    } else if let Some((_, options_start)) = KEYWORDS_WITH_OPTIONS.iter().find(|(keyword, _)| *keyword == first) {
+    } else if let Some((_, options_start)) = KEYWORDS_WITH_OPTIONS
+        .iter()
+        .find(|(keyword, _)| *keyword == first)
+    {
         let mut rest = words.iter().skip(*options_start);
         while let Some(option) = rest.next() {
             let file = FILE_OPTIONS.iter().find(|(name, _)| name == option);

@@ -20,7 +20,7 @@ pub use files::{FileKind, NamedFile, named_files};
 pub use names::{is_host_name, is_name};
 pub use quote::{escape_log_format, quote_word};
 pub use server::Server;
-pub use tokenizer::{split, normalize_whitespace, without_comment};
+pub use tokenizer::{normalize_whitespace, split, without_comment};
 
 /// The keywords that start a section (Configuration Manual, table of contents, and the list in HAProxy 3.x).
 const SECTION_KEYWORDS: [&str; 21] = [
@@ -74,7 +74,11 @@ impl<'t> Section<'t> {
 
     /// Returns the name of the `defaults` section after `from`, if any.
     pub fn parent(&self) -> Option<&'t str> {
-        let from_clause = self.header.windows(2).skip(1).find(|pair| pair[0] == "from");
+        let from_clause = self
+            .header
+            .windows(2)
+            .skip(1)
+            .find(|pair| pair[0] == "from");
         from_clause.map(|pair| pair[1])
     }
 
@@ -127,7 +131,9 @@ pub fn words_affecting_proxy<'t>(text: &'t str, name: &str) -> Vec<&'t str> {
 /// Splits a line into words, dropping its comment. Redundant quotes around a word are removed; all other quotes and
 /// escapes are kept.
 pub fn plain_words(line: &str) -> Vec<&str> {
-    tokenizer::raw_words(line).map(tokenizer::strip_redundant_quotes).collect()
+    tokenizer::raw_words(line)
+        .map(tokenizer::strip_redundant_quotes)
+        .collect()
 }
 
 /// Tracks the settings `T` that proxies inherit, from the `defaults` section that they name or else the preceding one
@@ -177,9 +183,18 @@ mod tests {
     fn proxy_is_unaffected_by_other_proxies() {
         let text = "global\n maxconn 5\nbackend a\n server s :1 # one\nbackend b\n server s :2\n";
         let other = text.replace(":2", ":3 # two");
-        assert_eq!(words_affecting_proxy(text, "a"), words_affecting_proxy(&other, "a"));
-        assert_ne!(words_affecting_proxy(text, "b"), words_affecting_proxy(&other, "b"));
-        assert_ne!(words_affecting_proxy(text, "a"), words_affecting_proxy(&text.replace('5', "6"), "a"));
+        assert_eq!(
+            words_affecting_proxy(text, "a"),
+            words_affecting_proxy(&other, "a")
+        );
+        assert_ne!(
+            words_affecting_proxy(text, "b"),
+            words_affecting_proxy(&other, "b")
+        );
+        assert_ne!(
+            words_affecting_proxy(text, "a"),
+            words_affecting_proxy(&text.replace('5', "6"), "a")
+        );
     }
 
     #[test]
@@ -202,7 +217,8 @@ mod tests {
             ("backend", Some("app"), Some("one"), "b"),
             ("backend", Some("lost"), Some("gone"), ""),
         ];
-        let expected = expected.map(|(kind, name, parent, settings)| (kind, name, parent, settings.into()));
+        let expected =
+            expected.map(|(kind, name, parent, settings)| (kind, name, parent, settings.into()));
         assert_eq!(actual, expected);
         assert_eq!(sections[3].lines, [(6, "  c"), (7, "")]);
     }

@@ -33,7 +33,8 @@ impl<'t> Server<'t> {
         let sends_proxy = has("send-proxy") || has("send-proxy-v2");
         let implied = [("check-ssl", has("ssl")), ("check-send-proxy", sends_proxy)];
         let check_inherits = has("check") && !has("port");
-        let implied = implied.map(|(word, applies)| (word, check_inherits && applies && !has(word)));
+        let implied =
+            implied.map(|(word, applies)| (word, check_inherits && applies && !has(word)));
         let implied = implied.into_iter().filter(|(_, applies)| *applies);
         dynamic_options.extend(implied.map(|(word, _)| (word, None)));
         Some(Self {

@@ -13,7 +13,9 @@ use hafleet_kit::file;
 use hafleet_model::Digest;
 
 use crate::files::{self, FileError, Files, UnsyncedFiles};
-use crate::render::{BLOCKLIST_MAP, CertificateList, SPEC_FILES_DIR, RenderedSpecFile, RenderedConfig};
+use crate::render::{
+    BLOCKLIST_MAP, CertificateList, RenderedConfig, RenderedSpecFile, SPEC_FILES_DIR,
+};
 use crate::state_file;
 
 impl Files {
@@ -33,7 +35,8 @@ impl Files {
             format!("{name}\0{text}\0")
         });
         let attached = rendered.spec_files().iter();
-        let parts = parts.chain(attached.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
+        let parts =
+            parts.chain(attached.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
         let digest = Digest::of(parts.collect::<String>().as_bytes()).to_string();
         self.maps_root().join(&digest[..16])
     }
@@ -180,7 +183,11 @@ fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
 
 /// Writes `text` to `path` if the content differs. The sync is deferred, because no active configuration uses the file
 /// yet.
-fn write_if_changed(pending: &mut UnsyncedFiles, path: PathBuf, text: &str) -> Result<(), FileError> {
+fn write_if_changed(
+    pending: &mut UnsyncedFiles,
+    path: PathBuf,
+    text: &str,
+) -> Result<(), FileError> {
     match has_content(&path, text)? {
         true => Ok(()),
         false => pending.write(path, text),
@@ -196,7 +203,11 @@ fn replace_if_changed(path: &Path, text: &str) -> Result<(), FileError> {
 }
 
 /// Replaces `old_path` with `new_path` in all certificate lists in `dir`.
-pub(crate) fn rename_in_crt_lists(dir: &Path, old_path: &str, new_path: &str) -> Result<(), FileError> {
+pub(crate) fn rename_in_crt_lists(
+    dir: &Path,
+    old_path: &str,
+    new_path: &str,
+) -> Result<(), FileError> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let lists = entries.map(|entry| entry.path());
     for path in lists.filter(|path| CertificateList::is_crt_list(path)) {

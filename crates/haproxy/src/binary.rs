@@ -32,9 +32,7 @@ pub enum BinaryError {
     },
     /// `haproxy -v` timed out.
     #[error("{} -v timed out after {} s", path.display(), PROBE_TIMEOUT.as_secs())]
-    TimedOut {
-        path: PathBuf,
-    },
+    TimedOut { path: PathBuf },
     /// The binary is some other program.
     #[error("{} is not HAProxy: `-v` printed {answer:?}", path.display())]
     NotHaproxy {
@@ -44,10 +42,7 @@ pub enum BinaryError {
     },
     /// The version lacks features that hafleet requires.
     #[error("{} is HAProxy {version}, but {} or newer is required", path.display(), Version::OLDEST)]
-    TooOld {
-        path: PathBuf,
-        version: Version,
-    },
+    TooOld { path: PathBuf, version: Version },
 }
 
 /// An HAProxy binary of a supported version.
@@ -83,7 +78,8 @@ impl Binary {
             });
         }
         Ok(Self {
-            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS || supports_option(path, IDLE_CLOSE).await,
+            has_idle_close: version >= MIN_VERSION_WITH_ALL_OPTIONS
+                || supports_option(path, IDLE_CLOSE).await,
             path: path.clone(),
             version,
         })
@@ -134,7 +130,11 @@ impl InstalledVersion {
     /// binary is run again only if its file has changed.
     pub(crate) async fn version(&mut self, path: &Path) -> Option<String> {
         let fingerprint = FileFingerprint::from_metadata(&path.metadata().ok()?);
-        if self.0.as_ref().is_none_or(|(cached, _)| *cached != fingerprint) {
+        if self
+            .0
+            .as_ref()
+            .is_none_or(|(cached, _)| *cached != fingerprint)
+        {
             let output = version_output(path).await.ok()?;
             self.0 = Some((fingerprint, extract_version(&output)?.to_owned()));
         }

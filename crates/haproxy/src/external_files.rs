@@ -35,7 +35,9 @@ impl ExternalFiles {
         for list in lists.filter(|file| file.is_certificate_list()) {
             collector.add_crt_list(list.text());
         }
-        collector.fingerprints.retain(|path, _| !path.starts_with(managed_dir));
+        collector
+            .fingerprints
+            .retain(|path, _| !path.starts_with(managed_dir));
         Self(collector.fingerprints)
     }
 
@@ -52,7 +54,9 @@ impl ExternalFiles {
             if fingerprint == *loaded {
                 continue;
             }
-            let age = metadata.modified().map(|modified| now.duration_since(modified));
+            let age = metadata
+                .modified()
+                .map(|modified| now.duration_since(modified));
             if matches!(age, Ok(Ok(age)) if age < MIN_FILE_AGE) {
                 return Self::default();
             }
@@ -140,7 +144,9 @@ impl FileCollector {
         } else if !metadata.is_file() {
             return;
         }
-        let previous = self.fingerprints.insert(path.clone(), FileFingerprint::from_metadata(&metadata));
+        let previous = self
+            .fingerprints
+            .insert(path.clone(), FileFingerprint::from_metadata(&metadata));
         if kind == FileKind::CertificateList
             && previous.is_none()
             && let Ok(text) = fs::read_to_string(&path)
@@ -203,7 +209,10 @@ mod tests {
             let loaded = scan();
             assert!(loaded.changed().is_empty());
             write(&path_of(name), "2", 0);
-            assert!(loaded.changed().is_empty(), "{name} was modified too recently");
+            assert!(
+                loaded.changed().is_empty(),
+                "{name} was modified too recently"
+            );
             write(&path_of(name), "2", 30);
             let path = path_of(name).display().to_string();
             let expected = if ignored.contains(&name) { "" } else { &path };
@@ -211,6 +220,9 @@ mod tests {
         }
         let loaded = scan();
         fs::remove_file(path_of("a.pem")).unwrap();
-        assert!(loaded.changed().is_empty(), "a deleted file is not a change");
+        assert!(
+            loaded.changed().is_empty(),
+            "a deleted file is not a change"
+        );
     }
 }

@@ -44,9 +44,7 @@ pub enum FileError {
     },
     /// Another agent has locked the directory.
     #[error("{} is in use by another agent; each agent needs its own data directory", path.display())]
-    InUse {
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
 }
 
 impl FileError {
@@ -259,9 +257,11 @@ impl Files {
         };
         for entry in entries.flatten() {
             let name = entry.file_name();
-            let is_temporary = name
-                .to_str()
-                .is_some_and(|name| TEMPORARY_PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
+            let is_temporary = name.to_str().is_some_and(|name| {
+                TEMPORARY_PREFIXES
+                    .iter()
+                    .any(|prefix| name.starts_with(prefix))
+            });
             if is_temporary {
                 let _ = file::remove_all(&entry.path());
             }
@@ -394,7 +394,9 @@ mod tests {
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
         let mut pending = UnsyncedFiles::default();
-        files.replace_config_deferred("two\n", &mut pending).unwrap();
+        files
+            .replace_config_deferred("two\n", &mut pending)
+            .unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("two\n"));
         pending.sync().unwrap();
         files.restore_config().unwrap();

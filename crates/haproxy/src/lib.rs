@@ -27,22 +27,22 @@ pub mod binary;
 pub mod certificates;
 pub mod check;
 pub mod dry_run;
+mod external_files;
 mod files;
 #[cfg(test)]
 mod fixture;
 pub mod handover;
 pub mod import;
+pub mod instances;
 pub mod liveness;
-mod external_files;
 pub mod plan;
 pub mod process;
 pub mod proxy;
 pub mod runtime;
 pub mod sandbox;
-pub mod instances;
+mod slow_start;
 mod state_file;
 mod user;
-mod slow_start;
 
 pub use hafleet_haproxy_config::{elb, render, template, text};
 pub(crate) use hafleet_haproxy_config::{partial, patterns};
@@ -51,13 +51,13 @@ pub use binary::{Binary, BinaryError, Version};
 pub use certificates::{Certificates, FleetCertificate, InstalledCertificate};
 pub use check::{CheckError, ToolError};
 pub use files::{FileError, is_in_use};
-pub use handover::{SelectedHandover, FirewallChoice, HandoverError, Strategy};
+pub use handover::{FirewallChoice, HandoverError, SelectedHandover, Strategy};
 pub use plan::{Plan, Step};
 pub use process::{ProcessId, ProcessMode, ServiceError, StartError};
 pub use proxy::{
-    ApplyOutcome, ApplyError, BlockError, Blocker, ManualStates, HandoverChoice, Inspector, LogEvent,
-    NodeTraffic, OldProcess, OpenError, PlanError, RawStats, Proxy, BlockCounts, RestoreOutcome, Settings,
-    VerifyError,
+    ApplyError, ApplyOutcome, BlockCounts, BlockError, Blocker, HandoverChoice, Inspector,
+    LogEvent, ManualStates, NodeTraffic, OldProcess, OpenError, PlanError, Proxy, RawStats,
+    RestoreOutcome, Settings, VerifyError,
 };
 pub use render::{
     Listener, RawServer, ReloadSignature, RenderError, RenderedConfig, RenderedServer, render,

@@ -50,9 +50,10 @@ impl LivenessProbe {
         let modified = modified.ok();
         if modified != self.modified || modified.is_none() {
             let recorded = std::fs::read(&self.state_path).ok();
-            let recorded = recorded.and_then(|text| serde_json::from_slice::<RecordedSocket>(&text).ok());
-            self.socket =
-                recorded.map(|recorded| RuntimeSocket::new(recorded.socket).with_timeout(PROBE_TIMEOUT));
+            let recorded =
+                recorded.and_then(|text| serde_json::from_slice::<RecordedSocket>(&text).ok());
+            self.socket = recorded
+                .map(|recorded| RuntimeSocket::new(recorded.socket).with_timeout(PROBE_TIMEOUT));
             self.modified = modified;
         }
         let Some(socket) = &self.socket else {

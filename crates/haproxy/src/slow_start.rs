@@ -28,7 +28,8 @@ impl WeightRamp {
         if elapsed >= self.duration {
             return self.weight;
         }
-        let scaled = u128::from(self.weight) * elapsed.as_millis() / self.duration.as_millis().max(1);
+        let scaled =
+            u128::from(self.weight) * elapsed.as_millis() / self.duration.as_millis().max(1);
         u16::try_from(scaled)
             .unwrap_or(self.weight)
             .max(self.weight.min(1))
@@ -110,7 +111,13 @@ mod tests {
         };
         let weight_after = |secs| ramp.weight_at(now + Duration::from_secs(secs));
         assert_eq!(
-            [weight_after(0), weight_after(1), weight_after(5), weight_after(10), weight_after(99)],
+            [
+                weight_after(0),
+                weight_after(1),
+                weight_after(5),
+                weight_after(10),
+                weight_after(99)
+            ],
             [1, 20, 100, 200, 200]
         );
         assert_eq!(WeightRamp { weight: 0, ..ramp }.weight_at(now), 0);

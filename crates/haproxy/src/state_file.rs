@@ -70,7 +70,10 @@ pub(crate) fn carry_over(
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
                 && applied.has_same_line(desired, backend, name)
-                && desired.backends().iter().all(|rendered| rendered.name != backend)
+                && desired
+                    .backends()
+                    .iter()
+                    .all(|rendered| rendered.name != backend)
                 && requested
                     .get(&(backend, name))
                     .is_none_or(|requested| columns.admin(&row) == Some(*requested))
@@ -83,7 +86,8 @@ pub(crate) fn carry_over(
         let forms = forms
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
-        let is_same_check = applied.checks.get(backend) == desired.health_check_digests().get(backend);
+        let is_same_check =
+            applied.checks.get(backend) == desired.health_check_digests().get(backend);
         let is_same_form = forms.get(name) == Some(&&*server.fixed_options);
         if !is_same_check || !is_same_form || !columns.matches_server(&row, server) {
             continue;
@@ -118,7 +122,11 @@ pub(crate) fn carry_over(
 ///
 /// A server is new if `reply` does not list it. A backend is skipped if, according to `carried`, none of its other
 /// servers can take requests.
-pub(crate) fn pending_server_rows(reply: &str, carried: &str, desired: &RenderedConfig) -> (String, Vec<ServerRef>) {
+pub(crate) fn pending_server_rows(
+    reply: &str,
+    carried: &str,
+    desired: &RenderedConfig,
+) -> (String, Vec<ServerRef>) {
     let (mut text, mut pending) = (String::new(), Vec::new());
     let Some(names) = reply
         .lines()
@@ -183,7 +191,9 @@ fn pending_server_cell(column: &str, backend_id: Option<&str>, server: &Rendered
 /// Returns the host names of the servers in `state`, a file produced by [`carry_over`]. Names that HAProxy resolves
 /// itself (`resolvers`, SRV records) are excluded.
 pub(crate) fn host_names(state: &str) -> BTreeSet<String> {
-    let rows = StateRows::parse(state).into_iter().flat_map(|rows| rows.rows);
+    let rows = StateRows::parse(state)
+        .into_iter()
+        .flat_map(|rows| rows.rows);
     rows.filter_map(|(_, name)| name).collect()
 }
 
@@ -199,10 +209,15 @@ pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr
     let mut text = rows.header;
     for (mut row, name) in rows.rows {
         let addresses = name.and_then(|name| resolved.get(&name));
-        let stored: Option<IpAddr> = row.get(rows.address_index).and_then(|word| word.parse().ok());
+        let stored: Option<IpAddr> = row
+            .get(rows.address_index)
+            .and_then(|word| word.parse().ok());
         let first = addresses.and_then(|addresses| addresses.first().copied());
-        let is_current = addresses.is_some_and(|addresses| stored.is_some_and(|stored| addresses.contains(&stored)));
-        if let (Some(first), Some(cell), false) = (first, row.get_mut(rows.address_index), is_current) {
+        let is_current = addresses
+            .is_some_and(|addresses| stored.is_some_and(|stored| addresses.contains(&stored)));
+        if let (Some(first), Some(cell), false) =
+            (first, row.get_mut(rows.address_index), is_current)
+        {
             *cell = first.to_string();
         }
         text.push_str(&row.join(" "));
@@ -247,7 +262,9 @@ fn raw_server_admin_states<'a>(
 ) -> BTreeMap<(&'a str, &'a str), AdminState> {
     let requested = desired.raw_servers().iter().filter_map(|server| {
         let previous = applied.raw_server_override(server);
-        let requested = server.admin_override.or(previous.map(|_| server.configured_state))?;
+        let requested = server
+            .admin_override
+            .or(previous.map(|_| server.configured_state))?;
         Some(((server.backend.as_str(), server.name.as_str()), requested))
     });
     requested.collect()

@@ -16,7 +16,13 @@ const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0
 
 fn carried_state(reply: &str, before: &str, after: &str) -> String {
     let (applied, desired) = (AppliedConfig::new(&rendered(before)), rendered(after));
-    let (text, slow_starts) = carry_over(reply, &applied, &desired, &SlowStarts::default(), Instant::now());
+    let (text, slow_starts) = carry_over(
+        reply,
+        &applied,
+        &desired,
+        &SlowStarts::default(),
+        Instant::now(),
+    );
     assert!(slow_starts.is_empty());
     text
 }
@@ -142,9 +148,20 @@ fn new_server_starts_down_if_another_is_up() {
         pending_server_rows(&state, &state, &both)
     };
     let row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
-    assert_eq!(rows(&up), (row.to_owned(), vec![ServerRef::new("app", "b")]));
-    assert_eq!(rows(ROW), (String::new(), Vec::new()), "the existing server is down");
+    assert_eq!(
+        rows(&up),
+        (row.to_owned(), vec![ServerRef::new("app", "b")])
+    );
+    assert_eq!(
+        rows(ROW),
+        (String::new(), Vec::new()),
+        "the existing server is down"
+    );
     let nothing = (String::new(), Vec::new());
     assert_eq!(pending_server_rows("", "", &both), nothing);
-    assert_eq!(pending_server_rows(EMPTY, EMPTY, &both), nothing, "all servers are new");
+    assert_eq!(
+        pending_server_rows(EMPTY, EMPTY, &both),
+        nothing,
+        "all servers are new"
+    );
 }

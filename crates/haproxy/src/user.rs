@@ -83,7 +83,8 @@ impl PrivilegeDrop {
         let config = files.read_config().ok().flatten();
         let has_user = config.is_some_and(|text| specifies_user(&text));
         let is_root = || {
-            let mut processes = find_by_config(Path::new(HAPROXY_USER), &files.config(), false).into_iter();
+            let mut processes =
+                find_by_config(Path::new(HAPROXY_USER), &files.config(), false).into_iter();
             processes.any(|process| process.user() == Some(0))
         };
         match has_user || is_root() {
@@ -108,13 +109,18 @@ impl PrivilegeDrop {
     /// Determines whether an HAProxy started by root can drop privileges.
     pub(crate) fn for_root() -> Self {
         let Some(account) = find_haproxy_account(Account::all()) else {
-            return Self::Unavailable(format!("the user {HAPROXY_USER} does not exist on this machine"));
+            return Self::Unavailable(format!(
+                "the user {HAPROXY_USER} does not exist on this machine"
+            ));
         };
-        let is_mapped = |id, map| fs::read_to_string(map).map_or(true, |text| is_id_mapped(&text, id));
+        let is_mapped =
+            |id, map| fs::read_to_string(map).map_or(true, |text| is_id_mapped(&text, id));
         if !is_mapped(account.uid, "/proc/self/uid_map")
             || !is_mapped(account.gid, "/proc/self/gid_map")
         {
-            return Self::Unavailable(format!("the user {HAPROXY_USER} is not mapped in this container"));
+            return Self::Unavailable(format!(
+                "the user {HAPROXY_USER} is not mapped in this container"
+            ));
         }
         Self::Account(account)
     }
@@ -143,10 +149,13 @@ impl PrivilegeDrop {
         let uid = process.user()?;
         let root_reason = || match self.run_as(text) {
             RunAs::Root(reason) => reason,
-            RunAs::Unchanged if specifies_user(text) => "its configuration specifies root".to_owned(),
+            RunAs::Unchanged if specifies_user(text) => {
+                "its configuration specifies root".to_owned()
+            }
             RunAs::Unchanged => "it was started as root".to_owned(),
             RunAs::Account { .. } => {
-                "it was started before it could drop privileges; the next reload drops them".to_owned()
+                "it was started before it could drop privileges; the next reload drops them"
+                    .to_owned()
             }
         };
         Some(ProcessUser {
@@ -189,7 +198,11 @@ fn needs_root(body: &str) -> Option<String> {
             }
             // Sockets are bound before privileges are dropped.
             ["bind", ..] => return None,
-            words if words.iter().any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word)) => {
+            words
+                if words
+                    .iter()
+                    .any(|word| PRIVILEGED_ROUTING_KEYWORDS.contains(word)) =>
+            {
                 "outgoing connections use an option that requires root"
             }
             _ => return None,

@@ -24,7 +24,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::Stream;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::admission::{Admission, ConnectionLimits, ConnectionPermit, ConnectionLimitError};
+use crate::admission::{Admission, ConnectionLimitError, ConnectionLimits, ConnectionPermit};
 use crate::certificate;
 use crate::credentials::{Credentials, CredentialsError};
 use crate::principal::Identity;
@@ -145,7 +145,8 @@ impl<S: Send + 'static> AcceptStream<S> {
             let counts = Arc::clone(&counts);
             async move {
                 loop {
-                    let (stream, remote, permit) = next_admitted(&listener, &counts.admission).await;
+                    let (stream, remote, permit) =
+                        next_admitted(&listener, &counts.admission).await;
                     let handshake = authenticate(stream, remote, permit);
                     let (sender, counts) = (sender.clone(), Arc::clone(&counts));
                     tokio::spawn(async move {
@@ -327,7 +328,10 @@ impl RejectionLog {
     /// Logs a warning unless the same one was logged recently. Rejections that do not concern a presented certificate
     /// appear only in the metrics.
     pub(crate) fn warn(&self, remote: IpAddr, rejection: &TlsRejection) {
-        if matches!(rejection, TlsRejection::Protocol { .. } | TlsRejection::Missing) {
+        if matches!(
+            rejection,
+            TlsRejection::Protocol { .. } | TlsRejection::Missing
+        ) {
             return;
         }
         if self.should_log((remote, rejection.to_string()), Instant::now()) {
@@ -358,7 +362,8 @@ mod tests {
         assert!(rejections.should_log(key(1), now));
         assert!(!rejections.should_log(key(1), now));
         assert!(rejections.should_log(key(1), now + LOG_INTERVAL));
-        let logged = (0..10_000).filter(|address| rejections.should_log(key(*address), now + LOG_INTERVAL));
+        let logged =
+            (0..10_000).filter(|address| rejections.should_log(key(*address), now + LOG_INTERVAL));
         assert!(logged.count() < MAX_TRACKED_REJECTIONS);
     }
 }

@@ -14,8 +14,8 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::principal::Identity;
 use crate::event_counter::EventCounter;
+use crate::principal::Identity;
 use hafleet_kit::KeyedRateLimiter;
 
 /// The maximum number of known addresses. The least recently authenticated address is evicted first.
@@ -128,7 +128,10 @@ impl Admission {
     }
 
     /// Returns a permit for a new connection from `remote`, unless it would exceed a limit.
-    pub(crate) fn admit(self: &Arc<Self>, remote: IpAddr) -> Result<ConnectionPermit, ConnectionLimitError> {
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        remote: IpAddr,
+    ) -> Result<ConnectionPermit, ConnectionLimitError> {
         let source = SourceKey::from(remote);
         let admitted = self.reserve(source);
         if let Err(reason) = admitted {
@@ -207,7 +210,10 @@ enum Stage {
 
 impl ConnectionPermit {
     /// Ends the handshake and counts the connection against the limit of `identity`.
-    pub(crate) fn authenticate(mut self, identity: &Identity) -> Result<Self, ConnectionLimitError> {
+    pub(crate) fn authenticate(
+        mut self,
+        identity: &Identity,
+    ) -> Result<Self, ConnectionLimitError> {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
         state.end_handshake(self.source, &self.stage);
@@ -269,7 +275,9 @@ impl State {
             return;
         };
         self.handshakes = self.handshakes.saturating_sub(1);
-        self.unknown_handshakes = self.unknown_handshakes.saturating_sub(usize::from(*is_unknown));
+        self.unknown_handshakes = self
+            .unknown_handshakes
+            .saturating_sub(usize::from(*is_unknown));
         if let Some(usage) = self.by_source.get_mut(&source) {
             usage.handshakes = usage.handshakes.saturating_sub(1);
         }

@@ -32,7 +32,10 @@ fn handshake_rate_is_limited_per_address() {
     let admitted = admitted.count();
     // The burst allows ten, plus a few more on a slow machine.
     assert!((10..50).contains(&admitted), "{admitted}");
-    assert_eq!(admission.admit(address(1)).unwrap_err(), ConnectionLimitError::Rate);
+    assert_eq!(
+        admission.admit(address(1)).unwrap_err(),
+        ConnectionLimitError::Rate
+    );
     assert!(admission.admit(address(2)).is_ok());
     assert!(admission.rejected_count() > 900);
 }
@@ -51,7 +54,11 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
         permits.extend(admission.admit(address(last)));
         permits.extend(admission.admit(address(last)));
     }
-    assert_eq!(permits.len(), 6, "unknown addresses get three quarters of the capacity");
+    assert_eq!(
+        permits.len(),
+        6,
+        "unknown addresses get three quarters of the capacity"
+    );
     let error = admission.admit(address(99)).unwrap_err();
     assert_eq!(error, ConnectionLimitError::Handshakes);
     let first = admission.admit(address(1)).unwrap();

@@ -12,11 +12,11 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use crate::root_ca::CLOCK_SKEW;
 use crate::extension::{self, Extension};
 use crate::intermediate_ca;
 use crate::principal::{Identity, IdentityError};
 use crate::revocation::Holder;
+use crate::root_ca::CLOCK_SKEW;
 
 /// A certificate serial number without leading zeros, displayed in hexadecimal. Zero is stored as one byte.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -113,7 +113,8 @@ impl CertificateDetails {
 
     pub fn revocation_key(&self) -> RevocationKey {
         let principal = self.identity.as_ref().map(|identity| &identity.principal);
-        let intermediate_ca = || intermediate_ca::node_in_subject(&self.subject).map(Holder::IntermediateCa);
+        let intermediate_ca =
+            || intermediate_ca::node_in_subject(&self.subject).map(Holder::IntermediateCa);
         RevocationKey {
             serial: self.serial.clone(),
             holder: principal.map(Holder::from).or_else(intermediate_ca),
@@ -124,7 +125,6 @@ impl CertificateDetails {
 
 /// A malformed or unusable certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CertificateError {
     #[error(
         "no PEM certificate found; expected a section between BEGIN CERTIFICATE and END CERTIFICATE"
@@ -218,14 +218,13 @@ pub(crate) fn revocation_keys<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Result<Vec<RevocationKey>, CertificateError> {
     let details = chain.into_iter().map(parse_der);
-    details.map(|details| Ok(details?.revocation_key())).collect()
+    details
+        .map(|details| Ok(details?.revocation_key()))
+        .collect()
 }
 
 /// Returns whether one of `cas` signed the certificate, verifying the signature.
-pub(crate) fn is_signed_by_any(
-    der: &CertificateDer<'_>,
-    cas: &[CertificateDer<'_>],
-) -> bool {
+pub(crate) fn is_signed_by_any(der: &CertificateDer<'_>, cas: &[CertificateDer<'_>]) -> bool {
     let Ok(certificate) = parse(der) else {
         return false;
     };

@@ -40,7 +40,6 @@ pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 /// A failure to connect to a node.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ConnectError {
     #[error("{target:?} is not an address; expected HOST:PORT")]
     BadTarget { target: String },
@@ -60,10 +59,16 @@ pub enum ConnectError {
     HandshakeTimedOut { target: String },
     /// The local side rejected the server's certificate or handshake.
     #[error("TLS handshake with {target} failed: {refusal}")]
-    RejectedLocally { target: String, refusal: TlsRejection },
+    RejectedLocally {
+        target: String,
+        refusal: TlsRejection,
+    },
     /// The server sent a TLS alert, usually because it rejected the client certificate.
     #[error("{target} rejected the TLS handshake: {refusal}")]
-    RejectedByPeer { target: String, refusal: TlsRejection },
+    RejectedByPeer {
+        target: String,
+        refusal: TlsRejection,
+    },
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
     #[error("{target} does not support HTTP/2: {reason}")]
@@ -201,7 +206,11 @@ impl Dialer {
             async move {
                 match initial {
                     Some(stream) => Ok(TokioIo::new(stream)),
-                    None => dialer.dial_with_timeout().await.map(TokioIo::new).map_err(Arc::new),
+                    None => dialer
+                        .dial_with_timeout()
+                        .await
+                        .map(TokioIo::new)
+                        .map_err(Arc::new),
                 }
             }
         })
@@ -241,13 +250,16 @@ impl Dialer {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let guard = self.live.as_ref().map(|live| live.guard(chain));
         let certificate = chain.first();
-        let holder = certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
+        let holder =
+            certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
         let (peer, _) = holder.ok_or_else(|| ConnectError::RejectedLocally {
             target: self.target.to_string(),
             refusal: TlsRejection::Missing,
         })?;
         let first_bytes = self.read_first_bytes(&mut stream).await?;
-        Ok(PeerStream::new(stream, peer).with_guard(guard).with_buffered(first_bytes))
+        Ok(PeerStream::new(stream, peer)
+            .with_guard(guard)
+            .with_buffered(first_bytes))
     }
 
     /// Tries each of the target's addresses in order. If all fail, returns the last error.

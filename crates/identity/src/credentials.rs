@@ -15,15 +15,15 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::{ClientConfig, ServerConfig};
 
-use crate::root_ca::IssueRequest;
 use crate::certificate::{self, CertificateDetails};
 use crate::identity_files::{self, root_store};
 use crate::intermediate_ca::{IntermediateCa, SigningRequest};
-use crate::live::{LiveCredentials, CurrentCertResolver};
+use crate::live::{CurrentCertResolver, LiveCredentials};
 use crate::principal::{Identity, Principal};
 use crate::revocation::merged::Revocations;
 use crate::revocation::{CaId, RevocationError, RevocationList};
-use crate::verify::{ClientVerifier, ExpectedPeer, TlsRejection, ServerVerifier};
+use crate::root_ca::IssueRequest;
+use crate::verify::{ClientVerifier, ExpectedPeer, ServerVerifier, TlsRejection};
 
 pub use crate::identity_files::{CredentialsError, IdentityFiles, REVOCATIONS_FILE};
 
@@ -61,7 +61,9 @@ impl fmt::Debug for Credentials {
 
 /// An attempt to replace credentials with those of another node or user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the new certificate belongs to {found}, not to {expected}; issue one for the correct identity")]
+#[error(
+    "the new certificate belongs to {found}, not to {expected}; issue one for the correct identity"
+)]
 pub struct IdentityMismatchError {
     /// The identity in the new certificate.
     pub found: Identity,
@@ -151,7 +153,8 @@ impl Credentials {
     pub fn verify_crl(&self, crl: &[u8]) -> Result<RevocationList, RevocationError> {
         match RevocationList::verify(crl, &self.live.material().root_cas) {
             Err(RevocationError::NotSigned) => {
-                let by_intermediate = RevocationList::verify(crl, self.live.trust().trusted_intermediates());
+                let by_intermediate =
+                    RevocationList::verify(crl, self.live.trust().trusted_intermediates());
                 by_intermediate.map(RevocationList::retain_users)
             }
             result => result,
@@ -162,7 +165,8 @@ impl Credentials {
     /// has not revoked it. An intermediate CA in the local certificate chain is trusted without this call.
     pub fn set_intermediate_ca(&self, intermediate: impl Into<Arc<IntermediateCa>>) {
         let intermediate = intermediate.into();
-        self.live.set_intermediates(vec![intermediate.certificate()]);
+        self.live
+            .set_intermediates(vec![intermediate.certificate()]);
         let mut current = self.intermediate_ca.lock();
         *current = Some(intermediate);
     }
@@ -215,7 +219,10 @@ impl Credentials {
     ///
     /// # Errors
     /// Returns the reason for rejecting the certificate.
-    pub fn verify_user_certificate(&self, certificate: &CertificateDer<'_>) -> Result<Identity, TlsRejection> {
+    pub fn verify_user_certificate(
+        &self,
+        certificate: &CertificateDer<'_>,
+    ) -> Result<Identity, TlsRejection> {
         self.verify_user_certificate_at(certificate, UnixTime::now())
     }
 
@@ -258,8 +265,7 @@ impl Credentials {
     pub fn root_cas_pem(&self) -> String {
         let material = self.live.material();
         let cas = material.root_cas.iter();
-        cas
-            .map(|der| certificate::to_pem("CERTIFICATE", der))
+        cas.map(|der| certificate::to_pem("CERTIFICATE", der))
             .collect()
     }
 
@@ -267,7 +273,9 @@ impl Credentials {
     pub fn trusts_intermediate_ca(&self, intermediate: &IntermediateCa) -> bool {
         let root_cas = &self.live.material().root_cas;
         certificate::is_signed_by_any(&intermediate.certificate(), root_cas)
-            && !self.revocations().is_revoked(&intermediate.details().revocation_key())
+            && !self
+                .revocations()
+                .is_revoked(&intermediate.details().revocation_key())
     }
 
     pub(crate) fn live(&self) -> Arc<LiveCredentials> {
@@ -289,7 +297,10 @@ impl Credentials {
         });
         let mut fingerprints: Vec<(bool, String)> = fingerprints.collect();
         fingerprints.sort_by_key(|(is_other, _)| *is_other);
-        fingerprints.into_iter().map(|(_, fingerprint)| fingerprint).collect()
+        fingerprints
+            .into_iter()
+            .map(|(_, fingerprint)| fingerprint)
+            .collect()
     }
 
     /// Calls [`Self::verify_token_owner`] on the certificate in `file`.
@@ -319,7 +330,10 @@ impl Credentials {
     ) -> Result<(Identity, CertificateDer<'static>), String> {
         let leaf = CertificateDer::from_pem_slice(pem.as_bytes());
         let leaf = leaf.map_err(|_| "no PEM certificate found".to_owned())?;
-        let verified = match (self.verify_user_certificate(&leaf), self.substitute_for_expired(&leaf)) {
+        let verified = match (
+            self.verify_user_certificate(&leaf),
+            self.substitute_for_expired(&leaf),
+        ) {
             (Err(TlsRejection::Expired), Some(substitute)) => {
                 let identity = self.verify_user_certificate(&substitute);
                 identity.map(|identity| (identity, substitute))
@@ -331,7 +345,10 @@ impl Credentials {
 
     /// Issues a one-day substitute for an expired certificate that passes verification as of the start of its validity
     /// period.
-    fn substitute_for_expired(&self, expired: &CertificateDer<'_>) -> Option<CertificateDer<'static>> {
+    fn substitute_for_expired(
+        &self,
+        expired: &CertificateDer<'_>,
+    ) -> Option<CertificateDer<'static>> {
         let details = certificate::parse_der(expired).ok()?;
         if details.not_after > Timestamp::now() {
             return None;
@@ -369,7 +386,10 @@ impl Credentials {
         Ok(Arc::new(config))
     }
 
-    fn base_server_config(&self, verifier: ClientVerifier) -> Result<ServerConfig, CredentialsError> {
+    fn base_server_config(
+        &self,
+        verifier: ClientVerifier,
+    ) -> Result<ServerConfig, CredentialsError> {
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(|error| self.tls_error(&error))?
@@ -385,7 +405,10 @@ impl Credentials {
     ///
     /// # Errors
     /// Fails if rustls rejects the certificate or key.
-    pub fn client_config(&self, expected: ExpectedPeer) -> Result<Arc<ClientConfig>, CredentialsError> {
+    pub fn client_config(
+        &self,
+        expected: ExpectedPeer,
+    ) -> Result<Arc<ClientConfig>, CredentialsError> {
         let verifier = ServerVerifier::new(self.live(), expected);
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])

@@ -54,7 +54,10 @@ impl Extension {
     pub(crate) fn value<'a>(self, extensions: &'a [X509Extension<'_>]) -> Option<&'a [u8]> {
         let oid = self.oid();
         let has_oid = |extension: &&X509Extension<'_>| extension.oid.as_bytes() == oid.as_slice();
-        extensions.iter().find(has_oid).map(|extension| extension.value)
+        extensions
+            .iter()
+            .find(has_oid)
+            .map(|extension| extension.value)
     }
 
     /// Returns the tag of the `extensions` field in the enclosing certificate or CRL (RFC 5280 sections 4.1 and 5.1).

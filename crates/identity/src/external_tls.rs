@@ -17,7 +17,6 @@ use crate::verify::signature_checks;
 
 /// A failure to load CAs for, or connect to, an external server.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum ExternalTlsError {
     #[error("{}: {reason}", path.display())]
     CaFile { path: PathBuf, reason: String },

@@ -13,10 +13,10 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::accept::{Caller, HandshakeCounts, Incoming};
-use crate::root_ca::{RootCa, IssueRequest};
 use crate::connect::{ConnectError, connect, connect_lazy};
 use crate::credentials::{Credentials, CredentialsError, IdentityFiles};
-use crate::principal::{UserName, Principal, Role};
+use crate::principal::{Principal, Role, UserName};
+use crate::root_ca::{IssueRequest, RootCa};
 use crate::verify::{ExpectedPeer, TlsRejection};
 
 const YEAR: Duration = Duration::from_secs(366 * 24 * 3600);
@@ -36,14 +36,8 @@ pub(crate) fn ada() -> Principal {
     }
 }
 
-pub(crate) fn issue_at(
-    ca: &RootCa,
-    principal: Principal,
-    now: SystemTime,
-) -> Credentials {
-    let issued = ca
-        .issue_at(&IssueRequest::new(principal), now)
-        .unwrap();
+pub(crate) fn issue_at(ca: &RootCa, principal: Principal, now: SystemTime) -> Credentials {
+    let issued = ca.issue_at(&IssueRequest::new(principal), now).unwrap();
     let pem = [
         ca.certificate_pem(),
         &issued.certificate_pem,
@@ -178,7 +172,8 @@ async fn client_from_another_ca_learns_why_it_is_rejected() {
     let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = IdentityFiles::from_directory("test".as_ref());
     let client = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
-    let (error, accepted) = connect_error(&client, &issue(&local, node("lb1")), ExpectedPeer::AnyNode).await;
+    let (error, accepted) =
+        connect_error(&client, &issue(&local, node("lb1")), ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
@@ -221,7 +216,10 @@ fn other_fleet_credentials(shop: &RootCa, principal: Principal) -> Credentials {
 #[tokio::test]
 async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     let shop = root_ca("shop");
-    let (local, foreign) = (issue(&shop, node("lb1")), other_fleet_credentials(&shop, node("lb1")));
+    let (local, foreign) = (
+        issue(&shop, node("lb1")),
+        other_fleet_credentials(&shop, node("lb1")),
+    );
 
     let (error, accepted) = connect_error(&local, &foreign, ExpectedPeer::AnyNode).await;
     assert!(
@@ -253,7 +251,10 @@ async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (T
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
-    (TlsRejection::from_tls_error(inner), test_server.counts.accepted())
+    (
+        TlsRejection::from_tls_error(inner),
+        test_server.counts.accepted(),
+    )
 }
 
 /// Asserts that the peer rejected the connection because the local certificate is revoked.
@@ -393,12 +394,19 @@ async fn idle_and_non_tls_connections_do_not_block_others() {
         raw_connections.push(TcpStream::connect(test_server.address).await.unwrap());
     }
     for connection in raw_connections.iter_mut().take(10) {
-        connection.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+        connection
+            .write_all(b"GET / HTTP/1.1\r\n\r\n")
+            .await
+            .unwrap();
     }
     let client = issue(&shop, ada());
-    connect(&client, &test_server.address.to_string(), ExpectedPeer::AnyNode)
-        .await
-        .unwrap();
+    connect(
+        &client,
+        &test_server.address.to_string(),
+        ExpectedPeer::AnyNode,
+    )
+    .await
+    .unwrap();
     assert_eq!(test_server.counts.accepted(), 1);
 }
 
@@ -430,13 +438,20 @@ async fn slow_http2_preface_times_out() {
         Duration::from_secs(14),
         tokio::io::AsyncReadExt::read_to_end(&mut reader, &mut response),
     );
-    assert!(closed.await.is_ok(), "the server never closed the connection");
+    assert!(
+        closed.await.is_ok(),
+        "the server never closed the connection"
+    );
     assert!(start.elapsed() >= Duration::from_secs(4));
     slow_writer.abort();
     let client = issue(&shop, ada());
-    connect(&client, &test_server.address.to_string(), ExpectedPeer::AnyNode)
-        .await
-        .unwrap();
+    connect(
+        &client,
+        &test_server.address.to_string(),
+        ExpectedPeer::AnyNode,
+    )
+    .await
+    .unwrap();
 }
 
 #[test]

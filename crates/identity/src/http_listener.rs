@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use crate::accept::{Caller, HandshakeError, IncomingError, AcceptStream, peer_caller, accept_tls};
+use crate::accept::{AcceptStream, Caller, HandshakeError, IncomingError, accept_tls, peer_caller};
 use crate::admission::{ConnectionLimits, ConnectionPermit};
 use crate::credentials::Credentials;
 use crate::live::LiveCredentials;
@@ -71,7 +71,9 @@ async fn identify_peer(
     permit: ConnectionPermit,
 ) -> Result<HttpStream, HandshakeError> {
     let (stream, uid) = match uid_lookup {
-        Some(lookup) => look_up_uid(lookup, stream).await.map_err(HandshakeError::Io)?,
+        Some(lookup) => look_up_uid(lookup, stream)
+            .await
+            .map_err(HandshakeError::Io)?,
         None => (stream, None),
     };
     let peer = |caller| HttpPeer {

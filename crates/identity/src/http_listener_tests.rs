@@ -9,7 +9,7 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 use crate::credentials::provider;
-use crate::handshake_tests::{ada, root_ca, issue, node};
+use crate::handshake_tests::{ada, issue, node, root_ca};
 use crate::verify::{ExpectedPeer, ServerVerifier};
 
 async fn serve(server: &Credentials) -> (HttpIncoming, SocketAddr) {
@@ -83,7 +83,12 @@ async fn client_cert_is_optional_but_verified() {
 async fn plain_connection_has_only_a_uid() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let port_as_uid = |stream: &TcpStream| stream.peer_addr().ok().map(|peer_address| peer_address.port().into());
+    let port_as_uid = |stream: &TcpStream| {
+        stream
+            .peer_addr()
+            .ok()
+            .map(|peer_address| peer_address.port().into())
+    };
     let limits = ConnectionLimits::default();
     let incoming = HttpIncoming::listen(listener, None, limits, Some(Arc::new(port_as_uid)));
     let mut incoming = incoming.unwrap();

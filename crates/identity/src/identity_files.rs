@@ -14,11 +14,11 @@ use rustls::server::ParsedCertificate;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 
-use crate::root_ca::CaError;
-use crate::certificate::{self, CertificateError, CertificateDetails};
+use crate::certificate::{self, CertificateDetails, CertificateError};
 use crate::credentials::provider;
 use crate::live::KeyMaterial;
 use crate::principal::Identity;
+use crate::root_ca::CaError;
 
 /// The file next to an identity's certificate that contains the CRLs known when the identity was issued.
 pub const REVOCATIONS_FILE: &str = "revocations.pem";
@@ -81,7 +81,6 @@ fn read_error_message(path: &Path, source: &io::Error) -> String {
 
 /// A failure to load or use credentials.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CredentialsError {
     #[error("{}", read_error_message(path, source))]
     Unreadable { path: PathBuf, source: io::Error },
@@ -90,9 +89,13 @@ pub enum CredentialsError {
         path: PathBuf,
         source: CertificateError,
     },
-    #[error("{path} contains no PEM private key: copy the key that was issued with the certificate")]
+    #[error(
+        "{path} contains no PEM private key: copy the key that was issued with the certificate"
+    )]
     NoKey { path: PathBuf },
-    #[error("{key} does not match {certificate}: copy both files from the same run of `hafleet pki issue`")]
+    #[error(
+        "{key} does not match {certificate}: copy both files from the same run of `hafleet pki issue`"
+    )]
     WrongKey { key: PathBuf, certificate: PathBuf },
     #[error(
         "{certificate} was not issued by the CA in {ca}: use a certificate and CA file that belong together ({reason})"
@@ -154,13 +157,19 @@ pub(crate) fn verify(
     Ok((identity, material))
 }
 
-fn parse_certificates(pem: &[u8], path: &Path) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
+fn parse_certificates(
+    pem: &[u8],
+    path: &Path,
+) -> Result<Vec<CertificateDer<'static>>, CredentialsError> {
     let not_pem = || CredentialsError::Certificate {
         path: path.to_owned(),
         source: CertificateError::NotPem,
     };
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    parsed.ok().filter(|parsed| !parsed.is_empty()).ok_or_else(not_pem)
+    parsed
+        .ok()
+        .filter(|parsed| !parsed.is_empty())
+        .ok_or_else(not_pem)
 }
 
 pub(crate) fn root_store(
@@ -189,7 +198,10 @@ fn leaf_identity(
         path: path.to_owned(),
         source,
     };
-    let leaf = chain.first().ok_or(CertificateError::NotPem).map_err(invalid)?;
+    let leaf = chain
+        .first()
+        .ok_or(CertificateError::NotPem)
+        .map_err(invalid)?;
     let details = certificate::parse_der(leaf).map_err(invalid)?;
     let identity = details
         .identity

@@ -22,14 +22,15 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use zeroize::Zeroizing;
 
-use crate::root_ca::{
-    ROOT_CA_VALIDITY, RootCa, CaError, IssueRequest, IssuedCertificate, NAME_PREFIX, start_after_cutoff,
-    matches_key, leaf_params, write_new_file, random_serial, read_file, set_validity, with_held_since,
-};
-use crate::certificate::{self, CertificateError, CertificateDetails, to_pem};
+use crate::certificate::{self, CertificateDetails, CertificateError, to_pem};
 use crate::principal::Principal;
 use crate::revocation::signing::{self, RevokeRequest};
 use crate::revocation::{Holder, RevocationList};
+use crate::root_ca::{
+    CaError, IssueRequest, IssuedCertificate, NAME_PREFIX, ROOT_CA_VALIDITY, RootCa, leaf_params,
+    matches_key, random_serial, read_file, set_validity, start_after_cutoff, with_held_since,
+    write_new_file,
+};
 
 /// The default lifetime of a per-node intermediate CA.
 pub const NODE_CA_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -127,7 +128,10 @@ impl IssuedCertificate {
     /// # Errors
     /// Fails if either file exists or cannot be written.
     pub fn save_intermediate_ca(&self, directory: &Path) -> Result<(), CaError> {
-        let (certificate, key) = (directory.join(INTERMEDIATE_CA_FILE), directory.join(INTERMEDIATE_CA_KEY_FILE));
+        let (certificate, key) = (
+            directory.join(INTERMEDIATE_CA_FILE),
+            directory.join(INTERMEDIATE_CA_KEY_FILE),
+        );
         for path in [&certificate, &key] {
             if path.symlink_metadata().is_ok() {
                 return Err(CaError::IdentityExists { path: path.clone() });
@@ -142,7 +146,9 @@ impl IssuedCertificate {
 ///
 /// # Errors
 /// Fails if the certificate is malformed.
-pub fn certificate_details(secret: &IntermediateCaKey) -> Result<CertificateDetails, CertificateError> {
+pub fn certificate_details(
+    secret: &IntermediateCaKey,
+) -> Result<CertificateDetails, CertificateError> {
     let der = STANDARD.decode(&secret.certificate).unwrap_or_default();
     certificate::parse_der(&CertificateDer::from(der))
 }
@@ -278,8 +284,9 @@ impl IntermediateCa {
         }
         if now < SystemTime::from(self.details.not_before) {
             let not_before = self.details.not_before;
-            let reason =
-                format!("the intermediate CA is not valid before {not_before}; this machine's clock is behind");
+            let reason = format!(
+                "the intermediate CA is not valid before {not_before}; this machine's clock is behind"
+            );
             return Err(reject(&reason));
         }
         let remaining = SystemTime::from(self.details.not_after)

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::credentials::{Credentials, IdentityFiles};
-use crate::handshake_tests::{ada, assert_revoked, root_ca, issue, node, serve};
+use crate::handshake_tests::{ada, assert_revoked, issue, node, root_ca, serve};
 use crate::verify::ExpectedPeer;
 use crate::{ConnectError, connect};
 
@@ -22,7 +22,10 @@ fn lb1() -> NodeId {
 }
 
 fn load(fleet: &FleetName, directory: &Path) -> Result<IntermediateCa, CaError> {
-    let (certificate, key) = (directory.join(INTERMEDIATE_CA_FILE), directory.join(INTERMEDIATE_CA_KEY_FILE));
+    let (certificate, key) = (
+        directory.join(INTERMEDIATE_CA_FILE),
+        directory.join(INTERMEDIATE_CA_KEY_FILE),
+    );
     IntermediateCa::load(fleet, &certificate, &key)
 }
 
@@ -53,16 +56,23 @@ async fn node_certified_by_intermediate_ca_is_accepted() {
         .unwrap();
     let joined = credentials_from(&shop, chain, &key);
     assert_eq!(joined.identity().to_string(), "node lb9 of fleet shop");
-    assert_eq!(joined.certificate_details().addresses, lb9_request().addresses);
+    assert_eq!(
+        joined.certificate_details().addresses,
+        lb9_request().addresses
+    );
 
     for (client, server) in [
         (&joined, &issue(&shop, node("lb1"))),
         (&issue(&shop, ada()), &joined),
     ] {
         let test_server = serve(server).await;
-        connect(client, &test_server.address.to_string(), ExpectedPeer::AnyNode)
-            .await
-            .unwrap();
+        connect(
+            client,
+            &test_server.address.to_string(),
+            ExpectedPeer::AnyNode,
+        )
+        .await
+        .unwrap();
     }
 }
 
@@ -81,9 +91,13 @@ async fn revoking_intermediate_ca_revokes_its_nodes() {
         .unwrap();
     server.add_crl(crl.as_bytes()).unwrap();
     let test_server = serve(&server).await;
-    let error = connect(&joined, &test_server.address.to_string(), ExpectedPeer::AnyNode)
-        .await
-        .unwrap_err();
+    let error = connect(
+        &joined,
+        &test_server.address.to_string(),
+        ExpectedPeer::AnyNode,
+    )
+    .await
+    .unwrap_err();
     assert_revoked(&error);
 }
 
@@ -94,7 +108,8 @@ async fn user_certificate_from_per_node_ca_is_rejected() {
     // Sign directly with the CA's key, as an attacker could, to bypass the check in `sign_csr`.
     let key = KeyPair::generate().unwrap();
     let params = leaf_params(shop.fleet(), &IssueRequest::new(ada()), SystemTime::now()).unwrap();
-    let signer = rcgen::Issuer::from_ca_cert_pem(&intermediate.certificate_pem, &intermediate.key).unwrap();
+    let signer =
+        rcgen::Issuer::from_ca_cert_pem(&intermediate.certificate_pem, &intermediate.key).unwrap();
     let certificate = params.signed_by(&key, &signer).unwrap().pem();
     let pem = [
         shop.certificate_pem().to_owned(),
@@ -106,7 +121,12 @@ async fn user_certificate_from_per_node_ca_is_rejected() {
     let forged = Credentials::from_pem(pem, &files, SystemTime::now()).unwrap();
     let server = issue(&shop, node("lb1"));
     let test_server = serve(&server).await;
-    let result = connect(&forged, &test_server.address.to_string(), ExpectedPeer::AnyNode).await;
+    let result = connect(
+        &forged,
+        &test_server.address.to_string(),
+        ExpectedPeer::AnyNode,
+    )
+    .await;
     assert!(
         matches!(result, Err(ConnectError::RejectedByPeer { .. })),
         "{result:?}"
@@ -167,7 +187,10 @@ fn loading_checks_the_fleet_and_the_kind_of_ca() {
 
     let root_dir = tempfile::tempdir().unwrap();
     shop.save(root_dir.path()).unwrap();
-    let (certificate, key) = (root_dir.path().join("ca.pem"), root_dir.path().join("ca-key.pem"));
+    let (certificate, key) = (
+        root_dir.path().join("ca.pem"),
+        root_dir.path().join("ca-key.pem"),
+    );
     let result = IntermediateCa::load(shop.fleet(), &certificate, &key);
     assert!(
         matches!(result, Err(CaError::NotAnIntermediateCa { .. })),

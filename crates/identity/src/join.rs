@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::Channel;
 
-use crate::accept::{IncomingError, AcceptStream, accept_tls};
+use crate::accept::{AcceptStream, IncomingError, accept_tls};
 use crate::admission::ConnectionLimits;
 use crate::certificate;
 use crate::connect::{ConnectError, Dialer};
@@ -28,7 +28,7 @@ use crate::live::LiveCredentials;
 use crate::principal::Principal;
 use crate::stream::PeerStream;
 use crate::token::JoinToken;
-use crate::verify::{TlsRejection, algorithms, to_tls_error, signature_checks};
+use crate::verify::{TlsRejection, algorithms, signature_checks, to_tls_error};
 
 /// Join clients are unauthenticated, so these limits bound the memory that they can use.
 const MAX_CONNECTIONS: usize = 512;
@@ -56,7 +56,9 @@ impl JoinIncoming {
         mut limits: ConnectionLimits,
     ) -> Result<Self, IncomingError> {
         limits.connections = limits.connections.min(MAX_CONNECTIONS);
-        limits.connections_per_address = limits.connections_per_address.min(MAX_CONNECTIONS_PER_ADDRESS);
+        limits.connections_per_address = limits
+            .connections_per_address
+            .min(MAX_CONNECTIONS_PER_ADDRESS);
         let acceptor = TlsAcceptor::from(server_config(credentials.live())?);
         Self::start(listener, limits, move |stream, remote, permit| {
             let acceptor = acceptor.clone();
@@ -128,9 +130,10 @@ struct PinnedCaVerifier {
 
 impl PinnedCaVerifier {
     fn check_identity(&self, leaf: &CertificateDer<'_>) -> Result<(), TlsRejection> {
-        let (identity, _) = certificate::parse_identity(leaf).map_err(|error| TlsRejection::Unusable {
-            reason: error.to_string(),
-        })?;
+        let (identity, _) =
+            certificate::parse_identity(leaf).map_err(|error| TlsRejection::Unusable {
+                reason: error.to_string(),
+            })?;
         match identity.principal {
             _ if identity.fleet != self.fleet => Err(TlsRejection::OtherFleet {
                 found: identity.fleet,

@@ -10,8 +10,8 @@ use tonic::transport::Server;
 
 use super::*;
 use crate::accept::HANDSHAKE_TIMEOUT;
+use crate::handshake_tests::{issue, node, root_ca};
 use crate::root_ca::RootCa;
-use crate::handshake_tests::{root_ca, issue, node};
 
 async fn serve(credentials: &Credentials) -> (SocketAddr, JoinHandle<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -60,7 +60,9 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
         ),
     ] {
         match join_channel(&foreign_token, &target).await {
-            Err(ConnectError::RejectedLocally { refusal: rejection, .. }) => assert_eq!(rejection, expected),
+            Err(ConnectError::RejectedLocally {
+                refusal: rejection, ..
+            }) => assert_eq!(rejection, expected),
             other => panic!("{other:?}"),
         }
     }
@@ -89,8 +91,14 @@ async fn presented_ca_must_have_signed_the_server_certificate() {
     // The root CA certificate is public, so an impostor can include it in its chain.
     let (shop, impostor_ca) = (root_ca("shop"), root_ca("shop"));
     let forged = issue(&impostor_ca, node("lb1"));
-    let both_cas = format!("{}{}", impostor_ca.certificate_pem(), shop.certificate_pem());
-    let issued = impostor_ca.issue(&crate::IssueRequest::new(node("lb1"))).unwrap();
+    let both_cas = format!(
+        "{}{}",
+        impostor_ca.certificate_pem(),
+        shop.certificate_pem()
+    );
+    let issued = impostor_ca
+        .issue(&crate::IssueRequest::new(node("lb1")))
+        .unwrap();
     let pem = [both_cas.as_str(), &issued.certificate_pem, &issued.key_pem].map(str::as_bytes);
     let files = crate::IdentityFiles::from_directory("test".as_ref());
     let with_both_cas = Credentials::from_pem(pem, &files, std::time::SystemTime::now()).unwrap();

@@ -42,46 +42,46 @@
 
 pub mod accept;
 pub mod admission;
-pub mod root_ca;
 pub mod bundle;
 pub mod certificate;
 pub mod connect;
 pub mod credentials;
+pub mod event_counter;
 mod extension;
+pub mod external_tls;
+pub mod http_listener;
 mod identity_files;
 pub mod intermediate_ca;
 pub mod join;
 mod live;
 pub mod principal;
 pub mod revocation;
+pub mod root_ca;
 pub mod sealing;
 pub mod stream;
-pub mod event_counter;
 pub mod token;
 mod trust;
 pub mod verify;
-pub mod http_listener;
-pub mod external_tls;
 
 pub use accept::{Caller, HandshakeCounts, Incoming};
 pub use admission::{ConnectionLimits, SourceKey};
-pub use root_ca::{RootCa, CaError, IssueRequest, IssuedCertificate};
-pub use bundle::{Bundle, BundleError, BundleCertificate};
+pub use bundle::{Bundle, BundleCertificate, BundleError};
 pub use certificate::CertificateDetails;
 pub use connect::{ConnectError, Connection, connect, connect_lazy};
 pub use credentials::{
     Credentials, CredentialsError, IdentityFiles, REVOCATIONS_FILE, install_default_provider,
 };
+pub use external_tls::{ExternalTlsError, ExternalTrust};
+pub use http_listener::{HttpIncoming, HttpPeer, HttpStream, UidLookup};
 pub use intermediate_ca::{IntermediateCa, SigningRequest};
 pub use join::{JoinIncoming, JoinPeer, join_channel};
-pub use principal::{Identity, IdentityError, UserName, Principal, Role};
+pub use principal::{Identity, IdentityError, Principal, Role, UserName};
 pub use revocation::merged::Revocations;
 pub use revocation::signing::RevokeRequest;
 pub use revocation::{Holder, RevocationError, RevocationList};
+pub use root_ca::{CaError, IssueRequest, IssuedCertificate, RootCa};
 pub use token::{JoinToken, TokenError};
 pub use verify::{ExpectedPeer, TlsRejection};
-pub use http_listener::{HttpPeer, HttpStream, HttpIncoming, UidLookup};
-pub use external_tls::{ExternalTlsError, ExternalTrust};
 
 #[cfg(test)]
 mod handshake_tests;

@@ -18,7 +18,7 @@ use rustls::{RootCertStore, SignatureScheme};
 use tokio::time::Sleep;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::certificate::{self, CertificateError, CertificateDetails, RevocationKey};
+use crate::certificate::{self, CertificateDetails, CertificateError, RevocationKey};
 use crate::intermediate_ca;
 use crate::principal::{Identity, Principal};
 use crate::revocation::RevocationList;
@@ -59,7 +59,12 @@ impl State {
     /// Recomputes the trust anchors, and drops the CRLs of CAs that are no longer trusted.
     fn rebuild_trust(&mut self, fleet: &FleetName) {
         let (material, revocations) = (&self.material, &self.revocations);
-        self.trust = Arc::new(TrustStore::new(fleet, material, &self.intermediates, revocations));
+        self.trust = Arc::new(TrustStore::new(
+            fleet,
+            material,
+            &self.intermediates,
+            revocations,
+        ));
         let signers = [&material.root_cas, self.trust.trusted_intermediates()].concat();
         self.revocations = Arc::new(revocations.signed_by(&signers));
     }
@@ -144,7 +149,9 @@ impl LiveCredentials {
     /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and
     /// closing it would turn a failed renewal into the loss of the quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
-        let mut guard = self.connections.register(self.trust().revocation_keys(chain));
+        let mut guard = self
+            .connections
+            .register(self.trust().revocation_keys(chain));
         let remaining = chain.first().and_then(remaining_user_access);
         guard.expiry = remaining.map(|remaining| Box::pin(tokio::time::sleep(remaining)));
         // Catch a CRL that arrived since the handshake. `add_crl` handles later ones.
@@ -164,7 +171,8 @@ impl LiveCredentials {
         trust
             .verifier()
             .verify_client_cert(leaf, intermediates, now)?;
-        self.verify_membership(leaf, intermediates).map_err(to_tls_error)
+        self.verify_membership(leaf, intermediates)
+            .map_err(to_tls_error)
     }
 
     /// Returns the identity in a certificate whose signatures and validity period are already verified. Checks that it

@@ -5,14 +5,14 @@ use std::time::{Duration, SystemTime};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::root_ca::{CERTIFICATE_VALIDITY, IssueRequest};
 use crate::certificate::Serial;
 use crate::connect::{ConnectError, connect, connect_lazy};
 use crate::credentials::Credentials;
 use crate::handshake_tests::{
-    ada, assert_revoked, root_ca, issue, issue_at, node, serve, serve_with,
+    ada, assert_revoked, issue, issue_at, node, root_ca, serve, serve_with,
 };
 use crate::revocation::{RevocationError, RevocationList};
+use crate::root_ca::{CERTIFICATE_VALIDITY, IssueRequest};
 use crate::verify::{ExpectedPeer, TlsRejection};
 
 const NO_SERIALS: [Serial; 0] = [];
@@ -24,9 +24,7 @@ async fn request_succeeds(client: &mut HealthClient<tonic::transport::Channel>) 
 
 fn sign_crl(ca: &crate::RootCa, previous: Option<&RevocationList>, serials: &[Serial]) -> String {
     let request = serials.to_vec().into();
-    ca
-        .revoke(previous, &request, SystemTime::now())
-        .unwrap()
+    ca.revoke(previous, &request, SystemTime::now()).unwrap()
 }
 
 #[tokio::test]
@@ -37,9 +35,14 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     let client = issue(&shop, node("lb2"));
     let target = test_server.address.to_string();
     let lazy = connect_lazy(&client, &target, ExpectedPeer::AnyNode).unwrap();
-    let open = connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
+    let open = connect(&client, &target, ExpectedPeer::AnyNode)
+        .await
+        .unwrap();
 
-    let (old_server, old_client) = (server.certificate_details().serial, client.certificate_details().serial);
+    let (old_server, old_client) = (
+        server.certificate_details().serial,
+        client.certificate_details().serial,
+    );
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.certificate_details().serial, old_server);
@@ -51,11 +54,15 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
         request_succeeds(&mut HealthClient::new(open.channel)).await,
         "open connections must stay open"
     );
-    connect(&fresh, &target, ExpectedPeer::AnyNode).await.unwrap();
+    connect(&fresh, &target, ExpectedPeer::AnyNode)
+        .await
+        .unwrap();
 
     assert!(server.add_crl(crl.as_bytes()).unwrap());
     assert!(request_succeeds(&mut HealthClient::new(lazy)).await);
-    connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
+    connect(&client, &target, ExpectedPeer::AnyNode)
+        .await
+        .unwrap();
 }
 
 #[test]
@@ -109,7 +116,9 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     let (revoked, valid) = (issue(&shop, node("lb2")), issue(&shop, node("lb3")));
     let mut clients = Vec::new();
     for client in [&revoked, &valid] {
-        let connected = connect(client, &target, ExpectedPeer::AnyNode).await.unwrap();
+        let connected = connect(client, &target, ExpectedPeer::AnyNode)
+            .await
+            .unwrap();
         clients.push(HealthClient::new(connected.channel));
     }
     assert!(request_succeeds(&mut clients[0]).await && request_succeeds(&mut clients[1]).await);
@@ -125,7 +134,11 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     // The remaining client now learns that the server is revoked.
     let revocations = server.revocations();
     let previous = revocations.lists().next().unwrap();
-    let second = sign_crl(&shop, Some(previous), &[server.certificate_details().serial]);
+    let second = sign_crl(
+        &shop,
+        Some(previous),
+        &[server.certificate_details().serial],
+    );
     assert!(valid.add_crl(second.as_bytes()).unwrap());
     assert!(!request_succeeds(&mut clients[1]).await);
 }
@@ -151,7 +164,11 @@ fn crl_is_installed_only_if_signed_and_newer() {
     assert_eq!(local.add_crl(&forged), Err(RevocationError::NotSigned));
 
     assert_eq!(local.add_crl(first.as_bytes()), Ok(true));
-    assert_eq!(local.add_crl(first.as_bytes()), Ok(false), "a duplicate CRL");
+    assert_eq!(
+        local.add_crl(first.as_bytes()),
+        Ok(false),
+        "a duplicate CRL"
+    );
     let previous = local.revocations().lists().next().unwrap().clone();
     let second = sign_crl(&shop, Some(&previous), &[lb3.certificate_details().serial]);
     assert_eq!(local.add_crl(second.as_bytes()), Ok(true));
@@ -180,7 +197,10 @@ fn user_certificate_verifies_until_expired_or_revoked() {
     let der = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
     let user = issue(&shop, ada());
     assert_eq!(
-        local.verify_user_certificate(&der(&user)).unwrap().principal,
+        local
+            .verify_user_certificate(&der(&user))
+            .unwrap()
+            .principal,
         ada()
     );
     let expired = issue_at(
@@ -188,10 +208,16 @@ fn user_certificate_verifies_until_expired_or_revoked() {
         ada(),
         SystemTime::now() - Duration::from_secs(400 * 86_400),
     );
-    assert_eq!(local.verify_user_certificate(&der(&expired)), Err(TlsRejection::Expired));
+    assert_eq!(
+        local.verify_user_certificate(&der(&expired)),
+        Err(TlsRejection::Expired)
+    );
     let crl = sign_crl(&shop, None, &[user.certificate_details().serial]);
     local.add_crl(crl.as_bytes()).unwrap();
-    assert_eq!(local.verify_user_certificate(&der(&user)), Err(TlsRejection::Revoked));
+    assert_eq!(
+        local.verify_user_certificate(&der(&user)),
+        Err(TlsRejection::Revoked)
+    );
 }
 
 #[test]
@@ -227,7 +253,10 @@ async fn stream_of_a_user_closes_when_the_certificate_expires() {
     }
     let closed = tokio::time::timeout(Duration::from_secs(20), streams[0].1.message()).await;
     assert!(closed.expect("the stream is still open").is_err());
-    assert!(request_succeeds(&mut streams[1].0).await, "nodes stay connected");
+    assert!(
+        request_succeeds(&mut streams[1].0).await,
+        "nodes stay connected"
+    );
 }
 
 #[test]

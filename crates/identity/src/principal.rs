@@ -131,7 +131,6 @@ pub struct Identity {
 
 /// An invalid SPIFFE ID, role or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum IdentityError {
     #[error(
         "{found:?} is not an identity; expected spiffe://FLEET/node/ID or spiffe://FLEET/person/ROLE/NAME"

@@ -82,9 +82,7 @@ pub enum RevocationError {
     )]
     BadHolders,
     #[error("the certificate revocation list is {found} bytes long; the limit is {MAX_LIST_LEN}")]
-    TooLong {
-        found: usize,
-    },
+    TooLong { found: usize },
 }
 
 /// A CRL entry for one certificate.
@@ -111,10 +109,7 @@ impl RevocationList {
     ///
     /// # Errors
     /// Fails if the CRL is malformed or too long, or has another signer.
-    pub fn verify(
-        crl: &[u8],
-        cas: &[CertificateDer<'_>],
-    ) -> Result<Self, RevocationError> {
+    pub fn verify(crl: &[u8], cas: &[CertificateDer<'_>]) -> Result<Self, RevocationError> {
         if crl.len() > MAX_LIST_LEN {
             return Err(RevocationError::TooLong { found: crl.len() });
         }
@@ -137,10 +132,12 @@ impl RevocationList {
         let number = parsed
             .crl_number()
             .and_then(|number| u64::try_from(number).ok());
-        let revoked = parsed.iter_revoked_certificates().map(|entry| RevokedCertificate {
-            serial: Serial::new(entry.raw_serial()),
-            at: Timestamp::from_second(entry.revocation_date.timestamp()).unwrap_or_default(),
-        });
+        let revoked = parsed
+            .iter_revoked_certificates()
+            .map(|entry| RevokedCertificate {
+                serial: Serial::new(entry.raw_serial()),
+                at: Timestamp::from_second(entry.revocation_date.timestamp()).unwrap_or_default(),
+            });
         let holders = Extension::RevokedHolders.value(parsed.extensions());
         let holders = holders.map_or(Ok(BTreeMap::new()), read_holders);
         Ok(Self {

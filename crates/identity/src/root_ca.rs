@@ -20,7 +20,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use yasna::DERWriter;
 
-use crate::certificate::{self, CertificateError, CertificateDetails, to_pem};
+use crate::certificate::{self, CertificateDetails, CertificateError, to_pem};
 use crate::credentials::IdentityFiles;
 use crate::extension::{self, Extension};
 use crate::principal::{Identity, Principal};
@@ -39,7 +39,6 @@ pub(crate) const NAME_PREFIX: &str = "hafleet ";
 
 /// A failure to create, store, load or use a root or intermediate CA.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum CaError {
     #[error(
         "{path} already exists, and replacing the root CA would lock out every node; use another \
@@ -59,9 +58,7 @@ pub enum CaError {
         path: PathBuf,
         source: CertificateError,
     },
-    #[error(
-        "{path} is not a hafleet root CA certificate; create one with `hafleet pki init`"
-    )]
+    #[error("{path} is not a hafleet root CA certificate; create one with `hafleet pki init`")]
     NotARootCa { path: PathBuf },
     #[error("{path} does not match the CA certificate; restore both files from the same backup")]
     WrongKey { path: PathBuf },
@@ -141,7 +138,10 @@ impl IssueRequest {
     ///
     /// # Errors
     /// Fails if that certificate has no identity or is temporary.
-    pub fn renewal_of(details: &CertificateDetails, valid_for: Duration) -> Result<Self, CertificateError> {
+    pub fn renewal_of(
+        details: &CertificateDetails,
+        valid_for: Duration,
+    ) -> Result<Self, CertificateError> {
         if details.is_temporary {
             return Err(CertificateError::Temporary);
         }
@@ -173,14 +173,13 @@ impl IssuedCertificate {
     ///
     /// # Errors
     /// Fails if any of the files exists or cannot be written.
-    pub fn save(
-        &self,
-        ca_pem: &str,
-        directory: &Path,
-    ) -> Result<IdentityFiles, CaError> {
+    pub fn save(&self, ca_pem: &str, directory: &Path) -> Result<IdentityFiles, CaError> {
         let files = IdentityFiles::from_directory(directory);
         let paths = [&files.ca, &files.certificate, &files.key];
-        if let Some(path) = paths.into_iter().find(|path| path.symlink_metadata().is_ok()) {
+        if let Some(path) = paths
+            .into_iter()
+            .find(|path| path.symlink_metadata().is_ok())
+        {
             return Err(CaError::IdentityExists { path: path.clone() });
         }
         write_new_file(&files.key, &self.key_pem, file::PRIVATE)?;
@@ -289,9 +288,7 @@ impl RootCa {
         let path = directory.join(ROOT_CA_FILE);
         let key_path = directory.join(ROOT_CA_KEY_FILE);
         let certificate_pem = match read_file(&path) {
-            Err(CaError::File { source, .. })
-                if source.kind() == io::ErrorKind::NotFound =>
-            {
+            Err(CaError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 return Err(CaError::NotFound {
                     path: directory.to_owned(),
                 });
@@ -299,12 +296,11 @@ impl RootCa {
             result => result?,
         };
         let key = KeyPair::from_pem(&read_file(&key_path)?)?;
-        let details = certificate::parse_pem(&certificate_pem).map_err(|source| {
-            CaError::Certificate {
+        let details =
+            certificate::parse_pem(&certificate_pem).map_err(|source| CaError::Certificate {
                 path: path.clone(),
                 source,
-            }
-        })?;
+            })?;
         let fleet = details
             .subject
             .strip_prefix("CN=")
@@ -433,7 +429,10 @@ pub(crate) fn start_after_cutoff(
     };
     if SystemTime::from(cutoff) > now + CLOCK_SKEW {
         let holder = holder.clone();
-        return Err(CaError::CutoffInFuture { holder, before: cutoff });
+        return Err(CaError::CutoffInFuture {
+            holder,
+            before: cutoff,
+        });
     }
     let not_before = rcgen::date_time_ymd(1970, 1, 1) + since_epoch(cutoff.into());
     params.not_before = params.not_before.max(not_before);
@@ -469,10 +468,7 @@ pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
     Ok(SerialNumber::from_slice(&bytes))
 }
 
-fn alternative_names(
-    identity: &Identity,
-    request: &IssueRequest,
-) -> Result<Vec<SanType>, CaError> {
+fn alternative_names(identity: &Identity, request: &IssueRequest) -> Result<Vec<SanType>, CaError> {
     let temporary = identity.to_temporary_uri().filter(|_| request.is_temporary);
     let uri = temporary.unwrap_or_else(|| identity.to_uri());
     let mut names = vec![SanType::URI(Ia5String::try_from(uri)?)];

@@ -1,7 +1,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use super::*;
-use crate::principal::{UserName, Role};
+use crate::principal::{Role, UserName};
 
 fn root_ca() -> RootCa {
     RootCa::create(FleetName::new("shop").unwrap()).unwrap()
@@ -90,7 +90,11 @@ fn node_certificate_has_uri_dns_and_ip_sans() {
         details.identity.unwrap().to_string(),
         "node lb1 of fleet shop"
     );
-    let days = details.not_after.duration_since(details.not_before).as_hours() / 24;
+    let days = details
+        .not_after
+        .duration_since(details.not_before)
+        .as_hours()
+        / 24;
     assert_eq!(days, 365);
 }
 
@@ -101,9 +105,7 @@ fn saved_identity_loads_and_is_never_overwritten() {
     let issued = ca
         .issue(&IssueRequest::node(NodeId::new("lb1").unwrap(), Vec::new()))
         .unwrap();
-    let files = issued
-        .save(ca.certificate_pem(), directory.path())
-        .unwrap();
+    let files = issued.save(ca.certificate_pem(), directory.path()).unwrap();
     assert_eq!(
         crate::Credentials::load(&files)
             .unwrap()
@@ -114,10 +116,7 @@ fn saved_identity_loads_and_is_never_overwritten() {
     let error = issued
         .save(ca.certificate_pem(), directory.path())
         .unwrap_err();
-    assert!(
-        matches!(error, CaError::IdentityExists { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, CaError::IdentityExists { .. }), "{error}");
 }
 
 #[test]
@@ -140,7 +139,10 @@ fn renewal_window_opens_shortly_before_agents_renew() {
             error: None,
         };
         let renewable_from = details.renewable_from();
-        assert!(!state.is_expiring(renewable_from.as_millisecond()), "{lifetime_secs} s");
+        assert!(
+            !state.is_expiring(renewable_from.as_millisecond()),
+            "{lifetime_secs} s"
+        );
         let lifetime = not_after.duration_since(not_before);
         let earliest = not_after - lifetime / 3 - jiff::SignedDuration::from_mins(5);
         assert_eq!(renewable_from, earliest, "{lifetime_secs} s");

@@ -106,7 +106,9 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         let Some(limit) = &mut this.limit else {
             return result;
         };
-        limit.remaining_bytes = limit.remaining_bytes.saturating_sub(buffer.filled().len() - before);
+        limit.remaining_bytes = limit
+            .remaining_bytes
+            .saturating_sub(buffer.filled().len() - before);
         if limit.remaining_bytes == 0 {
             this.limit = None;
         } else if limit.deadline.as_mut().poll(context).is_ready() {

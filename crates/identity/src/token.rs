@@ -104,13 +104,17 @@ impl FromStr for JoinToken {
         let json = URL_SAFE_NO_PAD
             .decode(body)
             .map_err(|_| TokenError::Malformed)?;
-        let payload: TokenPayload = serde_json::from_slice(&json).map_err(|_| TokenError::Malformed)?;
+        let payload: TokenPayload =
+            serde_json::from_slice(&json).map_err(|_| TokenError::Malformed)?;
         Ok(Self {
             id: payload.id,
             secret: Confidential::new(payload.secret),
             fleet: payload.fleet,
             node: payload.node,
-            root_ca_digest: payload.authority.parse().map_err(|_| TokenError::Malformed)?,
+            root_ca_digest: payload
+                .authority
+                .parse()
+                .map_err(|_| TokenError::Malformed)?,
             join_address: payload.issuer,
             expires_at: Timestamp::from_second(payload.expires_at)
                 .map_err(|_| TokenError::Malformed)?,

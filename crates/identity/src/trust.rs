@@ -50,7 +50,9 @@ impl TrustStore {
         let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
             let is_new = known.iter().all(|ca| ca.certificate != *candidate);
-            known.extend(KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new));
+            known.extend(
+                KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new),
+            );
         }
         let mut trust = Self {
             trusted_intermediates: Vec::new(),
@@ -67,7 +69,8 @@ impl TrustStore {
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         if let (true, Ok(verifier)) = (added > 0, verifier.build()) {
-            (trust.trusted_intermediates, trust.roots, trust.verifier) = (unrevoked, roots, verifier);
+            (trust.trusted_intermediates, trust.roots, trust.verifier) =
+                (unrevoked, roots, verifier);
         }
         trust
     }
@@ -108,7 +111,8 @@ impl KnownIntermediate {
         root_cas: &[CertificateDer<'_>],
     ) -> Option<Self> {
         let details = certificate::parse_der(der).ok()?;
-        let is_fleet_ca = details.is_ca && details.subject == intermediate_ca::fleet_ca_subject(fleet);
+        let is_fleet_ca =
+            details.is_ca && details.subject == intermediate_ca::fleet_ca_subject(fleet);
         (is_fleet_ca && certificate::is_signed_by_any(der, root_cas)).then(|| Self {
             revocation_key: details.revocation_key(),
             certificate: der.clone(),

@@ -8,13 +8,13 @@ use rustls::pki_types::pem::PemObject as _;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-use crate::root_ca::{RootCa, IssueRequest};
 use crate::credentials::{Credentials, IdentityFiles};
-use crate::handshake_tests::{ada, root_ca, issue, node, serve};
+use crate::handshake_tests::{ada, issue, node, root_ca, serve};
 use crate::intermediate_ca::{IntermediateCa, SigningRequest};
 use crate::principal::Principal;
 use crate::revocation::Holder;
 use crate::revocation::signing::RevokeRequest;
+use crate::root_ca::{IssueRequest, RootCa};
 use crate::verify::{ExpectedPeer, TlsRejection};
 use crate::{ConnectError, connect};
 
@@ -43,7 +43,10 @@ fn credentials_from(
     // Without the chain, the client needs the intermediate CA in its CA file to load its own certificate.
     let (ca, presented) = match sends_chain {
         true => (shop.certificate_pem().to_owned(), &*chain),
-        false => (format!("{}{intermediate_pem}", shop.certificate_pem()), leaf),
+        false => (
+            format!("{}{intermediate_pem}", shop.certificate_pem()),
+            leaf,
+        ),
     };
     let issued = key.with_certificate(presented.to_owned());
     let pem = [&ca, presented, &issued.key_pem].map(str::as_bytes);
@@ -63,11 +66,15 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
     ] {
         let case = format!("{principal}, sends chain: {sends_chain}");
         let server = issue(&shop, node("lb1"));
-        server.live().set_intermediates(vec![intermediate.certificate()]);
+        server
+            .live()
+            .set_intermediates(vec![intermediate.certificate()]);
         let test_server = serve(&server).await;
         let target = test_server.address.to_string();
         let client = credentials_from(&shop, &intermediate, principal, sends_chain);
-        let open = connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
+        let open = connect(&client, &target, ExpectedPeer::AnyNode)
+            .await
+            .unwrap();
         let mut open = HealthClient::new(open.channel);
         // The test server rejects users' requests with `PermissionDenied`, which still proves that the connection is
         // open.
@@ -91,8 +98,14 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
         );
         // Setting the revoked CA again does not restore trust in it.
         server.live().set_intermediates(Vec::new());
-        server.live().set_intermediates(vec![intermediate.certificate()]);
-        assert!(connect(&client, &target, ExpectedPeer::AnyNode).await.is_err());
+        server
+            .live()
+            .set_intermediates(vec![intermediate.certificate()]);
+        assert!(
+            connect(&client, &target, ExpectedPeer::AnyNode)
+                .await
+                .is_err()
+        );
     }
 }
 
@@ -103,7 +116,9 @@ async fn unknown_intermediate_ca_is_accepted_from_the_peers_chain() {
     let test_server = serve(&credentials_from(&shop, &intermediate, node("lb1"), true)).await;
     let target = test_server.address.to_string();
     let client = issue(&shop, ada());
-    connect(&client, &target, ExpectedPeer::AnyNode).await.unwrap();
+    connect(&client, &target, ExpectedPeer::AnyNode)
+        .await
+        .unwrap();
 }
 
 #[test]
@@ -113,12 +128,23 @@ fn user_leaf_verifies_without_its_chain() {
     let local = issue(&shop, node("lb1"));
     let user = credentials_from(&shop, &intermediate, ada(), true);
     let leaf = user.live().material().certified.cert[0].clone();
-    assert_eq!(local.verify_user_certificate(&leaf), Err(TlsRejection::UnknownCa));
-    local.live().set_intermediates(vec![intermediate.certificate()]);
-    assert_eq!(local.verify_user_certificate(&leaf).unwrap().principal, ada());
+    assert_eq!(
+        local.verify_user_certificate(&leaf),
+        Err(TlsRejection::UnknownCa)
+    );
+    local
+        .live()
+        .set_intermediates(vec![intermediate.certificate()]);
+    assert_eq!(
+        local.verify_user_certificate(&leaf).unwrap().principal,
+        ada()
+    );
     // An agent also trusts the intermediate CA in its own chain.
     let other = credentials_from(&shop, &intermediate, node("lb2"), true);
-    assert_eq!(other.verify_user_certificate(&leaf).unwrap().principal, ada());
+    assert_eq!(
+        other.verify_user_certificate(&leaf).unwrap().principal,
+        ada()
+    );
     assert_eq!(
         local.root_ca_fingerprints(),
         issue(&shop, node("lb3")).root_ca_fingerprints()
@@ -131,7 +157,9 @@ fn token_owner_stays_valid_until_revoked() {
     let local = issue(&shop, node("lb1"));
     let long_ago = SystemTime::now() - std::time::Duration::from_secs(900 * 86_400);
     let expired = shop.issue_at(&IssueRequest::new(ada()), long_ago).unwrap();
-    let error = local.verify_token_owner(&expired.certificate_pem).unwrap_err();
+    let error = local
+        .verify_token_owner(&expired.certificate_pem)
+        .unwrap_err();
     assert!(error.contains("expired"), "{error}");
     local.set_intermediate_ca(intermediate_ca(&shop));
     let (identity, substitute) = local.verify_token_owner(&expired.certificate_pem).unwrap();
@@ -150,7 +178,10 @@ fn token_owner_stays_valid_until_revoked() {
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     local.add_crl(crl.as_bytes()).unwrap();
     assert!(local.verify_token_owner(&expired.certificate_pem).is_err());
-    assert_eq!(local.verify_user_certificate(&substitute), Err(TlsRejection::Revoked));
+    assert_eq!(
+        local.verify_user_certificate(&substitute),
+        Err(TlsRejection::Revoked)
+    );
 }
 
 #[test]
@@ -184,17 +215,22 @@ fn intermediate_ca_crl_revokes_only_users() {
     let shop = root_ca("shop");
     let intermediate = intermediate_ca(&shop);
     let local = issue(&shop, node("lb1"));
-    let [user, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))].map(|credentials| credentials.certificate_details());
+    let [user, lb2] = [issue(&shop, ada()), issue(&shop, node("lb2"))]
+        .map(|credentials| credentials.certificate_details());
     let request = RevokeRequest {
         serials: vec![lb2.serial.clone()],
         holders: vec![Holder::from(&ada()), Holder::from(&node("lb2"))],
     };
-    let crl = intermediate.revoke(&[], &request, SystemTime::now()).unwrap();
+    let crl = intermediate
+        .revoke(&[], &request, SystemTime::now())
+        .unwrap();
     assert!(
         local.add_crl(crl.as_bytes()).is_err(),
         "a CRL from an unknown intermediate CA must be rejected"
     );
-    local.live().set_intermediates(vec![intermediate.certificate()]);
+    local
+        .live()
+        .set_intermediates(vec![intermediate.certificate()]);
     assert!(local.add_crl(crl.as_bytes()).unwrap());
     assert!(local.revocations().is_revoked(&user.revocation_key()));
     assert!(!local.revocations().is_revoked(&lb2.revocation_key()));
@@ -204,5 +240,9 @@ fn intermediate_ca_crl_revokes_only_users() {
     let root_crl = shop.revoke(None, &ca_request, SystemTime::now()).unwrap();
     assert!(local.add_crl(root_crl.as_bytes()).unwrap());
     assert!(!local.revocations().is_revoked(&user.revocation_key()));
-    assert!(local.revocations().is_revoked(&intermediate.details().revocation_key()));
+    assert!(
+        local
+            .revocations()
+            .is_revoked(&intermediate.details().revocation_key())
+    );
 }

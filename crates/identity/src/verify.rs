@@ -36,7 +36,6 @@ pub enum ExpectedPeer {
 
 /// The reason why either side rejected a handshake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum TlsRejection {
     #[error("the certificate was issued by another CA")]
     UnknownCa,
@@ -49,15 +48,14 @@ pub enum TlsRejection {
     #[error("the certificate belongs to user {found}, but only a node can act as a server")]
     NotANode { found: Principal },
     #[error("the certificate belongs to node {found}, but {expected} was expected")]
-    OtherNode {
-        found: NodeId,
-        expected: NodeId,
-    },
+    OtherNode { found: NodeId, expected: NodeId },
     #[error("the certificate has expired or is not valid yet")]
     Expired,
     #[error("the certificate has been revoked")]
     Revoked,
-    #[error("the certificate of user {found} was issued by a per-node intermediate CA, which can certify only nodes")]
+    #[error(
+        "the certificate of user {found} was issued by a per-node intermediate CA, which can certify only nodes"
+    )]
     UserFromNodeCa { found: Principal },
     #[error("no certificate was presented")]
     Missing,
@@ -246,7 +244,10 @@ impl ServerVerifier {
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), TlsRejection> {
-        let found = self.live.verify_membership(certificate, intermediates)?.principal;
+        let found = self
+            .live
+            .verify_membership(certificate, intermediates)?
+            .principal;
         match (found, &self.expected) {
             (Principal::Node(found), ExpectedPeer::Node(expected)) if found != *expected => {
                 Err(TlsRejection::OtherNode {

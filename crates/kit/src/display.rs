@@ -17,7 +17,8 @@ pub fn format_seconds(seconds: u64) -> String {
 /// those in `kept`. The escapes use JSON syntax (`\u001b`), so JSON text keeps its meaning.
 pub fn escape_control<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
     let needs_escape = |character: char| {
-        let is_bidi_control = matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        let is_bidi_control =
+            matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
         (character.is_control() && !kept.contains(&character)) || is_bidi_control
     };
     if !text.contains(needs_escape) {
@@ -74,6 +75,9 @@ mod tests {
         let input = "a\u{1b}]0;b\u{7}\u{9b}2J\u{7f}\r\n\tc\u{202e}d\u{2066} ü ש";
         let expected = "a\\u001b]0;b\\u0007\\u009b2J\\u007f\\r\\n\\tc\\u202ed\\u2066 ü ש";
         assert_eq!(escape_control(input, &[]), expected);
-        assert_eq!(escape_control("one\n\ttwo\r", &['\n', '\t']), "one\n\ttwo\\r");
+        assert_eq!(
+            escape_control("one\n\ttwo\r", &['\n', '\t']),
+            "one\n\ttwo\\r"
+        );
     }
 }

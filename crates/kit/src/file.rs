@@ -47,7 +47,11 @@ impl StagedFile {
             location.create_file(mode)
         });
         let (file, path) = created?.keep().map_err(|error| error.error)?;
-        let mut staged = Self { file, location, path };
+        let mut staged = Self {
+            file,
+            location,
+            path,
+        };
         staged.file.write_all(content)?;
         Ok(staged)
     }
@@ -130,7 +134,9 @@ impl UnsyncedFile {
 /// # Errors
 /// Returns any I/O error. An existing file is never partially overwritten.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    block_in_place(|| StagedFile::in_directory(parent_directory(path), content, mode)?.replace(path))
+    block_in_place(|| {
+        StagedFile::in_directory(parent_directory(path), content, mode)?.replace(path)
+    })
 }
 
 /// Like [`write()`], but without syncing. Until [`UnsyncedFile::sync`], a system crash can leave arbitrary content at
@@ -165,7 +171,9 @@ pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()
 /// # Errors
 /// Returns [`io::ErrorKind::AlreadyExists`] without changing an existing file, or any other I/O error.
 pub fn write_new(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    block_in_place(|| StagedFile::in_directory(parent_directory(path), content, mode)?.persist_new(path))
+    block_in_place(|| {
+        StagedFile::in_directory(parent_directory(path), content, mode)?.persist_new(path)
+    })
 }
 
 /// Resolves all symlinks in `path`. The last component need not exist.
@@ -310,14 +318,17 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
 /// Returns `path` or its closest ancestor that a non-root user can modify, and could thus use to replace the file.
 /// `path` must be absolute and free of symlinks.
 pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
-    let is_protected = |part: &Path| std::fs::metadata(part).is_ok_and(|metadata| is_writable_only_by_root(&metadata));
+    let is_protected = |part: &Path| {
+        std::fs::metadata(part).is_ok_and(|metadata| is_writable_only_by_root(&metadata))
+    };
     path.ancestors().find(|part| !is_protected(part))
 }
 
 /// Returns whether only root can modify a file with this `metadata`.
 pub fn is_writable_only_by_root(metadata: &Metadata) -> bool {
     let (other_write, group_write) = (0o002, 0o020);
-    let is_shared = metadata.mode() & other_write != 0 || metadata.mode() & group_write != 0 && metadata.gid() != 0;
+    let is_shared = metadata.mode() & other_write != 0
+        || metadata.mode() & group_write != 0 && metadata.gid() != 0;
     metadata.uid() == 0 && !is_shared
 }
 

@@ -18,16 +18,16 @@
 
 pub mod account;
 pub mod backoff;
+pub mod display;
 pub mod file;
 pub mod http;
-pub mod memory;
 mod location;
+pub mod memory;
 pub mod rate;
 pub mod steps;
-pub mod display;
 
 pub use account::Account;
 pub use backoff::Backoff;
-pub use rate::{RateQuota, KeyedRateLimiter};
-pub use steps::{Step, Stopwatch, block_in_place};
 pub use display::{abridged, escape_control};
+pub use rate::{KeyedRateLimiter, RateQuota};
+pub use steps::{Step, Stopwatch, block_in_place};

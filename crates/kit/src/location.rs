@@ -89,7 +89,10 @@ impl Location {
             }
         };
         let owner = rustix::fs::fstat(&directory)?.st_uid;
-        match link_owners.into_iter().find(|link_owner| *link_owner != owner) {
+        match link_owners
+            .into_iter()
+            .find(|link_owner| *link_owner != owner)
+        {
             Some(link_owner) => Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 format!(
@@ -244,8 +247,11 @@ fn open_start_directory(path: &Path) -> io::Result<OwnedFd> {
 /// Returns the components of `path` in reverse order, for use as a stack.
 fn reversed_components(path: &Path) -> Vec<OsString> {
     let components = path.components().rev();
-    let components = components.filter(|component| matches!(component, Component::Normal(_) | Component::ParentDir));
-    components.map(|component| component.as_os_str().to_owned()).collect()
+    let components = components
+        .filter(|component| matches!(component, Component::Normal(_) | Component::ParentDir));
+    components
+        .map(|component| component.as_os_str().to_owned())
+        .collect()
 }
 
 /// Returns `O_NOFOLLOW`, except in `/proc`, whose magic links only the kernel can resolve.

@@ -28,7 +28,10 @@ pub fn reexec_with_tuned_malloc() {
     if let Some(name) = args.next() {
         command.arg0(name);
     }
-    let _ = command.args(args).env(TUNABLES_VARIABLE, TUNABLES_VALUE).exec();
+    let _ = command
+        .args(args)
+        .env(TUNABLES_VARIABLE, TUNABLES_VALUE)
+        .exec();
 }
 
 /// Returns whether [`reexec_with_tuned_malloc`] set this environment variable, in which case child processes should not

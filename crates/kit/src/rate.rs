@@ -37,7 +37,10 @@ impl RateQuota {
         I: Copy + Ord + Add<Duration, Output = I> + Sub<I, Output = Duration>,
     {
         let next_full_at = full_at.map_or(now, |at| at.max(now)) + self.interval;
-        (next_full_at, (next_full_at - now).saturating_sub(self.burst))
+        (
+            next_full_at,
+            (next_full_at - now).saturating_sub(self.burst),
+        )
     }
 }
 

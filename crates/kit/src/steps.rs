@@ -31,7 +31,11 @@ impl Stopwatch {
     pub fn record(&mut self, name: &'static str, duration: Duration) {
         self.finish_current();
         if let Some(started_at) = SystemTime::now().checked_sub(duration) {
-            self.finished.push(Step { name, started_at, duration });
+            self.finished.push(Step {
+                name,
+                started_at,
+                duration,
+            });
         }
     }
 
@@ -44,7 +48,11 @@ impl Stopwatch {
     fn finish_current(&mut self) {
         if let Some((name, started_at, start)) = self.running.take() {
             let duration = start.elapsed();
-            self.finished.push(Step { name, started_at, duration });
+            self.finished.push(Step {
+                name,
+                started_at,
+                duration,
+            });
         }
     }
 }

@@ -58,13 +58,18 @@ impl AgentPorts {
                 .collect();
             let published = report.addresses.values().chain(&report.machine);
             let addresses = published.copied().chain([report.data_address]);
-            let addresses: BTreeSet<_> =
-                addresses.chain(advertised.iter().map(SocketAddr::ip)).collect();
+            let addresses: BTreeSet<_> = addresses
+                .chain(advertised.iter().map(SocketAddr::ip))
+                .collect();
             let reported = match &report.ports {
                 Some(reported) => reported.iter().copied().collect(),
                 None => DEFAULT_AGENT_PORTS.to_vec(),
             };
-            let ports: BTreeSet<_> = advertised.iter().map(SocketAddr::port).chain(reported).collect();
+            let ports: BTreeSet<_> = advertised
+                .iter()
+                .map(SocketAddr::port)
+                .chain(reported)
+                .collect();
             let sockets_at = move |address| {
                 let sockets = ports.clone().into_iter();
                 sockets.map(move |port| (report.id.clone(), SocketAddr::new(address, port)))
@@ -95,9 +100,12 @@ impl AgentPorts {
             let servers = backend.servers.iter().enumerate();
             for (index, server) in servers.filter(|(_, server)| self.0.contains_key(&server.port)) {
                 let socket = literal_socket(&server.address, server.port);
-                targets.extend(
-                    socket.map(|socket| (format!("backends[{backend_index}].servers[{index}].port"), socket)),
-                );
+                targets.extend(socket.map(|socket| {
+                    (
+                        format!("backends[{backend_index}].servers[{index}].port"),
+                        socket,
+                    )
+                }));
             }
             for (index, text) in backend.raw.iter().enumerate() {
                 let path = format!("backends[{backend_index}].raw[{index}]");

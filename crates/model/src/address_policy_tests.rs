@@ -1,7 +1,8 @@
 use super::*;
 
 fn agents() -> AgentPorts {
-    let address = |(node, address): (&str, &str)| (NodeId::new(node).unwrap(), address.parse().unwrap());
+    let address =
+        |(node, address): (&str, &str)| (NodeId::new(node).unwrap(), address.parse().unwrap());
     let sockets = [
         ("lb1", "192.0.2.11:7440"),
         ("lb1", "192.0.2.11:6666"),
@@ -58,7 +59,10 @@ fn reserved_addresses_are_forbidden() {
         let AddressVerdict::Forbidden(reason) = agents().check(socket) else {
             panic!("{socket} was not forbidden");
         };
-        assert!(reason.contains(address) && reason.contains(kind), "{reason}");
+        assert!(
+            reason.contains(address) && reason.contains(kind),
+            "{reason}"
+        );
     }
 }
 
@@ -82,9 +86,7 @@ fn static_server_on_agent_port_causes_warning() {
     let flagged_servers = |text: &str| {
         let warnings = agents().warnings(&crate::spec::load(text).unwrap().spec);
         let summarize = |warning: &Diagnostic| {
-            let (socket, _) = warning
-                .message
-                .split_once(" is an agent port of lb1")?;
+            let (socket, _) = warning.message.split_once(" is an agent port of lb1")?;
             Some(format!("{}: {socket}", warning.path))
         };
         warnings.iter().filter_map(summarize).collect::<Vec<_>>()
@@ -97,5 +99,8 @@ fn static_server_on_agent_port_causes_warning() {
     ];
     assert_eq!(flagged_servers(text), expected);
     let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  listen a\n    bind :80\n    server b 192.0.2.11:6666\n    server c 192.0.2.11:80\n    # server d 192.0.2.11:6666\n";
-    assert_eq!(flagged_servers(haproxy_cfg), ["haproxy_cfg: 192.0.2.11:6666"]);
+    assert_eq!(
+        flagged_servers(haproxy_cfg),
+        ["haproxy_cfg: 192.0.2.11:6666"]
+    );
 }

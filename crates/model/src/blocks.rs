@@ -62,7 +62,8 @@ impl Blocklist {
     /// Removes the blocks that have expired at `now_ms`.
     #[must_use]
     pub fn without_expired(mut self, now_ms: i64) -> Self {
-        self.networks.retain(|_, provenance| provenance.is_active(now_ms));
+        self.networks
+            .retain(|_, provenance| provenance.is_active(now_ms));
         self
     }
 
@@ -81,7 +82,10 @@ impl Blocklist {
 
     /// Returns the earliest expiry, in Unix milliseconds.
     pub fn next_expiry(&self) -> Option<i64> {
-        self.networks.values().filter_map(|provenance| provenance.until_ms).min()
+        self.networks
+            .values()
+            .filter_map(|provenance| provenance.until_ms)
+            .min()
     }
 
     pub fn cidrs(&self) -> BTreeSet<Network> {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::attachments::Attachments;
 use crate::fleet_id::FleetId;
 use crate::revision::{Digest, Revision, RevisionId};
-use crate::attachments::Attachments;
 
 /// The kinds of document that a fleet replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -212,7 +212,8 @@ impl Document {
     /// Returns the digests of the attachments that are not available locally.
     pub fn missing_attachments(&self) -> Vec<Digest> {
         let digests = self.header.kept.iter().copied();
-        digests.filter(|digest| self.attachments.get(*digest).is_none())
+        digests
+            .filter(|digest| self.attachments.get(*digest).is_none())
             .collect()
     }
 
@@ -257,7 +258,11 @@ pub(crate) fn parse_body<T: DeserializeOwned>(
     };
     match format_version(body).map_err(malformed)? {
         found if found == supported => serde_json::from_str(body).map_err(malformed),
-        found => Err(BodyError::UnsupportedVersion { kind, found, supported }),
+        found => Err(BodyError::UnsupportedVersion {
+            kind,
+            found,
+            supported,
+        }),
     }
 }
 

@@ -48,10 +48,7 @@ impl FromStr for FleetId {
         let is_hex = text.len() == 32 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         let number = is_hex.then(|| u128::from_str_radix(text, 16).ok());
         number.flatten().map(Self).ok_or_else(|| {
-            ParseValueError::new(
-                text,
-                "is not a fleet ID: expected 32 hexadecimal digits",
-            )
+            ParseValueError::new(text, "is not a fleet ID: expected 32 hexadecimal digits")
         })
     }
 }
@@ -71,7 +68,10 @@ mod tests {
         }
         assert!(FleetId::generate(0, 0) > FleetId::NONE);
         assert!(FleetId::generate(3, 0) > FleetId::generate(1, u128::MAX));
-        assert_ne!(FleetId::generate(3, 1 << 127), FleetId::generate(3, 1 << 126));
+        assert_ne!(
+            FleetId::generate(3, 1 << 127),
+            FleetId::generate(3, 1 << 126)
+        );
         for text in ["", "7", "+0000000000000000000000000000007", "shop"] {
             assert!(text.parse::<FleetId>().is_err(), "{text}");
         }

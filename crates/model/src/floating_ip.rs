@@ -96,7 +96,8 @@ pub fn plan<A: Ord + Clone>(
     let initial = cache.excluding(&BTreeSet::new(), holders);
     let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.assignable).collect();
     let orders = addresses.into_iter().map(|address| {
-        let (mut nodes, mut failed, mut assignment) = (Vec::new(), BTreeSet::new(), initial.clone());
+        let (mut nodes, mut failed, mut assignment) =
+            (Vec::new(), BTreeSet::new(), initial.clone());
         while let Some(next) = assignment.get(address).cloned() {
             failed.insert(next.clone());
             nodes.push(next);
@@ -109,7 +110,10 @@ pub fn plan<A: Ord + Clone>(
             cause: move_reason(hosts, address, holders.get(address), next),
             nodes: nodes.clone(),
         });
-        (address.clone(), order.unwrap_or_else(FailoverOrder::unchanged))
+        (
+            address.clone(),
+            order.unwrap_or_else(FailoverOrder::unchanged),
+        )
     });
     orders.collect()
 }
@@ -130,7 +134,9 @@ fn move_reason<A: Ord>(
     Some(match hosts.get(holder) {
         None => MoveReason::Ineligible(node, Eligibility::Unreachable),
         Some(host) if !host.assignable.contains(address) => MoveReason::NotAssignable(node),
-        Some(host) if host.eligibility != Eligibility::InService => MoveReason::Ineligible(node, host.eligibility),
+        Some(host) if host.eligibility != Eligibility::InService => {
+            MoveReason::Ineligible(node, host.eligibility)
+        }
         Some(_) => MoveReason::Rebalance(node),
     })
 }
@@ -151,7 +157,8 @@ impl<A: Ord + Clone> AssignmentCache<'_, A> {
             return cached.clone();
         }
         let assignment = assign(self.hosts, failed, holders);
-        self.by_failed_nodes.insert(failed.clone(), assignment.clone());
+        self.by_failed_nodes
+            .insert(failed.clone(), assignment.clone());
         assignment
     }
 }
@@ -165,13 +172,18 @@ fn assign<A: Ord + Clone>(
     let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
     let best_hosts = |address: &A| {
         let eligible = remaining.clone().filter(|(_, host)| {
-            host.eligibility <= Eligibility::Failing && host.assignable.contains(address) && host.capacity > 0
+            host.eligibility <= Eligibility::Failing
+                && host.assignable.contains(address)
+                && host.capacity > 0
         });
         let best = eligible.clone().map(|(_, host)| host.eligibility).min();
         let best = eligible.filter(|(_, host)| Some(host.eligibility) == best);
         best.collect::<Vec<_>>()
     };
-    let addresses: BTreeSet<_> = remaining.clone().flat_map(|(_, host)| &host.assignable).collect();
+    let addresses: BTreeSet<_> = remaining
+        .clone()
+        .flat_map(|(_, host)| &host.assignable)
+        .collect();
     let mut assignment = Holders::new();
     let mut counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
     for address in &addresses {

@@ -24,7 +24,8 @@ fn hosts(eligibility: &[Eligibility], addresses: u8) -> Hosts {
 /// Returns the desired holder of each address.
 fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     let holders = plan.iter();
-    let holders = holders.filter_map(|(address, order)| Some((*address, order.nodes.first()?.clone())));
+    let holders =
+        holders.filter_map(|(address, order)| Some((*address, order.nodes.first()?.clone())));
     holders.collect()
 }
 
@@ -42,10 +43,25 @@ use Eligibility::{Drained, Failing, InService, Unreachable};
 fn address_stays_until_holder_is_ineligible() {
     let held_by = |number| BTreeMap::from([(0, id(number))]);
     for (eligibility, holders, nodes, reason) in [
-        ([InService; 3], BTreeMap::new(), "123", "previously unassigned"),
+        (
+            [InService; 3],
+            BTreeMap::new(),
+            "123",
+            "previously unassigned",
+        ),
         ([InService; 3], held_by(3), "312", ""),
-        ([InService, InService, Drained], held_by(3), "12", "lb3 is drained"),
-        ([InService, InService, Unreachable], held_by(3), "12", "lb3 is unreachable"),
+        (
+            [InService, InService, Drained],
+            held_by(3),
+            "12",
+            "lb3 is drained",
+        ),
+        (
+            [InService, InService, Unreachable],
+            held_by(3),
+            "12",
+            "lb3 is unreachable",
+        ),
         (
             [Failing, InService, InService],
             held_by(1),
@@ -69,9 +85,15 @@ fn addresses_are_balanced_across_nodes() {
     let orders: Vec<_> = (0..6).map(|address| describe(&six, address).0).collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
     // A recovered node gets addresses again, but an imbalance of one moves nothing.
-    let without_third = holders_of(&plan(&hosts(&[InService, InService, Unreachable], 6), &holders_of(&six)));
+    let without_third = holders_of(&plan(
+        &hosts(&[InService, InService, Unreachable], 6),
+        &holders_of(&six),
+    ));
     let recovered = plan(&hosts(&[InService; 3], 6), &without_third);
-    let moved = recovered.values().filter(|order| order.cause.is_some()).count();
+    let moved = recovered
+        .values()
+        .filter(|order| order.cause.is_some())
+        .count();
     assert_eq!(moved, 2);
     let balanced = BTreeMap::from([(0, id(1)), (1, id(2))]);
     let joined = plan(&hosts(&[InService; 3], 2), &balanced);
@@ -90,11 +112,7 @@ fn capacity_and_assignable_addresses_are_respected() {
     all.get_mut(&id(1)).unwrap().capacity = 1;
     all.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
     let plan = plan(&all, &BTreeMap::from([(1, id(1)), (2, id(2))]));
-    assert_eq!(
-        describe(&plan, 0).0,
-        "",
-        "lb1 is at capacity"
-    );
+    assert_eq!(describe(&plan, 0).0, "", "lb1 is at capacity");
     assert_eq!(describe(&plan, 1), ("12".into(), String::new()));
     assert_eq!(describe(&plan, 2).0, "");
 }

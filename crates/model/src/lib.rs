@@ -17,35 +17,35 @@
 //! several crates share, such as [`floating_ip`] assignment, the [`address_policy`] for servers, and certificate
 //! [`expiry`] warnings.
 
+pub mod address_policy;
+pub mod attachments;
 pub mod blocks;
-pub mod error_chain;
 pub mod diff;
 pub mod document;
-pub mod expiry;
 pub mod endpoints;
+pub mod error_chain;
+pub mod expiry;
+pub mod fleet_id;
 pub mod floating_ip;
 pub mod name;
-pub mod fleet_id;
 pub mod overrides;
-pub mod address_policy;
 pub mod report;
 pub mod revision;
 pub mod rollout;
 pub mod secrets;
 pub mod spec;
 pub mod text;
-pub mod attachments;
 
+pub use address_policy::{AddressVerdict, AgentPorts};
+pub use attachments::Attachments;
 pub use blocks::Blocklist;
-pub use error_chain::with_causes;
 pub use document::{BodyError, Document, DocumentKind, Header, format_version};
 pub use endpoints::Endpoints;
-pub use name::{FleetName, NameError, NodeId};
+pub use error_chain::with_causes;
 pub use fleet_id::FleetId;
+pub use name::{FleetName, NameError, NodeId};
 pub use overrides::Overrides;
-pub use address_policy::{AgentPorts, AddressVerdict};
 pub use revision::{Digest, Revision, RevisionId, Term};
 pub use secrets::Secrets;
 pub use spec::Spec;
 pub use text::ParseValueError;
-pub use attachments::Attachments;

@@ -18,7 +18,7 @@ use crate::ParseValueError;
 use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 use crate::name::NodeId;
 use crate::revision::{Digest, RevisionId};
-use crate::rollout::{Promotion, Rollout, RollbackRecord};
+use crate::rollout::{Promotion, RollbackRecord, Rollout};
 
 crate::serde_as_text!(ServerPath);
 
@@ -250,7 +250,11 @@ impl Overrides {
         let rollout = self.rollout.as_ref().map(serde_json::to_value);
         let rollback = self.tried.as_ref().map(serde_json::to_value);
         let promotion = self.promotion.as_ref().map(serde_json::to_value);
-        for (key, value) in [(ROLLOUT_KEY, rollout), (ROLLBACK_KEY, rollback), (PROMOTION_KEY, promotion)] {
+        for (key, value) in [
+            (ROLLOUT_KEY, rollout),
+            (ROLLBACK_KEY, rollback),
+            (PROMOTION_KEY, promotion),
+        ] {
             if let Some(Ok(value)) = value {
                 stored.others.insert(key.to_owned(), value);
             }
@@ -320,7 +324,8 @@ impl Overrides {
     pub fn without_expired(mut self, now_ms: i64) -> Self {
         self.rollout
             .take_if(|rollout| !rollout.provenance.is_active(now_ms));
-        self.nodes.retain(|_, drain| drain.provenance.is_active(now_ms));
+        self.nodes
+            .retain(|_, drain| drain.provenance.is_active(now_ms));
         self.servers
             .retain(|_, server| server.provenance.is_active(now_ms));
         self
@@ -416,8 +421,16 @@ mod tests {
                 .removed
                 .contains_key(&NodeId::new("gone-0").unwrap())
         );
-        assert!(overrides.dismissal(DocumentKind::Spec, revision_id(0)).is_none());
-        assert!(overrides.dismissal(DocumentKind::Spec, revision_id(1)).is_some());
+        assert!(
+            overrides
+                .dismissal(DocumentKind::Spec, revision_id(0))
+                .is_none()
+        );
+        assert!(
+            overrides
+                .dismissal(DocumentKind::Spec, revision_id(1))
+                .is_some()
+        );
         assert!(
             overrides
                 .dismissal(DocumentKind::Secrets, revision_id(1))
@@ -477,7 +490,10 @@ mod tests {
         assert_eq!(overrides.rollout, None);
         overrides.nodes = self::overrides().nodes;
         let rewritten = overrides.body();
-        assert!(rewritten.contains(r#""dreams":{"of":[1,null]}"#), "{rewritten}");
+        assert!(
+            rewritten.contains(r#""dreams":{"of":[1,null]}"#),
+            "{rewritten}"
+        );
         assert!(rewritten.contains(rollout), "{rewritten}");
         overrides.roll_back("it is over".into(), 9);
         assert!(!overrides.body().contains("rollout"));

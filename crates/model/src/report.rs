@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use crate::ParseValueError;
 use crate::document::DocumentKind;
 use crate::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
-use crate::name::NodeId;
 use crate::fleet_id::FleetId;
+use crate::name::NodeId;
 use crate::revision::{Digest, Revision, RevisionId, Term};
 use crate::spec::NodeAddress;
 
 crate::serde_as_text!(InstanceName);
 
 pub use capability::Capability;
-pub use traffic::{TrafficFailures, BackendPerformance, ChangeReport, TrafficAlarm, ProxyFailures};
+pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 
 /// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +69,9 @@ pub struct NodeReport {
     /// leader. A new node leads only if no other node can.
     #[serde(default)]
     pub is_new: bool,
+    /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
+    #[serde(default)]
+    pub is_stopping: bool,
     /// The fleet whose documents the node holds, once a quorum has stored the fleet's ID.
     #[serde(default)]
     pub origin: Option<FleetId>,
@@ -323,7 +326,8 @@ impl CertificateState {
             let remaining_ms = self.not_after_ms.saturating_sub(from);
             Duration::from_millis(u64::try_from(remaining_ms).unwrap_or_default())
         };
-        remaining_at(now_ms) < expiry_warning_period(remaining_at(self.not_before_ms), MAX_EXPIRY_WARNING)
+        remaining_at(now_ms)
+            < expiry_warning_period(remaining_at(self.not_before_ms), MAX_EXPIRY_WARNING)
     }
 }
 
@@ -390,9 +394,7 @@ pub enum ApplyState {
     #[default]
     Waiting,
     /// The node is applying the revision.
-    Applying {
-        revision: Revision,
-    },
+    Applying { revision: Revision },
     /// HAProxy is running the revision.
     Applied {
         revision: Revision,

@@ -63,12 +63,8 @@ impl FromStr for Revision {
     type Err = ParseValueError;
 
     fn from_str(text: &str) -> Result<Self, ParseValueError> {
-        let invalid = || {
-            ParseValueError::new(
-                text,
-                "is not a revision: use TERM.SEQUENCE, such as 3.17",
-            )
-        };
+        let invalid =
+            || ParseValueError::new(text, "is not a revision: use TERM.SEQUENCE, such as 3.17");
         let (term, sequence) = text.split_once('.').ok_or_else(invalid)?;
         let parse_number = |part: &str| {
             let is_digits = !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());

@@ -80,7 +80,10 @@ fn spec_edit_is_applied_to_candidate() {
 
     let next = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
     assert_eq!(next.changes.len(), 2);
-    assert_eq!(desired_text("lb3", &edited, &overrides_with(next), 9), candidate);
+    assert_eq!(
+        desired_text("lb3", &edited, &overrides_with(next), 9),
+        candidate
+    );
     // The spec already contained the edit, so only the candidate changes.
     let candidate_only = overrides_with(before.with_edit((OLD, OLD), &candidate));
     assert_eq!(desired_text("lb3", OLD, &candidate_only, 9), candidate);
@@ -222,7 +225,9 @@ fn desired_config_is_correct_in_any_delivery_order() {
             let text = desired_text("lb3", &state.spec, &state.overrides, 9);
             let running = text.lines().rfind(|line| line.starts_with("try "));
             let running = running.filter(|_| text != state.spec);
-            let expected = state.started_by.map(|started_by| format!("try {started_by}"));
+            let expected = state
+                .started_by
+                .map(|started_by| format!("try {started_by}"));
             assert_eq!(running, expected.as_deref(), "{operations:?}: {text}");
         }
     }
@@ -242,7 +247,9 @@ fn promoted_rollout_has_no_canaries() {
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));
-    assert!(rollout.is_promoted_to(revision_id(2, NEW)) && !rollout.is_promoted_to(revision_id(2, OLD)));
+    assert!(
+        rollout.is_promoted_to(revision_id(2, NEW)) && !rollout.is_promoted_to(revision_id(2, OLD))
+    );
     rollout.plan.as_mut().unwrap().promoted = Some(revision_id(2, NEW).revision);
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // The previous spec is current again.

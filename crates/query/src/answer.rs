@@ -70,7 +70,10 @@ impl fmt::Display for Standing {
 }
 
 /// Serialises a status in the released JSON format, such as `ok`.
-pub(crate) fn serialize_standing<S: Serializer>(standing: &i32, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_standing<S: Serializer>(
+    standing: &i32,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     let standing = Standing::try_from(*standing).unwrap_or_default();
     serializer.serialize_str(&standing.as_str().to_lowercase())
 }
@@ -131,7 +134,11 @@ impl Answer {
         for problem in self.problems.iter().cloned() {
             text.push_str(&format_problem(&problem.into()));
         }
-        for verdict in self.verdicts.iter().filter(|verdict| self.should_print(verdict)) {
+        for verdict in self
+            .verdicts
+            .iter()
+            .filter(|verdict| self.should_print(verdict))
+        {
             let (standing, message) = (verdict.standing(), sanitize(&verdict.words));
             text = format!("{text}\n{}: {standing}: {message}", verdict.node_id);
         }
@@ -165,8 +172,7 @@ fn format_problem(problem: &Problem) -> String {
 /// Replaces control characters and `|`, which would end the line or start the performance data.
 fn sanitize(text: &str) -> String {
     let is_safe = |c: char| c != '|' && !c.is_control();
-    text
-        .chars()
+    text.chars()
         .map(|c| if is_safe(c) { c } else { ' ' })
         .collect()
 }

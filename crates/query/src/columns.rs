@@ -30,7 +30,10 @@ pub fn alias(name: &str) -> Option<&'static str> {
 }
 
 /// Returns the other name of the pair that contains `name`.
-pub(crate) fn find_alias(pairs: &[(&'static str, &'static str)], name: &str) -> Option<&'static str> {
+pub(crate) fn find_alias(
+    pairs: &[(&'static str, &'static str)],
+    name: &str,
+) -> Option<&'static str> {
     pairs.iter().find_map(|(older, newer)| match name {
         name if name == *older => Some(*newer),
         name if name == *newer => Some(*older),

@@ -37,20 +37,14 @@ pub use hafleet_statistics::{
 };
 pub use info::ProcessInfo;
 pub use overview::Overview;
-pub use part::{GatheredParts, Part, NodeReading, PartRequest};
+pub use part::{GatheredParts, NodeReading, Part, PartRequest};
 pub use problem::{Level, Problem};
 pub use server::ServerState;
 pub use tally::Tally;
 pub use wire::InvalidResponseError;
 
 /// Types generated from `proto/hafleet/v1/query.proto`. The crate uses them directly, as well as on the wire.
-#[allow(
-    missing_docs,
-    unreachable_pub,
-    clippy::all,
-    clippy::pedantic,
-    rust_2018_idioms
-)]
+#[allow(unreachable_pub, clippy::all, clippy::pedantic, rust_2018_idioms)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/hafleet.v1.rs"));
     include!(concat!(env!("OUT_DIR"), "/hafleet.v1.serde.rs"));

@@ -33,7 +33,10 @@ pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
 }
 
 /// Returns the backends that have no serving server other than `removed` on at least one load balancer.
-fn emptied_backends<'s>(removed: &[ServerPath], serving: &'s [Vec<ServerPath>]) -> BTreeSet<&'s str> {
+fn emptied_backends<'s>(
+    removed: &[ServerPath],
+    serving: &'s [Vec<ServerPath>],
+) -> BTreeSet<&'s str> {
     let removed: BTreeSet<_> = removed.iter().collect();
     let emptied = serving.iter().flat_map(|serving| {
         let (lost, remaining): (Vec<_>, Vec<_>) =
@@ -70,7 +73,10 @@ mod tests {
             let emptied = emptied_backends(&removed, &serving).into_iter();
             emptied.collect::<Vec<_>>().join(" ")
         };
-        assert_eq!(emptied_with(&[&["app/s1", "app/s2", "app/s3", "api/s2"]]), "");
+        assert_eq!(
+            emptied_with(&[&["app/s1", "app/s2", "app/s3", "api/s2"]]),
+            ""
+        );
         assert_eq!(emptied_with(&[&["app/s1", "app/s3"], &["app/s2"]]), "app");
         assert_eq!(emptied_with(&[&["app/s3", "api/s1"]]), "api");
         assert_eq!(emptied_with(&[]), "");

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::statistics::{self, TrafficTotals, RowKind};
+use crate::statistics::{self, RowKind, TrafficTotals};
 use crate::{Evaluation, Expression, ExpressionError, Missing, ServerState};
 
 /// A snapshot of the fleet.
@@ -237,7 +237,9 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
 }
 
 fn parse_backend(text_cells: &[String], cells: &[String]) -> Option<BackendView> {
-    let [name, status] = text_cells else { return None };
+    let [name, status] = text_cells else {
+        return None;
+    };
     Some(BackendView {
         name: name.clone(),
         status: status.clone(),

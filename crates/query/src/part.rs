@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use crate::answer::{Missing, Standing, Verdict};
 use crate::info::ProcessInfo;
 use crate::problem::Problem;
-use crate::statistics::{Columns, TrafficTotals, RowKind, Selection, Statistics, StatisticsError};
+use crate::statistics::{Columns, RowKind, Selection, Statistics, StatisticsError, TrafficTotals};
 use crate::tally::Tally;
 use crate::v1::{CertificateEnd, NodePart};
 use crate::wire::parse_timestamp;
@@ -65,7 +65,9 @@ impl PartRequest {
         let stats = &reading.statistics;
         let mut message = reading.node.clone();
         if let Some(backend) = &self.backend {
-            message.tallies.extend(Tally::from_statistics(stats, backend, |_| false));
+            message
+                .tallies
+                .extend(Tally::from_statistics(stats, backend, |_| false));
             if message.tallies.is_empty() {
                 message.backends = backend_suggestions(stats);
             }
@@ -74,7 +76,9 @@ impl PartRequest {
             message.tallies.extend(self.impact_tallies(stats));
         }
         if self.counters {
-            let counters = reading.counters.unwrap_or_else(|| TrafficTotals::from_statistics(stats));
+            let counters = reading
+                .counters
+                .unwrap_or_else(|| TrafficTotals::from_statistics(stats));
             let serving = counters.connections.saturating_sub(message.old_connections);
             message.connections = Some(serving);
             message.request_rate = Some(counters.request_rate);
@@ -83,7 +87,10 @@ impl PartRequest {
         if let Some(until) = self.certificates_until {
             let certificates = reading.certificates.iter();
             message.certificates = certificates
-                .filter(|certificate| parse_timestamp(certificate.not_after).is_none_or(|not_after| not_after <= until))
+                .filter(|certificate| {
+                    parse_timestamp(certificate.not_after)
+                        .is_none_or(|not_after| not_after <= until)
+                })
                 .cloned()
                 .collect();
             message.certificate_count =
@@ -115,14 +122,18 @@ impl PartRequest {
         backends.dedup();
         let tallies = backends.into_iter();
         tallies
-            .filter_map(|backend| Tally::from_statistics(stats, backend, |server| is_selected(backend, server)))
+            .filter_map(|backend| {
+                Tally::from_statistics(stats, backend, |server| is_selected(backend, server))
+            })
             .collect()
     }
 }
 
 /// Returns some backend names, as suggestions for an unknown backend.
 pub(crate) fn backend_suggestions(stats: &Statistics) -> Vec<String> {
-    let names = stats.rows_of_kind(RowKind::Backend).map(|row| row.proxy().to_owned());
+    let names = stats
+        .rows_of_kind(RowKind::Backend)
+        .map(|row| row.proxy().to_owned());
     names.take(MAX_SUGGESTED_BACKENDS).collect()
 }
 

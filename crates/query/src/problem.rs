@@ -114,7 +114,10 @@ impl Problem {
 }
 
 /// Serialises the problems of a check result in the released JSON format.
-pub(crate) fn serialize_problems<S: Serializer>(problems: &[v1::Problem], serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn serialize_problems<S: Serializer>(
+    problems: &[v1::Problem],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(problems.iter().cloned().map(Problem::from))
 }
 

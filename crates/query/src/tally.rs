@@ -23,7 +23,11 @@ pub fn total(servers: &HashMap<String, u32>) -> u32 {
 impl Tally {
     /// Counts the servers of `backend`, or returns `None` if the backend does not exist. The `remaining_*` counts omit
     /// the servers for which `is_excluded` returns true.
-    pub fn from_statistics(stats: &Statistics, backend: &str, is_excluded: impl Fn(&str) -> bool) -> Option<Self> {
+    pub fn from_statistics(
+        stats: &Statistics,
+        backend: &str,
+        is_excluded: impl Fn(&str) -> bool,
+    ) -> Option<Self> {
         stats.backend(backend)?;
         let mut tally = Self {
             backend: backend.to_owned(),
@@ -111,7 +115,10 @@ mod tests {
         assert_eq!(count(&tally.backup, ServerState::Maintenance), 1);
         assert_eq!(count(&tally.remaining_active, ServerState::Up), 0);
         assert_eq!(total(&tally.remaining_active), 2);
-        assert_eq!(tally.not_up_suffix(), "; s2 UP, weight 0, s3 UP 1/3, b2 MAINT");
+        assert_eq!(
+            tally.not_up_suffix(),
+            "; s2 UP, weight 0, s3 UP 1/3, b2 MAINT"
+        );
     }
 
     #[test]

@@ -185,7 +185,8 @@ impl Analysis {
             Vec::from_iter([baseline.history, baseline.recent].into_iter().chain(peers))
         };
         for donor in donors {
-            (references.iter_mut().zip(references_for(donor))).for_each(|(sum, counts)| *sum += counts);
+            (references.iter_mut().zip(references_for(donor)))
+                .for_each(|(sum, counts)| *sum += counts);
         }
         references.extend(references_for(proxy));
         references
@@ -429,7 +430,8 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
     for analysis in analyses {
         totals.add(&analysis.totals);
         let is_rising = |test: &MetricTest| {
-            test.score.0 >= SUSPICIOUS_SCORE && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
+            test.score.0 >= SUSPICIOUS_SCORE
+                && analysis.totals.seconds - test.rose_at < SUSPICION_SECONDS
         };
         if let Some(suspect) = analysis.suspects(analyses.len()).into_iter().next() {
             let can_wait = seconds < rules.deadline() && analysis.tests.values().any(is_rising);
@@ -456,7 +458,9 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .iter()
         .filter(|proxy| !first.is_excused(proxy));
     let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
-    let lacking: Vec<_> = changed.filter(|entry| entry.1 < REQUIRED_SUCCESSES).collect();
+    let lacking: Vec<_> = changed
+        .filter(|entry| entry.1 < REQUIRED_SUCCESSES)
+        .collect();
     if let Some((proxy, successes)) = lacking.first() {
         let others = match lacking.len() - 1 {
             0 => String::new(),
@@ -467,11 +471,17 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         );
         return inconclusive(reason, lacking.iter().any(|entry| will_suffice(entry.1)));
     }
-    if analyses.iter().all(|analysis| analysis.baseline.seconds == 0.0) {
+    if analyses
+        .iter()
+        .all(|analysis| analysis.baseline.seconds == 0.0)
+    {
         let reason = "there is no traffic history, because the agent is older or has just started";
         return inconclusive(reason.to_owned(), false);
     }
-    if let Some(proxy) = analyses.iter().find_map(|analysis| analysis.unexplained_failures()) {
+    if let Some(proxy) = analyses
+        .iter()
+        .find_map(|analysis| analysis.unexplained_failures())
+    {
         let reason = format!("{proxy} has errors, and no history to compare them with");
         return inconclusive(reason, false);
     }

@@ -22,7 +22,14 @@ pub(crate) struct Window(VecDeque<Interval>);
 impl Window {
     pub(crate) fn push(&mut self, interval: Interval, seconds: f64) {
         self.0.push_back(interval);
-        while self.0.iter().skip(1).map(|newer| newer.seconds).sum::<f64>() >= seconds {
+        while self
+            .0
+            .iter()
+            .skip(1)
+            .map(|newer| newer.seconds)
+            .sum::<f64>()
+            >= seconds
+        {
             self.0.pop_front();
         }
     }

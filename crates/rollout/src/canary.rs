@@ -12,7 +12,7 @@ use hafleet_model::NodeId;
 use hafleet_model::report::DegradedBackend;
 use hafleet_model::rollout::Verdict;
 
-use crate::analysis::{Analysis, Assessment, AnalysisRules, Suspect, assess};
+use crate::analysis::{Analysis, AnalysisRules, Assessment, Suspect, assess};
 use crate::baseline::{Baseline, Window};
 use crate::counters::{Counts, Interval, ProxyId, Ratio, Sampler};
 use crate::metric::Metric;
@@ -118,12 +118,18 @@ pub struct Canary {
 
 impl Canary {
     /// Starts the analysis of the nodes in `baselines`. All other nodes that are observed are peers on the old spec.
-    pub fn new(scope: Arc<Scope>, rules: AnalysisRules, baselines: BTreeMap<NodeId, Baseline>) -> Self {
+    pub fn new(
+        scope: Arc<Scope>,
+        rules: AnalysisRules,
+        baselines: BTreeMap<NodeId, Baseline>,
+    ) -> Self {
         let node = |baseline| CanaryNode {
             baseline,
             ..CanaryNode::default()
         };
-        let nodes = baselines.into_iter().map(|(id, baseline)| (id, node(baseline)));
+        let nodes = baselines
+            .into_iter()
+            .map(|(id, baseline)| (id, node(baseline)));
         Self {
             scope,
             rules,
@@ -147,8 +153,11 @@ impl Canary {
         self.peers.observe(now, peers);
         // If most peers are unreachable too, the leader's network is at fault. In a large wave, a single machine may
         // fail by chance.
-        let unreachable = canaries.iter().filter(|entry| entry.1 == Observation::Unreachable);
-        let blames_canaries = !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
+        let unreachable = canaries
+            .iter()
+            .filter(|entry| entry.1 == Observation::Unreachable);
+        let blames_canaries =
+            !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
         let latest = self.peers.latest.sum();
         for (id, observation) in canaries {
             let node = self.nodes.get_mut(&id)?;
@@ -165,7 +174,13 @@ impl Canary {
         }
     }
 
-    fn observe_node(&mut self, now: Duration, id: &NodeId, observation: Observation, peers: &Interval) {
+    fn observe_node(
+        &mut self,
+        now: Duration,
+        id: &NodeId,
+        observation: Observation,
+        peers: &Interval,
+    ) {
         let Observation::Running {
             is_candidate,
             sample,
@@ -180,10 +195,13 @@ impl Canary {
         let interval = node.sampler.advance(now, sample);
         let was_candidate = std::mem::replace(&mut node.was_candidate, is_candidate);
         // A change through the Runtime API keeps the counters, so the interval in which it happens mixes both specs.
-        let interval = interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
+        let interval =
+            interval.filter(|interval| interval.is_partial || was_candidate == is_candidate);
         if let Some(suspension) = &self.suspension {
             let is_rolled_back = !is_candidate && now >= suspension.since + ROLLBACK_TIME;
-            if let Some(interval) = interval.filter(|interval| is_rolled_back && !interval.is_partial) {
+            if let Some(interval) =
+                interval.filter(|interval| is_rolled_back && !interval.is_partial)
+            {
                 node.recovery.add(&interval);
             }
             return;
@@ -313,7 +331,10 @@ impl Canary {
             elapsed: elapsed.unwrap_or_default(),
             remaining: on_all.map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
             assessment: self.assessment.clone(),
-            suspension: self.suspension.as_ref().map(|suspension| suspension.reason.clone()),
+            suspension: self
+                .suspension
+                .as_ref()
+                .map(|suspension| suspension.reason.clone()),
             canaries: client_totals(&totals),
             peers: client_totals(&self.peers.totals),
         }
@@ -393,7 +414,10 @@ impl Peers {
     /// Returns whether `backend` has working servers on the old spec.
     fn has_servers(&self, backend: &str) -> bool {
         let proxy = ProxyId::new(false, backend);
-        let mut rows = self.samplers.values().filter_map(|sampler| sampler.row(&proxy));
+        let mut rows = self
+            .samplers
+            .values()
+            .filter_map(|sampler| sampler.row(&proxy));
         !self.degraded.contains(backend) && rows.any(|row| row.servers > 0)
     }
 }

@@ -88,7 +88,8 @@ impl Detector {
             false => Ratio::new(counts.unanswered, counts.completed),
         };
         if ratio.all > 0 {
-            self.window.push_back((interval.start_ms, interval.end, ratio));
+            self.window
+                .push_back((interval.start_ms, interval.end, ratio));
         }
         while let Some(&(_, end, oldest)) = self.window.front() {
             let age = interval.end.saturating_sub(end);
@@ -236,7 +237,9 @@ impl Reachability {
 
     fn total(&self) -> Counts {
         let mut total = Counts::default();
-        self.intervals.iter().for_each(|interval| total += interval.counts);
+        self.intervals
+            .iter()
+            .for_each(|interval| total += interval.counts);
         total
     }
 

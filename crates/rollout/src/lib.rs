@@ -26,9 +26,9 @@ mod waves;
 #[cfg(test)]
 mod tests;
 
-pub use analysis::{Assessment, AnalysisRules};
+pub use analysis::{AnalysisRules, Assessment};
 pub use baseline::Baseline;
-pub use canary::{CanaryAction, Canary, CanaryProgress};
+pub use canary::{Canary, CanaryAction, CanaryProgress};
 pub use counters::{Counts, ProxyId, Ratio, Sample};
 pub use health::Incident;
 pub use monitor::{Monitor, SavedIncident, combine};

@@ -5,15 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::report::{TrafficFailures, BackendPerformance, ChangeReport, TrafficAlarm, ProxyFailures};
+use hafleet_model::report::{
+    BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures,
+};
 use hafleet_model::rollout::{Conclusion, Verdict};
 use hafleet_model::spec::StopAt;
 use hafleet_model::{NodeId, Revision};
 
-use crate::analysis::{Analysis, Assessment, AnalysisRules, Suspect, assess};
+use crate::analysis::{Analysis, AnalysisRules, Assessment, Suspect, assess};
 use crate::baseline::{Baseline, History};
 use crate::counters::{Interval, ProxyId, Ratio, Sample, Sampler};
-use crate::health::{Detector, Incident, DetectorPolicy, Reachability, ProxyInterval};
+use crate::health::{Detector, DetectorPolicy, Incident, ProxyInterval, Reachability};
 use crate::metric::Metric;
 use crate::scope::Scope;
 
@@ -80,7 +82,8 @@ impl Monitor {
         let incidents = self.proxies.iter().filter_map(|(proxy, health)| {
             // Unanswered requests are 5xx responses too. One outage is one incident.
             let both = [&health.errors, &health.unanswered].into_iter();
-            let open = both.filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
+            let open = both
+                .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
                 let weight = if incident.counts_responses { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
@@ -104,10 +107,17 @@ impl Monitor {
         stop_at: StopAt,
     ) {
         let baseline = self.baseline();
-        let frontends = baseline.proxies.iter().filter(|(proxy, _)| proxy.is_frontend);
+        let frontends = baseline
+            .proxies
+            .iter()
+            .filter(|(proxy, _)| proxy.is_frontend);
         let load = frontends.map(|(_, proxy)| proxy.rate).sum::<f64>();
         let rules = AnalysisRules {
-            min_duration: if load > 0.0 { MIN_ANALYSIS_DURATION } else { MIN_IDLE_ANALYSIS_DURATION },
+            min_duration: if load > 0.0 {
+                MIN_ANALYSIS_DURATION
+            } else {
+                MIN_IDLE_ANALYSIS_DURATION
+            },
             timeout: ANALYSIS_TIMEOUT,
             stop_at,
             accepted: BTreeSet::new(),
@@ -172,7 +182,8 @@ impl Monitor {
 
     fn check_health(&mut self, proxy: &ProxyId, mut step: ProxyInterval) {
         let change = self.change.as_ref().filter(|change| {
-            step.end.saturating_sub(change.started_at) <= ATTRIBUTION && change.analysis.scope.covers(proxy)
+            step.end.saturating_sub(change.started_at) <= ATTRIBUTION
+                && change.analysis.scope.covers(proxy)
         });
         let mut policy = DetectorPolicy {
             counts_responses: false,
@@ -295,7 +306,9 @@ pub fn combine(
     let current = reports
         .iter()
         .filter_map(|(id, report)| Some((*id, (*report)?)));
-    let current: Vec<_> = current.filter(|entry| entry.1.revision == revision).collect();
+    let current: Vec<_> = current
+        .filter(|entry| entry.1.revision == revision)
+        .collect();
     let load: u64 = current.iter().map(|(_, report)| report.load).sum();
     let mut unconfirmed_alarm = None;
     for (id, report) in &current {
@@ -318,7 +331,8 @@ pub fn combine(
         }
     }
     let is_pending = |report: Option<&ChangeReport>| {
-        report.is_none_or(|report| (report.revision, report.conclusion.is_some()) < (revision, true))
+        report
+            .is_none_or(|report| (report.revision, report.conclusion.is_some()) < (revision, true))
     };
     if let Some((id, _)) = reports.iter().find(|(_, report)| is_pending(*report)) {
         return Assessment::Pending(format!("{id} is still analysing its traffic"));

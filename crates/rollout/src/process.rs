@@ -59,13 +59,16 @@ impl ProcessCheck {
                 (self.has_responded, self.failing_since) = (true, None);
                 None
             }
-            Observation::Rejected(error) => Some(format!("{node} could not apply the spec: {error}")),
+            Observation::Rejected(error) => {
+                Some(format!("{node} could not apply the spec: {error}"))
+            }
             Observation::HaproxyDown(error) => {
                 let timeout = match self.has_responded {
                     true => HAPROXY_TIMEOUT,
                     false => AGENT_TIMEOUT,
                 };
-                (failing_for >= timeout).then(|| format!("HAProxy on {node} is not responding: {error}"))
+                (failing_for >= timeout)
+                    .then(|| format!("HAProxy on {node} is not responding: {error}"))
             }
             Observation::Unreachable => (failing_for >= AGENT_TIMEOUT)
                 .then(|| format!("{node} has not responded for {} s", failing_for.as_secs())),

@@ -45,7 +45,8 @@ impl Scope {
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
             let proxies = busiest.iter();
-            let busy = proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
+            let busy =
+                proxies.filter(|(proxy, max_rate)| baseline.get(proxy).rate * 4.0 > **max_rate);
             (node.clone(), busy.map(|(proxy, _)| weight(*proxy)).sum())
         });
         coverage.collect()
@@ -75,9 +76,14 @@ pub fn next_wave(
     for (index, wave) in waves.iter().enumerate().take(last).skip(from) {
         let mut nodes = extend(wave, &current, eligible);
         if nodes.len() >= eligible.len() {
-            let others = eligible.iter().filter(|candidate| !current.contains(&candidate.node));
-            let baseline_node = others.max_by_key(|candidate| (candidate.rank(), candidate.node.clone()));
-            nodes.retain(|node| baseline_node.is_none_or(|baseline_node| baseline_node.node != *node));
+            let others = eligible
+                .iter()
+                .filter(|candidate| !current.contains(&candidate.node));
+            let baseline_node =
+                others.max_by_key(|candidate| (candidate.rank(), candidate.node.clone()));
+            nodes.retain(|node| {
+                baseline_node.is_none_or(|baseline_node| baseline_node.node != *node)
+            });
         }
         if nodes.len() > current.len() {
             return NextWave::Wave(index, nodes);

@@ -82,7 +82,11 @@ impl InvariantChecker {
     }
 
     /// Records the revisions that `node` wrote in another fleet.
-    pub(crate) fn record_foreign_revisions(&mut self, node: usize, revisions: BTreeSet<RevisionId>) {
+    pub(crate) fn record_foreign_revisions(
+        &mut self,
+        node: usize,
+        revisions: BTreeSet<RevisionId>,
+    ) {
         self.foreign_revisions = Some((node, revisions));
     }
 
@@ -98,7 +102,12 @@ impl InvariantChecker {
     }
 
     /// Checks a node's term, claim and canary after it has handled an event.
-    pub(crate) fn check_step(&mut self, node: usize, process: &mut NodeProcess, now: Millis) -> CheckResult {
+    pub(crate) fn check_step(
+        &mut self,
+        node: usize,
+        process: &mut NodeProcess,
+        now: Millis,
+    ) -> CheckResult {
         if self.has_rollouts {
             self.rollouts.check_step(process, now)?;
         }
@@ -111,7 +120,10 @@ impl InvariantChecker {
         };
         let previous = self.terms.insert(node, term).unwrap_or_default();
         if term < previous {
-            return Err(("I1", format!("the term of n{node} decreased from {previous} to {term}")));
+            return Err((
+                "I1",
+                format!("the term of n{node} decreased from {previous} to {term}"),
+            ));
         }
         if !self.implausible_term_nodes.contains(&node) {
             if is_far_above(term, self.highest_term) {
@@ -139,13 +151,23 @@ impl InvariantChecker {
     }
 
     /// Checks that `node` did not win a succession while a majority of the fleet could reach a leader (I20).
-    pub(crate) fn check_election(&self, node: usize, fleet_size: usize, now: Millis) -> CheckResult {
-        let leaderless = self.leaderless_at.values().filter(|at| **at + MAX_ELECTION_DURATION >= now);
+    pub(crate) fn check_election(
+        &self,
+        node: usize,
+        fleet_size: usize,
+        now: Millis,
+    ) -> CheckResult {
+        let leaderless = self
+            .leaderless_at
+            .values()
+            .filter(|at| **at + MAX_ELECTION_DURATION >= now);
         let with_leader = fleet_size.saturating_sub(leaderless.count());
         match with_leader * 2 > fleet_size {
             true => Err((
                 "I20",
-                format!("n{node} took over although {with_leader} of {fleet_size} nodes can reach a leader"),
+                format!(
+                    "n{node} took over although {with_leader} of {fleet_size} nodes can reach a leader"
+                ),
             )),
             false => Ok(()),
         }
@@ -166,7 +188,9 @@ impl InvariantChecker {
         }
         let previous = self.stored_revisions.entry((node, kind)).or_default();
         if let Some(lost) = previous.difference(&stored).next() {
-            let message = format!("n{node} lost {kind} {lost}: it is in neither the history nor the conflicts");
+            let message = format!(
+                "n{node} lost {kind} {lost}: it is in neither the history nor the conflicts"
+            );
             return Err(("I4", message));
         }
         *previous = stored;
@@ -174,14 +198,22 @@ impl InvariantChecker {
     }
 
     /// Checks that no committed revision was replaced by a revision of another fleet (I14).
-    fn check_foreign_revisions(&mut self, node: usize, lineage: &BTreeSet<RevisionId>) -> CheckResult {
+    fn check_foreign_revisions(
+        &mut self,
+        node: usize,
+        lineage: &BTreeSet<RevisionId>,
+    ) -> CheckResult {
         let Some((foreign_node, foreign_revisions)) = &self.foreign_revisions else {
             return Ok(());
         };
-        let previous = self.lineages.insert(node, lineage.clone()).unwrap_or_default();
+        let previous = self
+            .lineages
+            .insert(node, lineage.clone())
+            .unwrap_or_default();
         let committed = self.acknowledged.iter().filter(|write| write.is_committed);
         let mut committed = committed.map(|write| write.revision_id);
-        let lost = committed.find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
+        let lost = committed
+            .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
         // Foreign revisions that the node adopted before the fleet had an identity count as its own, whatever forced
         // writes follow.
         let mut adopted = lineage.intersection(foreign_revisions);
@@ -211,7 +243,11 @@ impl InvariantChecker {
         let (kind, revision_id) = (receipt.header.kind, receipt.header.stamp);
         let earlier_count = self.pending_writes.remove(&id).unwrap_or_default();
         if receipt.committed && !self.has_forced_write && !kind.is_observed() {
-            let ancestry: BTreeSet<_> = process.documents.ancestry(kind, revision_id).into_iter().collect();
+            let ancestry: BTreeSet<_> = process
+                .documents
+                .ancestry(kind, revision_id)
+                .into_iter()
+                .collect();
             let earlier = self.acknowledged.iter().take(earlier_count);
             let mut earlier = earlier.filter(|write| write.is_committed && write.kind == kind);
             let missing = earlier.find(|write| !ancestry.contains(&write.revision_id));
@@ -240,7 +276,10 @@ impl InvariantChecker {
         let Some(first) = processes.first() else {
             return Ok(());
         };
-        let leaders: Vec<_> = processes.iter().filter(|process| process.is_leader()).collect();
+        let leaders: Vec<_> = processes
+            .iter()
+            .filter(|process| process.is_leader())
+            .collect();
         if leaders.len() != 1 {
             return Err(("I2", format!("{} leaders at the end", leaders.len())));
         }
@@ -253,14 +292,22 @@ impl InvariantChecker {
                 let member = process.view.member(&other.id);
                 let generation = member.map(|member| member.report.generation);
                 if generation != Some(other.generation) {
-                    let message = format!("{} sees generation {generation:?} of {}", process.id, other.id);
+                    let message = format!(
+                        "{} sees generation {generation:?} of {}",
+                        process.id, other.id
+                    );
                     return Err(("I5", message));
                 }
             }
         }
         self.check_quorum(processes)?;
         for kind in KINDS {
-            let head = |process: &NodeProcess| process.documents.newest(kind).map(|newest| newest.revision_id());
+            let head = |process: &NodeProcess| {
+                process
+                    .documents
+                    .newest(kind)
+                    .map(|newest| newest.revision_id())
+            };
             let expected = head(first);
             if let Some(process) = processes.iter().find(|process| head(process) != expected) {
                 let actual = head(process);
@@ -288,7 +335,10 @@ impl InvariantChecker {
         }
         let unadmitted = processes.iter().find(|process| process.is_new());
         unadmitted.map_or(Ok(()), |process| {
-            Err(("I13", format!("{} was never admitted to the quorum", process.id)))
+            Err((
+                "I13",
+                format!("{} was never admitted to the quorum", process.id),
+            ))
         })
     }
 

@@ -9,9 +9,9 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hafleet_cluster::machines::{StoreChange, HistoryRecord, KnownMember, Promises, Storage};
+use hafleet_cluster::machines::{HistoryRecord, KnownMember, Promises, Storage, StoreChange};
 use hafleet_cluster::{Conflict, ConflictReason, StoreError};
-use hafleet_model::{Document, DocumentKind, Header, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Document, DocumentKind, FleetId, Header, NodeId, RevisionId, Term};
 use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 
@@ -187,7 +187,11 @@ impl DocumentTables {
     fn apply(&mut self, change: &StoreChange) {
         for (revision_id, reason) in &change.lost {
             let is_lost = |record: &HistoryRecord| record.stamp == *revision_id;
-            if !self.history.get(&history_key(*revision_id)).is_some_and(is_lost) {
+            if !self
+                .history
+                .get(&history_key(*revision_id))
+                .is_some_and(is_lost)
+            {
                 continue;
             }
             let record = self.history.remove(&history_key(*revision_id));
@@ -236,8 +240,13 @@ impl DocumentTables {
     }
 
     fn insert(&mut self, revision_id: RevisionId, header: Option<Header>) {
-        self.history
-            .insert(history_key(revision_id), HistoryRecord { stamp: revision_id, header });
+        self.history.insert(
+            history_key(revision_id),
+            HistoryRecord {
+                stamp: revision_id,
+                header,
+            },
+        );
     }
 
     fn insert_body(&mut self, document: &Document) {
@@ -337,19 +346,34 @@ impl Storage for MemoryStorage {
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
         self.read(|state| {
             let tables = state.documents.get(&kind);
-            tables.map_or_else(Vec::new, |tables| tables.history.values().cloned().collect())
+            tables.map_or_else(Vec::new, |tables| {
+                tables.history.values().cloned().collect()
+            })
         })
     }
 
-    fn body(&self, kind: DocumentKind, revision_id: RevisionId) -> Result<Option<String>, StoreError> {
-        self.read(|state| state.documents.get(&kind)?.bodies.get(&revision_id).cloned())
+    fn body(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+    ) -> Result<Option<String>, StoreError> {
+        self.read(|state| {
+            state
+                .documents
+                .get(&kind)?
+                .bodies
+                .get(&revision_id)
+                .cloned()
+        })
     }
 
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
         self.read(|state| {
             let bodies = state.documents.get(&kind).map(|tables| &tables.bodies);
             let bodies = bodies.into_iter().flatten();
-            bodies.map(|(revision_id, body)| (*revision_id, body.len())).collect()
+            bodies
+                .map(|(revision_id, body)| (*revision_id, body.len()))
+                .collect()
         })
     }
 
@@ -363,7 +387,12 @@ impl Storage for MemoryStorage {
     }
 
     fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
-        let bug = self.state.lock().faulty_sync.as_ref().map(|faulty_sync| faulty_sync.bug);
+        let bug = self
+            .state
+            .lock()
+            .faulty_sync
+            .as_ref()
+            .map(|faulty_sync| faulty_sync.bug);
         self.write(|state| {
             let tables = state.documents.entry(kind).or_default();
             tables.apply(change);
@@ -377,7 +406,11 @@ impl Storage for MemoryStorage {
         self.read(|state| state.members.values().cloned().collect())
     }
 
-    fn update_members(&self, updated: &[KnownMember], removed: &[String]) -> Result<(), StoreError> {
+    fn update_members(
+        &self,
+        updated: &[KnownMember],
+        removed: &[String],
+    ) -> Result<(), StoreError> {
         self.write(|state| {
             for member in updated {
                 let id = member.report.id.to_string();
@@ -525,7 +558,9 @@ impl StorageBackend for DeviceHandle {
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
         let mut state = self.0.lock_if_powered()?;
         write_at(&mut state.current, offset, data);
-        state.unsynced.push(UnsyncedWrite::Bytes(offset, data.to_vec()));
+        state
+            .unsynced
+            .push(UnsyncedWrite::Bytes(offset, data.to_vec()));
         Ok(())
     }
 }

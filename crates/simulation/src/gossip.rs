@@ -40,7 +40,12 @@ pub(crate) struct MergeOutcome {
 }
 
 impl Gossip {
-    pub(crate) fn new(local_index: usize, generation: u64, facts: Facts, detection_timeout: Millis) -> Self {
+    pub(crate) fn new(
+        local_index: usize,
+        generation: u64,
+        facts: Facts,
+        detection_timeout: Millis,
+    ) -> Self {
         let local_entry = GossipEntry {
             node: local_index,
             generation,
@@ -124,8 +129,7 @@ impl Gossip {
     }
 
     fn has_heartbeat_within(peer: &PeerState, window: Millis, now: Millis) -> bool {
-        peer
-            .last_heartbeat
+        peer.last_heartbeat
             .is_some_and(|last| now.saturating_sub(last) < window)
     }
 

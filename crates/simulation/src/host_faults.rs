@@ -9,7 +9,12 @@ const HOST_FAULTS_EVERY: u64 = 4;
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
 /// Returns the host faults of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
-pub(crate) fn generate_faults(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(Millis, Action)> {
+pub(crate) fn generate_faults(
+    seed: u64,
+    nodes: usize,
+    from: Millis,
+    until: Millis,
+) -> Vec<(Millis, Action)> {
     let mut actions = Vec::new();
     if !seed.is_multiple_of(HOST_FAULTS_EVERY) {
         return actions;

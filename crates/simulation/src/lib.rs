@@ -12,6 +12,7 @@
 //! A seed gives the same simulation on every machine, because there is no external input and all randomness comes from
 //! [`rng`].
 
+mod checker;
 pub mod disk;
 mod elastic_ip;
 pub mod flaw;
@@ -25,17 +26,16 @@ mod packet;
 pub mod plan;
 mod publication;
 pub mod rng;
-mod search;
-mod shrink;
 mod rollout_checker;
 pub mod rollouts;
-mod checker;
+mod search;
+mod shrink;
 mod world;
 mod zone;
 
+pub use checker::Violation;
 pub use search::{SearchSummary, search};
 pub use shrink::shrink;
-pub use checker::Violation;
 pub use world::{Report, run};
 
 use plan::Plan;
@@ -62,6 +62,9 @@ pub fn explain(plan: &Plan, violation: &Violation) -> String {
         plan.actions.len()
     ));
     lines.extend(report.trace.iter().map(|line| format!("  {line}")));
-    lines.push(format!("  {}: {}", final_violation.invariant, final_violation.message));
+    lines.push(format!(
+        "  {}: {}",
+        final_violation.invariant, final_violation.message
+    ));
     lines.join("\n")
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use hafleet_cluster::machines::{Clock, Storage};
 use hafleet_cluster::{Store, StoreError};
 
-use crate::disk::{BlockDevice, MemoryStorage, DeviceHandle, DiskFaults};
+use crate::disk::{BlockDevice, DeviceHandle, DiskFaults, MemoryStorage};
 use crate::flaw::DurabilityBug;
 use crate::node::NodeProcess;
 use crate::plan::Millis;

@@ -128,7 +128,10 @@ fn run_mutation_tests(arguments: &Arguments, out: &mut impl io::Write) -> anyhow
                     let Violation {
                         invariant, message, ..
                     } = violation;
-                    writeln!(out, "{name:<22} {invariant} violated in seed {seed}: {message}")?;
+                    writeln!(
+                        out,
+                        "{name:<22} {invariant} violated in seed {seed}: {message}"
+                    )?;
                 }
                 None => {
                     writeln!(out, "{name:<22} not detected")?;
@@ -165,6 +168,10 @@ fn print_progress(arguments: &Arguments, passed: u64, started_at: Instant) {
     }
     let seconds = started_at.elapsed().as_secs();
     // Progress output is best effort.
-    let _ = write!(stderr, "\r{passed} of {} seeds, {seconds} s ", arguments.seeds);
+    let _ = write!(
+        stderr,
+        "\r{passed} of {} seeds, {seconds} s ",
+        arguments.seeds
+    );
     let _ = stderr.flush();
 }

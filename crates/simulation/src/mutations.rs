@@ -1,8 +1,8 @@
 //! Mutation testing: reruns seeds with an injected [`Flaw`] to verify that the simulation detects it.
 
+use crate::checker::Violation;
 use crate::flaw::Flaw;
 use crate::plan::Plan;
-use crate::checker::Violation;
 use crate::world::run;
 
 /// Returns the plan of `seed` with `flaw` injected.

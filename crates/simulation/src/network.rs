@@ -84,6 +84,8 @@ impl Network {
             1
         };
         let max_delay = self.quality.max_delay.max(1);
-        (0..copies).map(|_| self.rng.between(1, max_delay)).collect()
+        (0..copies)
+            .map(|_| self.rng.between(1, max_delay))
+            .collect()
     }
 }

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use hafleet_cluster::machines::{PeerCallError, Facts, PushOutcome, HandlerError};
+use hafleet_cluster::machines::{Facts, HandlerError, PeerCallError, PushOutcome};
 use hafleet_dns::RecordSet;
 use hafleet_dns::provider::Change;
-use hafleet_model::{Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::elastic_ip::Association;
 use crate::plan::Millis;

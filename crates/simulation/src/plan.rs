@@ -143,7 +143,12 @@ impl fmt::Display for Action {
                 is_bidirectional,
             } => {
                 let arrow = if *is_bidirectional { "<->" } else { "->" };
-                write!(f, "partition {} {arrow} {}", format_node_set(*from), format_node_set(*to))
+                write!(
+                    f,
+                    "partition {} {arrow} {}",
+                    format_node_set(*from),
+                    format_node_set(*to)
+                )
             }
             Self::IsolateLeader {
                 drops_outgoing,
@@ -185,13 +190,22 @@ impl fmt::Display for Action {
                 write!(f, "the clock of n{node} jumps by {by_ms} ms")
             }
             Self::FillDisk { node, is_full } => {
-                let state = if *is_full { "is full" } else { "has free space" };
+                let state = if *is_full {
+                    "is full"
+                } else {
+                    "has free space"
+                };
                 write!(f, "the disk of n{node} {state}")
             }
             Self::SendImplausibleTerm { node } => write!(f, "n{node} receives an implausible term"),
             Self::StoreImplausibleTerm { node } => write!(f, "n{node} stores an implausible term"),
             Self::ClosePorts { from, to } => {
-                write!(f, "{} cannot connect to {}", format_node_set(*from), format_node_set(*to))
+                write!(
+                    f,
+                    "{} cannot connect to {}",
+                    format_node_set(*from),
+                    format_node_set(*to)
+                )
             }
             Self::OpenPorts => f.write_str("all ports are open"),
             Self::HangDisk { node, millis } => {
@@ -276,9 +290,24 @@ impl Plan {
         let late_join_at = late_join_time(seed, faults_end_at);
         let last_node = generator.add_terms_and_choose_last_node(&mut Rng::new(!seed));
         let mut actions = generator.actions;
-        actions.extend(host_faults::generate_faults(seed, nodes, faults_start_at, faults_end_at));
-        actions.extend(rollouts::generate_commands(seed, nodes, faults_start_at, faults_end_at));
-        actions.extend(blocklist_writes(seed, nodes, faults_start_at, faults_end_at));
+        actions.extend(host_faults::generate_faults(
+            seed,
+            nodes,
+            faults_start_at,
+            faults_end_at,
+        ));
+        actions.extend(rollouts::generate_commands(
+            seed,
+            nodes,
+            faults_start_at,
+            faults_end_at,
+        ));
+        actions.extend(blocklist_writes(
+            seed,
+            nodes,
+            faults_start_at,
+            faults_end_at,
+        ));
         let faults_end_at = isolate_leader(seed, faults_end_at, &mut actions);
         actions.sort_by_key(|(at, _)| *at);
         Self {
@@ -346,20 +375,24 @@ fn late_join_time(seed: u64, faults_end_at: Millis) -> Option<Millis> {
 }
 
 /// Generates blocklist writes, for a quarter of the seeds.
-fn blocklist_writes(seed: u64, nodes: usize, faults_start_at: Millis, faults_end_at: Millis) -> Vec<(Millis, Action)> {
+fn blocklist_writes(
+    seed: u64,
+    nodes: usize,
+    faults_start_at: Millis,
+    faults_end_at: Millis,
+) -> Vec<(Millis, Action)> {
     let mut rng = Rng::new(seed ^ 0xb10c);
-    let count = if rng.chance(25) {
-        rng.between(1, 4)
-    } else {
-        0
-    };
+    let count = if rng.chance(25) { rng.between(1, 4) } else { 0 };
     let write = |_| {
         let action = Action::Write {
             node: rng.index(nodes),
             kind: DocumentKind::Blocks,
             is_forced: false,
         };
-        (rng.between(faults_start_at.max(2_000), faults_end_at), action)
+        (
+            rng.between(faults_start_at.max(2_000), faults_end_at),
+            action,
+        )
     };
     (0..count).map(write).collect()
 }
@@ -405,13 +438,15 @@ impl ActionGenerator {
         if rng.chance(20) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.faults_start_at, self.faults_end_at);
-            self.actions.push((at, Action::SendImplausibleTerm { node }));
+            self.actions
+                .push((at, Action::SendImplausibleTerm { node }));
         }
         // A node with an implausible term rejects all pushes, and a two-node fleet needs both nodes for a quorum.
         if self.nodes > 2 && rng.chance(5) {
             let node = rng.index(self.nodes);
             let at = rng.between(self.faults_start_at, self.faults_end_at);
-            self.actions.push((at, Action::StoreImplausibleTerm { node }));
+            self.actions
+                .push((at, Action::StoreImplausibleTerm { node }));
         }
         match rng.between(0, 9) {
             0 | 1 => LastNode::Replacement,
@@ -477,11 +512,7 @@ impl ActionGenerator {
                 schedule(until, Action::SetNetworkQuality(NetworkQuality::HEALTHY));
             }
             9..=11 => {
-                let write = if rng.chance(50) {
-                    0
-                } else {
-                    rng.between(1, 6)
-                };
+                let write = if rng.chance(50) { 0 } else { rng.between(1, 6) };
                 let is_kept = rng.chance(50);
                 schedule(
                     at,
@@ -506,8 +537,13 @@ impl ActionGenerator {
             ),
             14 => match rng.chance(50) {
                 true => {
-                    let magnitude = i64::try_from(rng.between(1_000, 100_000_000)).unwrap_or_default();
-                    let by_ms = if rng.chance(50) { magnitude } else { -magnitude };
+                    let magnitude =
+                        i64::try_from(rng.between(1_000, 100_000_000)).unwrap_or_default();
+                    let by_ms = if rng.chance(50) {
+                        magnitude
+                    } else {
+                        -magnitude
+                    };
                     schedule(at, Action::StepClock { node, by_ms });
                 }
                 false => {

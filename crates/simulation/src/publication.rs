@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use hafleet_cluster::View;
+use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_dns::lease::{Claimant, Lease, evaluate_lease, renewal_interval};
-use hafleet_dns::plan::{diff_records, with_fence, current_records};
+use hafleet_dns::plan::{current_records, diff_records, with_fence};
 use hafleet_dns::provider::Change;
 use hafleet_dns::service::{NodeObservation, ProbeResult, select_nodes};
-use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_dns::{Ownership, RecordData, RecordSet};
 use hafleet_model::spec::{NodeAddress, PublishedName, Routing, TimeSpan};
 use hafleet_model::{FleetName, NodeId, Term};
@@ -107,7 +107,13 @@ impl Publication {
         let previously_published = published_nodes(&nodes, &current.sets);
         let name = published_name();
         let in_service = select_nodes(&nodes, &previously_published, name.min_published);
-        let sets = desired_records(&name, fleet, &nodes, &in_service, &HealthCheckIds::default());
+        let sets = desired_records(
+            &name,
+            fleet,
+            &nodes,
+            &in_service,
+            &HealthCheckIds::default(),
+        );
         let Some(sets) = sets.get(NAME).filter(|sets| !sets.is_empty()) else {
             return DnsDecision::NoChange;
         };
@@ -159,7 +165,10 @@ fn published_name() -> PublishedName {
     }
 }
 
-fn node_evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeId, NodeObservation> {
+fn node_evidence(
+    view: &View,
+    probe: impl Fn(&NodeId) -> bool,
+) -> BTreeMap<NodeId, NodeObservation> {
     let members = view.members.iter();
     let evidence = members.map(|member| {
         let id = member.report.id.clone();
@@ -184,7 +193,10 @@ fn node_evidence(view: &View, probe: impl Fn(&NodeId) -> bool) -> BTreeMap<NodeI
 }
 
 /// Returns the nodes that have an address in `sets`.
-fn published_nodes(nodes: &BTreeMap<NodeId, NodeObservation>, sets: &[RecordSet]) -> BTreeSet<NodeId> {
+fn published_nodes(
+    nodes: &BTreeMap<NodeId, NodeObservation>,
+    sets: &[RecordSet],
+) -> BTreeSet<NodeId> {
     let addresses: BTreeSet<IpAddr> = sets
         .iter()
         .flat_map(|set| match &set.data {

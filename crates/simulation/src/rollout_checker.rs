@@ -6,11 +6,11 @@ use hafleet_cluster::WriteReceipt;
 use hafleet_model::rollout::Rollout;
 use hafleet_model::{DocumentKind, NodeId, Revision};
 
+use crate::checker::CheckResult;
 use crate::node::NodeProcess;
 use crate::node::canary::{OBSERVATION_PERIOD, id_of_rollout};
 use crate::plan::Millis;
 use crate::rollouts::RolloutCommand;
-use crate::checker::CheckResult;
 
 /// How long the leader may take to remove an expired rollout from the overrides.
 const CLEANUP_LIMIT: Millis = 10_000;
@@ -60,10 +60,16 @@ impl RolloutChecker {
     }
 
     /// Records a command that the leader has received.
-    pub(crate) fn record_command(&mut self, id: u64, command: &RolloutCommand, process: &mut NodeProcess) {
+    pub(crate) fn record_command(
+        &mut self,
+        id: u64,
+        command: &RolloutCommand,
+        process: &mut NodeProcess,
+    ) {
         let spec = process.documents.newest(DocumentKind::Spec);
         let overrides = process.overrides();
-        let rollout = spec.and_then(|spec| overrides.rollout_for(spec.revision_id().digest).cloned());
+        let rollout =
+            spec.and_then(|spec| overrides.rollout_for(spec.revision_id().digest).cloned());
         let rollout_id = rollout.map(|rollout| id_of_rollout(&rollout));
         if let (RolloutCommand::Promote, Some(rollout_id)) = (command, rollout_id) {
             self.rollouts.entry(rollout_id).or_default().is_automatic = false;
@@ -72,7 +78,13 @@ impl RolloutChecker {
     }
 
     /// Records an acknowledged write and checks it if it is a promotion.
-    pub(crate) fn check_write(&mut self, id: u64, process: &NodeProcess, receipt: &WriteReceipt, now: Millis) -> CheckResult {
+    pub(crate) fn check_write(
+        &mut self,
+        id: u64,
+        process: &NodeProcess,
+        receipt: &WriteReceipt,
+        now: Millis,
+    ) -> CheckResult {
         let header = &receipt.header;
         let is_spec = header.kind == DocumentKind::Spec;
         let before = header.parent.filter(|_| is_spec);
@@ -102,7 +114,8 @@ impl RolloutChecker {
             RolloutCommand::Start { .. } | RolloutCommand::Edit | RolloutCommand::Force => false,
         };
         let rollout_id = rollout_id.filter(|_| ends_rollout && receipt.committed);
-        self.ended_at.extend(rollout_id.map(|rollout_id| (rollout_id, now)));
+        self.ended_at
+            .extend(rollout_id.map(|rollout_id| (rollout_id, now)));
         Ok(())
     }
 
@@ -116,14 +129,20 @@ impl RolloutChecker {
             return Ok(());
         };
         if let Some(line) = before.lines().find(|line| !has_line(after, line)) {
-            let message = format!("rollout {rollout_id} was promoted over a spec with the line {line:?}, which it lacks");
+            let message = format!(
+                "rollout {rollout_id} was promoted over a spec with the line {line:?}, which it lacks"
+            );
             return Err(("I17", message));
         }
         let observed = self.rollouts.get(&rollout_id);
-        let premature = observed.filter(|observed| observed.is_automatic && now < observed.wave.1 + OBSERVATION_PERIOD);
+        let premature = observed
+            .filter(|observed| observed.is_automatic && now < observed.wave.1 + OBSERVATION_PERIOD);
         match premature {
             Some(observed) => {
-                let message = format!("rollout {rollout_id} was promoted before wave {} was observed", observed.wave.0);
+                let message = format!(
+                    "rollout {rollout_id} was promoted before wave {} was observed",
+                    observed.wave.0
+                );
                 Err(("I17", message))
             }
             None => Ok(()),
@@ -156,35 +175,56 @@ impl RolloutChecker {
             return Ok(());
         };
         let (id, rollout_id) = (&process.id, candidate.rollout_id);
-        let nodes = self.rollouts.get(&rollout_id).map(|observed| &observed.nodes);
+        let nodes = self
+            .rollouts
+            .get(&rollout_id)
+            .map(|observed| &observed.nodes);
         if !nodes.is_some_and(|nodes| nodes.contains(id)) {
-            return Err(("I15", format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}")));
+            return Err((
+                "I15",
+                format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
+            ));
         }
         let heads = current_heads(process).zip(self.committed);
-        let is_up_to_date = heads.is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
-        let is_overdue = |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
+        let is_up_to_date = heads
+            .is_some_and(|(local, committed)| local.0 >= committed.0 && local.1 >= committed.1);
+        let is_overdue =
+            |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);
         if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
-            return Err(("I16", format!("{id} runs rollout {rollout_id}, which has ended")));
+            return Err((
+                "I16",
+                format!("{id} runs rollout {rollout_id}, which has ended"),
+            ));
         }
         let deadline = rollout.provenance.until_ms;
         if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
-            return Err(("I16", format!("{id} runs rollout {rollout_id} after its deadline")));
+            return Err((
+                "I16",
+                format!("{id} runs rollout {rollout_id} after its deadline"),
+            ));
         }
         let Some(text) = candidate.text else {
-            let message = format!("{id} runs rollout {rollout_id}, which is based on a different spec");
+            let message =
+                format!("{id} runs rollout {rollout_id}, which is based on a different spec");
             return Err(("I16", message));
         };
         let edits = candidate.spec.body().lines();
         let mut edits = edits.filter(|line| line.starts_with("edit "));
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
-            Some(edit) => Err(("I19", format!("{id} runs rollout {rollout_id} without {edit}"))),
+            Some(edit) => Err((
+                "I19",
+                format!("{id} runs rollout {rollout_id} without {edit}"),
+            )),
             None => Ok(()),
         }
     }
 
     /// Checks at the end of the simulation that every rollout has ended or is waiting for an operator (I18).
-    pub(crate) fn check_completion<'r>(processes: impl Iterator<Item = &'r mut NodeProcess>, now: Millis) -> CheckResult {
+    pub(crate) fn check_completion<'r>(
+        processes: impl Iterator<Item = &'r mut NodeProcess>,
+        now: Millis,
+    ) -> CheckResult {
         for process in processes {
             let spec = process.documents.newest(DocumentKind::Spec);
             let spec = spec.map(|spec| spec.revision_id().digest);
@@ -194,9 +234,13 @@ impl RolloutChecker {
             };
             let cutoff = i64::try_from(now.saturating_sub(CLEANUP_LIMIT)).unwrap_or(i64::MAX);
             let matches_spec = spec.is_some_and(|spec| rollout.patch_for(spec).is_some());
-            let is_waiting = rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cutoff);
+            let is_waiting =
+                rollout.plan.is_none() && matches_spec && rollout.provenance.is_active(cutoff);
             if !is_waiting {
-                let message = format!("rollout {} has not ended and is not waiting for an operator", id_of_rollout(rollout));
+                let message = format!(
+                    "rollout {} has not ended and is not waiting for an operator",
+                    id_of_rollout(rollout)
+                );
                 return Err(("I18", format!("{}: {message}", process.id)));
             }
         }

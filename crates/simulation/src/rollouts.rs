@@ -53,7 +53,12 @@ impl fmt::Display for RolloutCommand {
 }
 
 /// Returns the rollout commands of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
-pub(crate) fn generate_commands(seed: u64, nodes: usize, from: Millis, until: Millis) -> Vec<(Millis, Action)> {
+pub(crate) fn generate_commands(
+    seed: u64,
+    nodes: usize,
+    from: Millis,
+    until: Millis,
+) -> Vec<(Millis, Action)> {
     if seed % ROLLOUTS_EVERY != ROLLOUTS_REMAINDER {
         return Vec::new();
     }

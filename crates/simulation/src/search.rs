@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use crate::checker::Violation;
 use crate::explain;
 use crate::plan::Plan;
-use crate::checker::Violation;
 use crate::world::run;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,7 +1,7 @@
 //! Minimises a failing plan by removing actions and nodes for as long as the same invariant is violated.
 
-use crate::plan::{Action, Plan};
 use crate::checker::Violation;
+use crate::plan::{Action, Plan};
 use crate::world::run;
 
 /// The maximum number of simulations per shrink.
@@ -66,7 +66,10 @@ impl Shrinker {
 
     fn remove_nodes(&mut self) {
         // Nodes are removed from the end, so a plan whose last node joins late keeps all its nodes.
-        while self.best.nodes > 2 && self.best.late_join_at.is_none() && self.attempts < MAX_ATTEMPTS {
+        while self.best.nodes > 2
+            && self.best.late_join_at.is_none()
+            && self.attempts < MAX_ATTEMPTS
+        {
             let mut plan = self.best.clone();
             plan.nodes -= 1;
             plan.actions

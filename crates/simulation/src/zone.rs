@@ -10,9 +10,9 @@ use hafleet_dns::record::RecordKey;
 use hafleet_dns::{Ownership, RecordSet};
 use hafleet_model::NodeId;
 
+use crate::checker::CheckResult;
 use crate::plan::Millis;
 use crate::publication::{LEASE, NAME};
-use crate::checker::CheckResult;
 
 #[derive(Debug, Default)]
 pub(crate) struct Zone {
@@ -62,7 +62,12 @@ impl Zone {
     }
 
     /// Checks a batch that was just applied. `has_quorum` is whether the network let its writer reach a quorum in its term.
-    pub(crate) fn check(&mut self, changes: &[Change], has_quorum: bool, now: Millis) -> CheckResult {
+    pub(crate) fn check(
+        &mut self,
+        changes: &[Change],
+        has_quorum: bool,
+        now: Millis,
+    ) -> CheckResult {
         let is_published = self.records.keys().any(|key| key.name == NAME);
         if self.was_published && !is_published {
             return Err(("I8", format!("{NAME} was left without any address")));
@@ -71,9 +76,13 @@ impl Zone {
         let mut writes = changes
             .iter()
             .filter(|change| !matches!(change, Change::Delete(_)));
-        let Some(ownership) = writes.find_map(|change| Ownership::from_record(change.record()).ok())
+        let Some(ownership) =
+            writes.find_map(|change| Ownership::from_record(change.record()).ok())
         else {
-            return Err(("I9", format!("{NAME} was changed without updating the ownership record")));
+            return Err((
+                "I9",
+                format!("{NAME} was changed without updating the ownership record"),
+            ));
         };
         if !self.history.insert(ownership.to_string()) {
             return Err(("I9", format!("{ownership} was written twice")));

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use clap::ValueEnum as _;
 use hafleet_simulation::flaw::Flaw;
-use hafleet_simulation::mutations::{plan_with_flaw, detect_flaw};
+use hafleet_simulation::mutations::{detect_flaw, plan_with_flaw};
 use hafleet_simulation::plan::Plan;
 use hafleet_simulation::run;
 
@@ -61,7 +61,10 @@ fn seeds_cover_all_flaws_and_invariants() {
     for flaw in Flaw::value_variants() {
         assert!(covered.contains(flaw), "{flaw:?}");
     }
-    let invariants: BTreeSet<_> = covered.iter().flat_map(|flaw| flaw.expected_violations()).collect();
+    let invariants: BTreeSet<_> = covered
+        .iter()
+        .flat_map(|flaw| flaw.expected_violations())
+        .collect();
     assert_eq!(
         invariants.into_iter().copied().collect::<Vec<_>>(),
         [

@@ -3,7 +3,7 @@
 use std::thread;
 
 use hafleet_model::DocumentKind;
-use hafleet_simulation::plan::{Action, RECOVERY_PERIOD, LastNode, Plan};
+use hafleet_simulation::plan::{Action, LastNode, Plan, RECOVERY_PERIOD};
 use hafleet_simulation::{explain, run, search};
 
 /// The number of seeds in a test run. `make simulate` runs more.
@@ -113,7 +113,10 @@ fn simulation_is_deterministic() {
         assert_eq!(first, second, "seed {seed}");
         assert!(first.events > 500 && !first.trace.is_empty(), "seed {seed}");
         let untraced = run(&plan, false);
-        assert_eq!(untraced.digest, first.digest, "tracing changed the simulation");
+        assert_eq!(
+            untraced.digest, first.digest,
+            "tracing changed the simulation"
+        );
     }
 }
 

@@ -4,10 +4,12 @@
 
 use std::sync::Arc;
 
-use hafleet_cluster::machines::{StoreChange, Clock, Documents, KnownMember, Storage, blank_report};
+use hafleet_cluster::machines::{
+    Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+};
 use hafleet_cluster::{ConflictReason, Store, StoreError};
 use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
-use hafleet_simulation::disk::{BlockDevice, MemoryStorage, DeviceHandle, DiskFaults};
+use hafleet_simulation::disk::{BlockDevice, DeviceHandle, DiskFaults, MemoryStorage};
 use hafleet_simulation::rng::Rng;
 
 const KIND: DocumentKind = DocumentKind::Spec;
@@ -125,7 +127,10 @@ fn change_moves_revisions_between_history_and_conflicts() {
             ..StoreChange::default()
         };
         storage.apply(KIND, &change).unwrap();
-        assert!(storage.conflicts(KIND).unwrap().is_empty(), "the limit is 0");
+        assert!(
+            storage.conflicts(KIND).unwrap().is_empty(),
+            "the limit is 0"
+        );
         assert_eq!(storage.history(KIND).unwrap().len(), 2);
         assert_eq!(storage.body(KIND, first.revision_id()).unwrap(), None);
     }
@@ -178,7 +183,11 @@ fn interrupted_write_is_kept_or_lost() {
         assert!(memory.raise_term(Term(2)).is_err() && memory.has_lost_power());
         assert!(memory.highest_term().is_err(), "reads fail without power");
         memory.restore_power();
-        let expected = if keeps_interrupted_write { Term(2) } else { Term(1) };
+        let expected = if keeps_interrupted_write {
+            Term(2)
+        } else {
+            Term(1)
+        };
         assert_eq!(memory.highest_term().unwrap(), expected);
     }
 }
@@ -237,7 +246,12 @@ fn failed_but_persisted_write_is_not_overwritten() {
     let history = documents.history(KIND).unwrap();
     let bodies: Vec<_> = history
         .iter()
-        .map(|header| documents.revision_by_id(KIND, header.stamp).unwrap().unwrap())
+        .map(|header| {
+            documents
+                .revision_by_id(KIND, header.stamp)
+                .unwrap()
+                .unwrap()
+        })
         .map(|document| document.body().to_owned())
         .collect();
     assert_eq!(bodies, ["three", "two", "one"]);

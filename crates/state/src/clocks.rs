@@ -26,7 +26,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::fleet::Fleet;
-use crate::reconcile::{Activation, Outcome, Schedule, Reconcile, watch_for};
+use crate::reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use crate::time::now_ms;
 
 /// The loop's schedule. Clocks drift slowly and are rarely set. The interval also bounds how much elapsed time of
@@ -88,7 +88,8 @@ impl ClockLoop {
     fn publish(&mut self, offset: Option<ClockOffset>) {
         let is_same = match (&self.published, &offset) {
             (Some(previous), Some(current)) => {
-                previous.leader == current.leader && previous.ahead_s.abs_diff(current.ahead_s) <= RESOLUTION_S
+                previous.leader == current.leader
+                    && previous.ahead_s.abs_diff(current.ahead_s) <= RESOLUTION_S
             }
             (previous, current) => previous == current,
         };
@@ -99,7 +100,9 @@ impl ClockLoop {
             tracing::warn!(%leader, ahead_s, "clock skew between this node and the leader");
         }
         self.published.clone_from(&offset);
-        self.fleet.cluster.update_report(|report| report.clock = offset);
+        self.fleet
+            .cluster
+            .update_report(|report| report.clock = offset);
     }
 }
 
@@ -134,7 +137,9 @@ impl Reconcile for ClockLoop {
             None => Ok(Outcome::Idle("no leader to compare clocks with")),
         };
         if let Err(error) = self.save_clocks() {
-            return Outcome::Failed(format!("cannot save the expiry clocks of overrides and blocks: {error}"));
+            return Outcome::Failed(format!(
+                "cannot save the expiry clocks of overrides and blocks: {error}"
+            ));
         }
         outcome.unwrap_or_else(|reason| {
             tracing::debug!(reason, "cannot query the leader's clock");
@@ -162,7 +167,11 @@ async fn query_time(channel: Channel) -> Result<i64, String> {
     };
     let date = headers.get(header::DATE.as_str());
     let date = date.and_then(|date| date.to_str().ok());
-    let date = date.ok_or_else(|| error_message.unwrap_or("the response has no Date header").to_owned())?;
+    let date = date.ok_or_else(|| {
+        error_message
+            .unwrap_or("the response has no Date header")
+            .to_owned()
+    })?;
     if start.elapsed() > RESPONSE_TIMEOUT {
         return Err("the response was too slow to compare clocks".to_owned());
     }
@@ -228,7 +237,10 @@ mod tests {
     #[test]
     fn response_has_a_current_date_header() {
         let response = with_date_header(http::Response::new(()));
-        let date = response.headers()[header::DATE].to_str().unwrap().to_owned();
+        let date = response.headers()[header::DATE]
+            .to_str()
+            .unwrap()
+            .to_owned();
         let timestamp = DateTimeParser::new().parse_timestamp(&date).unwrap();
         assert!(now_ms() - timestamp.as_millisecond() < 10_000, "{date}");
         assert!(date.ends_with(" GMT"), "{date}");

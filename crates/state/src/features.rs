@@ -4,7 +4,7 @@
 //! It still serves as a follower, because only the leader calls EC2.
 
 use hafleet_aws::EC2_DISABLED;
-use hafleet_aws::{Ec2Factory, DisabledEc2};
+use hafleet_aws::{DisabledEc2, Ec2Factory};
 use hafleet_model::Spec;
 use hafleet_model::spec::load_balancer::Instance;
 use hafleet_model::spec::{Diagnostic, Diagnostics, LoadedSpec, Source};
@@ -37,7 +37,12 @@ impl Features {
         }
         let diagnostics: Vec<_> = ec2_fields(&loaded.spec)
             .into_iter()
-            .map(|path| loaded.locate(Diagnostic::new(path, format!("needs EC2, but {EC2_DISABLED}"))))
+            .map(|path| {
+                loaded.locate(Diagnostic::new(
+                    path,
+                    format!("needs EC2, but {EC2_DISABLED}"),
+                ))
+            })
             .collect();
         match diagnostics.is_empty() {
             true => Ok(()),

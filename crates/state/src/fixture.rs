@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hafleet_cluster::{Cluster, ClusterConfig, Expect, Store, Timing, WriteRequest};
-use hafleet_identity::{RootCa, Credentials, IdentityFiles, Incoming, IssueRequest};
-use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Attachments};
+use hafleet_identity::{Credentials, IdentityFiles, Incoming, IssueRequest, RootCa};
+use hafleet_model::{Attachments, Document, DocumentKind, FleetName, NodeId};
 use tokio::net::TcpListener;
 
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);

@@ -33,7 +33,7 @@ mod write_result;
 
 pub use clocks::ClockLoop;
 pub use documents::blocks::BlocksCache;
-pub use documents::endpoints::{PreviousEndpoints, EndpointsCache, EndpointsRevision};
+pub use documents::endpoints::{EndpointsCache, EndpointsRevision, PreviousEndpoints};
 pub use documents::endpoints_diff::{endpoints_equivalent, revert_services_missing_certs};
 pub use documents::overrides::{OverridesCache, OverridesUpdate, removed_nodes};
 pub use documents::secrets::{SealedSecrets, SecretStore};
@@ -44,7 +44,7 @@ pub use fleet::{Fleet, store_failure};
 pub use leader_task::{LeaderLoop, LeaderTask, leader_term};
 pub use peers::{PartError, Peer, PeerCallError};
 pub use permits::{Permit, Permits, parse_with_timeout};
-pub use reconcile::{Activation, Outcome, Schedule, Reconcile, watch_for};
+pub use reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 pub use replicated::{Author, Content, Draft, Replicated, UpdateError};
 pub use sealing::SealingLoop;
 pub use time::{now_ms, wait_until};

@@ -121,7 +121,7 @@ impl Permits {
 
 #[cfg(test)]
 mod tests {
-    use hafleet_identity::{UserName, Principal, Role};
+    use hafleet_identity::{Principal, Role, UserName};
     use hafleet_model::FleetName;
 
     use super::*;
@@ -173,7 +173,9 @@ mod tests {
         let permits = Permits::new(2, "checks");
         let (ada, bob) = (viewer("ada"), viewer("bob"));
         let _running = permits.acquire(&ada).await.unwrap();
-        let burst: Vec<_> = (0..2 * MAX_WAITING).map(|_| permits.acquire(&ada)).collect();
+        let burst: Vec<_> = (0..2 * MAX_WAITING)
+            .map(|_| permits.acquire(&ada))
+            .collect();
         let burst = futures_util::future::join_all(burst);
         let (burst, bob_served_immediately) = tokio::join!(burst, async {
             tokio::time::sleep(ACQUIRE_TIMEOUT / 2).await;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
-use hafleet_cluster::{Cluster, Expect, WriteError, WriteRequest, WriteReceipt};
+use hafleet_cluster::{Cluster, Expect, WriteError, WriteReceipt, WriteRequest};
 use hafleet_model::Document;
-use hafleet_model::{BodyError, DocumentKind, RevisionId, Attachments, with_causes};
+use hafleet_model::{Attachments, BodyError, DocumentKind, RevisionId, with_causes};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::write_result::write_failure;

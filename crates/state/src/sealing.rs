@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use hafleet_cluster::{Expect, View, WriteError, WriteRequest};
 use hafleet_identity::sealing::{KeyId, SealedText};
-use hafleet_model::{Document, DocumentKind, Term, Attachments, with_causes};
+use hafleet_model::{Attachments, Document, DocumentKind, Term, with_causes};
 use tokio::sync::watch;
 
 use crate::fleet::Fleet;
-use crate::reconcile::{Activation, Outcome, Schedule, Reconcile};
+use crate::reconcile::{Activation, Outcome, Reconcile, Schedule};
 use crate::vault::{KeyChoice, Vault, VaultError, all_support_sealing};
 
 /// The loop's schedule. Retries are frequent, because a node without the key cannot serve TLS.
@@ -116,7 +116,9 @@ impl SealingLoop {
     async fn ensure_key(&self, document: &Document) -> Result<bool, VaultError> {
         let id = match self.vault.read(Some(document)) {
             Ok(_) => return Ok(true),
-            Err(error) if error.is_missing_key() => SealedText::parse(document.body())?.key().clone(),
+            Err(error) if error.is_missing_key() => {
+                SealedText::parse(document.body())?.key().clone()
+            }
             Err(error) => return Err(error),
         };
         let (key_name, recipient) = (id.to_string(), self.vault.recipient().to_string());

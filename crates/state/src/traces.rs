@@ -44,10 +44,7 @@ impl TraceId {
     /// Derives the trace ID from a revision's header.
     pub fn from_header(header: &Header) -> Self {
         let id = header.stamp;
-        let text = format!(
-            "{} {} {}",
-            id.revision, id.digest, header.written_at_ms
-        );
+        let text = format!("{} {} {}", id.revision, id.digest, header.written_at_ms);
         Self(Digest::of(text.as_bytes()))
     }
 
@@ -106,7 +103,8 @@ impl Traces {
             let _ = sender.try_send(record.clone());
         }
         let mut records = self.records.lock();
-        let is_same = |other: &TraceRecord| other.id == record.id && other.part.work == record.part.work;
+        let is_same =
+            |other: &TraceRecord| other.id == record.id && other.part.work == record.part.work;
         // Keep only the last attempt of retried work.
         records.retain(|other| !is_same(other));
         if records.len() >= MAX_RECORDS {
@@ -125,7 +123,10 @@ impl Traces {
 }
 
 fn step_to_proto(step: &Step) -> v1::TraceStep {
-    let start = step.started_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let start = step
+        .started_at
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     v1::TraceStep {
         name: step.name.to_owned(),
         begun_at: Some(pbjson_types::Timestamp {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hafleet_api::Failure;
 use hafleet_cluster::{KeyProvider, LinkState, View};
 use hafleet_identity::sealing::{
-    Recipients, FleetKey, KeyId, Keyring, NodeKey, Recipient, SealedText, SealingError,
+    FleetKey, KeyId, Keyring, NodeKey, Recipient, Recipients, SealedText, SealingError,
 };
 use hafleet_model::secrets::SecretsError;
 use hafleet_model::{Document, FleetName, NodeId, Secrets, with_causes};

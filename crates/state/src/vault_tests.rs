@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Liveness, Member, Role, LeadershipStatus};
+use hafleet_cluster::{LeadershipStatus, Liveness, Member, Role};
 use hafleet_model::report::NodeReport;
 use hafleet_model::secrets::{CertificateName, Confidential, IntermediateCaKey};
 use hafleet_model::{Digest, DocumentKind, Header, Revision, RevisionId, Term};
@@ -47,7 +47,8 @@ impl Fixture {
     fn view(&self, legacy: &[&str]) -> View {
         let member = |(id, vault): &(NodeId, Vault)| Member {
             report: NodeReport {
-                sealing_key: (!legacy.contains(&id.as_str())).then(|| vault.recipient().to_string()),
+                sealing_key: (!legacy.contains(&id.as_str()))
+                    .then(|| vault.recipient().to_string()),
                 ..blank_report(id.clone(), 1, ([127, 0, 0, 1], 1).into())
             }
             .into(),
@@ -129,16 +130,28 @@ fn sealing_waits_until_all_live_nodes_support_it() {
         certificate: String::new(),
         key: Confidential::new(PLAINTEXT),
     };
-    with_intermediate_ca.put_intermediate_ca(intermediate_ca).unwrap();
+    with_intermediate_ca
+        .put_intermediate_ca(intermediate_ca)
+        .unwrap();
     let mixed_view = fixture.view(&["n2"]);
-    let sealed = vault.seal(&with_intermediate_ca, Some(&plaintext), KeyChoice::Current, &mixed_view);
+    let sealed = vault.seal(
+        &with_intermediate_ca,
+        Some(&plaintext),
+        KeyChoice::Current,
+        &mixed_view,
+    );
     assert!(
         sealed.unwrap().key.is_some(),
         "the intermediate CA's key must never be stored in plaintext"
     );
 
     // Sealed secrets never revert to plaintext, even if an older agent joins.
-    let sealed = vault.seal(&secrets(), Some(&plaintext), KeyChoice::Current, &fixture.view(&[]));
+    let sealed = vault.seal(
+        &secrets(),
+        Some(&plaintext),
+        KeyChoice::Current,
+        &fixture.view(&[]),
+    );
     let sealed = sealed.unwrap();
     let current = document(&sealed.text);
     let resealed = vault.seal(

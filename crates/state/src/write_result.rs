@@ -35,8 +35,13 @@ impl WriteResult {
     /// If `current` could still lose a conflict, its body is rewritten as a new revision by `author`, and that revision
     /// is returned.
     pub async fn confirm_existing(cluster: &Cluster, current: &Document, author: &str) -> Self {
-        let confirmed = cluster.ensure_committed(current, author, CONFIRM_TIMEOUT).await;
-        let ConfirmedRevision { header, replication: holding } = confirmed;
+        let confirmed = cluster
+            .ensure_committed(current, author, CONFIRM_TIMEOUT)
+            .await;
+        let ConfirmedRevision {
+            header,
+            replication: holding,
+        } = confirmed;
         Self {
             is_unchanged: header.stamp == current.revision_id(),
             header,

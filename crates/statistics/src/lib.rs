@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use csv::{ReaderBuilder, StringRecord, Writer};
 
 use cells::Cells;
-pub use totals::{TrafficTotals, RESPONSE_COLUMNS, count_errors};
+pub use totals::{RESPONSE_COLUMNS, TrafficTotals, count_errors};
 
 /// The type of object that a row describes (the `type` column).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,9 +53,7 @@ impl RowKind {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
     /// The text does not start with the header. The string is its actual start.
-    #[error(
-        "expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}"
-    )]
+    #[error("expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}")]
     NoHeader(String),
     /// A required column is missing.
     #[error("missing column {0}")]
@@ -69,10 +67,7 @@ pub enum StatisticsError {
     },
     /// A row has an undocumented `type`.
     #[error("row {row} has type {found:?}; expected 0 to 3")]
-    UnknownKind {
-        row: usize,
-        found: String,
-    },
+    UnknownKind { row: usize, found: String },
     #[error("invalid CSV: {0}")]
     InvalidCsv(String),
 }
@@ -219,7 +214,9 @@ impl Statistics {
             .strip_prefix("# ")
             .ok_or_else(|| StatisticsError::NoHeader(page.chars().take(40).collect()))?;
         if table.len() > Cells::MAX_BYTES {
-            return Err(StatisticsError::InvalidCsv("the page exceeds 4 GiB".to_owned()));
+            return Err(StatisticsError::InvalidCsv(
+                "the page exceeds 4 GiB".to_owned(),
+            ));
         }
         let invalid_csv = |error: csv::Error| StatisticsError::InvalidCsv(error.to_string());
         let mut reader = ReaderBuilder::new()
@@ -230,7 +227,11 @@ impl Statistics {
             let index = header.iter().position(|column| column == name);
             index.ok_or(StatisticsError::MissingColumn(name))
         };
-        let key_indexes = [find_column(KEY_COLUMNS[0])?, find_column(KEY_COLUMNS[1])?, find_column(KEY_COLUMNS[2])?];
+        let key_indexes = [
+            find_column(KEY_COLUMNS[0])?,
+            find_column(KEY_COLUMNS[1])?,
+            find_column(KEY_COLUMNS[2])?,
+        ];
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
         while reader.read_record(&mut record).map_err(invalid_csv)? {
@@ -293,7 +294,8 @@ impl Statistics {
     }
 
     pub fn backend(&self, name: &str) -> Option<Row<'_>> {
-        self.rows_of_kind(RowKind::Backend).find(|row| row.proxy() == name)
+        self.rows_of_kind(RowKind::Backend)
+            .find(|row| row.proxy() == name)
     }
 
     pub fn server(&self, backend: &str, name: &str) -> Option<Row<'_>> {
@@ -304,8 +306,9 @@ impl Statistics {
     /// Returns a page with only the selected rows and columns.
     #[must_use]
     pub fn select(&self, selection: &Selection) -> Self {
-        let is_selected =
-            |name: &str| KEY_COLUMNS.contains(&name) || (name != "-" && selection.columns.contains(name));
+        let is_selected = |name: &str| {
+            KEY_COLUMNS.contains(&name) || (name != "-" && selection.columns.contains(name))
+        };
         let kept: Vec<usize> = (0..self.header.len())
             .filter(|index| self.header.get(*index).is_some_and(is_selected))
             .collect();

@@ -18,7 +18,10 @@ fn selection(kinds: &[RowKind], columns: &[&str]) -> Selection {
 #[test]
 fn fields_are_accessed_by_column_name() {
     let page = Statistics::parse(PAGE).unwrap();
-    let servers: Vec<_> = page.rows_of_kind(RowKind::Server).map(Row::service).collect();
+    let servers: Vec<_> = page
+        .rows_of_kind(RowKind::Server)
+        .map(Row::service)
+        .collect();
     assert_eq!(servers, ["s1", "s,2"]);
     let second = page.rows_of_kind(RowKind::Server).nth(1).unwrap();
     assert_eq!(second.field("status"), Some("no check"));
@@ -57,7 +60,8 @@ fn truncation_never_yields_a_partial_row() {
                 let rows = page.rows().count();
                 let pairs = complete.rows().zip(page.rows());
                 assert!(
-                    pairs.take(rows)
+                    pairs
+                        .take(rows)
                         .all(|(one, other)| one.service() == other.service()
                             && one.kind() == other.kind()),
                     "{end}"

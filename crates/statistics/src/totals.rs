@@ -116,7 +116,11 @@ mod tests {
             errors: 7,
         };
         assert_eq!(TrafficTotals::from_statistics(&page), expected);
-        let errors_by_kind = |kind| page.rows_of_kind(kind).map(|row| row.errors()).collect::<Vec<_>>();
+        let errors_by_kind = |kind| {
+            page.rows_of_kind(kind)
+                .map(|row| row.errors())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(errors_by_kind(RowKind::Backend), [1, 1, 1, 1, 2, 0]);
         assert_eq!(errors_by_kind(RowKind::Server), [1, 1, 1, 2]);
     }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::{
-    Cluster, ClusterConfig, Expect, Role, Store, StoreError, Timing, View, WriteRequest, WriteReceipt,
+    Cluster, ClusterConfig, Expect, Role, Store, StoreError, Timing, View, WriteReceipt,
+    WriteRequest,
 };
 use hafleet_identity::Identity;
-use hafleet_model::{DocumentKind, FleetName, NodeId, RevisionId, Attachments};
+use hafleet_model::{Attachments, DocumentKind, FleetName, NodeId, RevisionId};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -105,11 +106,15 @@ impl MemoryFleet {
             ..ClusterConfig::new(name, id.clone(), address)
         };
         let path = self.directory.path().join(format!("{id}.redb"));
-        let store = wait_until("the store is released", STORE_RELEASE_TIMEOUT, || match Store::open(&path) {
-            Ok(store) => Some(store),
-            Err(StoreError::InUse { .. }) => None,
-            Err(error) => panic!("{error}"),
-        });
+        let store = wait_until(
+            "the store is released",
+            STORE_RELEASE_TIMEOUT,
+            || match Store::open(&path) {
+                Ok(store) => Some(store),
+                Err(StoreError::InUse { .. }) => None,
+                Err(error) => panic!("{error}"),
+            },
+        );
         let store = store.await;
         let (cluster, peers) = Cluster::start_on(config, store, port)
             .await
@@ -240,13 +245,20 @@ impl MemoryFleet {
 ///
 /// # Panics
 /// If that takes longer than `timeout`.
-pub async fn wait_until<T>(condition: &str, timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> T {
+pub async fn wait_until<T>(
+    condition: &str,
+    timeout: Duration,
+    mut probe: impl FnMut() -> Option<T>,
+) -> T {
     let started_at = Instant::now();
     loop {
         if let Some(value) = probe() {
             return value;
         }
-        assert!(started_at.elapsed() < timeout, "timed out after {timeout:?} waiting until {condition}");
+        assert!(
+            started_at.elapsed() < timeout,
+            "timed out after {timeout:?} waiting until {condition}"
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

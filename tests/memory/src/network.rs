@@ -83,7 +83,9 @@ impl Path {
     }
 
     pub(crate) fn record_sent(&self, bytes: usize) {
-        self.from.bytes_sent.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.from
+            .bytes_sent
+            .fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     pub(crate) fn defer_close(&self, stream: DuplexStream) {

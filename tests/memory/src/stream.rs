@@ -38,7 +38,10 @@ impl MemoryStream {
             caller: caller.clone(),
             has_lost_bytes: false,
         };
-        (new_stream(client, Arc::new(path)), new_stream(server, reverse_path))
+        (
+            new_stream(client, Arc::new(path)),
+            new_stream(server, reverse_path),
+        )
     }
 
     fn inner(&mut self) -> io::Result<Pin<&mut DuplexStream>> {

@@ -66,7 +66,10 @@ async fn run() {
         (first != leader && reported.all(|other| other.as_ref() == Some(&first))).then_some(())
     })
     .await;
-    assert!(leaders(&fleet).contains(&Some(leader)), "the minority should still follow the old leader");
+    assert!(
+        leaders(&fleet).contains(&Some(leader)),
+        "the minority should still follow the old leader"
+    );
     fleet.network().heal();
     fleet.wait_until_converged(TIMEOUT).await;
     assert_eq!(leaders(&fleet).len(), 1);

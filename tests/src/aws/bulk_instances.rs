@@ -30,8 +30,11 @@ impl BulkInstanceServer {
     /// Panics if no port can be bound or `template` contains no instance.
     pub fn start(count: usize, template: &str) -> Self {
         let pages = render_pages(count, template);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("an ephemeral port should be free");
-        let address = listener.local_addr().expect("listener should have a local address");
+        let listener =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("an ephemeral port should be free");
+        let address = listener
+            .local_addr()
+            .expect("listener should have a local address");
         let total_bytes = pages.iter().map(String::len).sum();
         let pages = Arc::new(pages);
         let is_stopped = Arc::new(AtomicBool::new(false));
@@ -101,8 +104,12 @@ fn serve(mut connection: TcpStream, pages: &[String]) -> io::Result<()> {
 }
 
 fn render_pages(count: usize, template: &str) -> Vec<String> {
-    let (before, rest) = template.split_once("<reservationSet>").expect("response should be valid");
-    let (reservations, after) = rest.split_once("</reservationSet>").expect("response should be complete");
+    let (before, rest) = template
+        .split_once("<reservationSet>")
+        .expect("response should be valid");
+    let (reservations, after) = rest
+        .split_once("</reservationSet>")
+        .expect("response should be complete");
     let first = |name: &str| {
         let mut elements = element_texts(reservations, name).into_iter();
         elements
@@ -112,7 +119,9 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     let originals = ["instanceId", "reservationId", "privateIpAddress"].map(first);
     let [instance, reservation, address] = originals.each_ref().map(String::as_str);
     let render_instance = |number: usize| {
-        let [_, high, middle, low] = u32::try_from(number).expect("instance number should fit in u32").to_be_bytes();
+        let [_, high, middle, low] = u32::try_from(number)
+            .expect("instance number should fit in u32")
+            .to_be_bytes();
         reservations
             .replace(instance, &format!("i-{number:017x}"))
             .replace(reservation, &format!("r-{number:017x}"))
@@ -121,7 +130,10 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     let numbers: Vec<_> = (1..=count).collect();
     let last_page = count.div_ceil(PAGE_SIZE);
     let page = |(number, chunk): (usize, &[usize])| {
-        let items: String = chunk.iter().map(|number| render_instance(*number)).collect();
+        let items: String = chunk
+            .iter()
+            .map(|number| render_instance(*number))
+            .collect();
         let next = match number == last_page {
             true => String::new(),
             false => format!("<nextToken>page{number}</nextToken>"),

@@ -275,5 +275,7 @@ impl MockAws {
 /// Returns the text of the first element called `name`.
 pub(super) fn first_element_text(xml: &str, name: &str) -> String {
     let mut elements = element_texts(xml, name).into_iter();
-    elements.next().unwrap_or_else(|| panic!("no {name} in {xml}"))
+    elements
+        .next()
+        .unwrap_or_else(|| panic!("no {name} in {xml}"))
 }

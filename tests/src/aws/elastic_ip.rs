@@ -18,7 +18,10 @@ impl MockAws {
         let response = self.moto().call(REGION, "ec2", &parameters);
         let parameters = [
             ("Action", "AssignPrivateIpAddresses"),
-            ("NetworkInterfaceId", &first_element_text(&response, "networkInterfaceId")),
+            (
+                "NetworkInterfaceId",
+                &first_element_text(&response, "networkInterfaceId"),
+            ),
             ("SecondaryPrivateIpAddressCount", &count.to_string()),
         ];
         self.moto().call(REGION, "ec2", &parameters);
@@ -31,7 +34,9 @@ impl MockAws {
             ("AllocationId.1", elastic_ip),
         ];
         let response = self.moto().call(REGION, "ec2", &parameters);
-        let instance = super::moto::element_texts(&response, "instanceId").into_iter().next();
+        let instance = super::moto::element_texts(&response, "instanceId")
+            .into_iter()
+            .next();
         instance.filter(|id| !id.is_empty())
     }
 }

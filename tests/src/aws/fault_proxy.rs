@@ -125,7 +125,9 @@ impl FaultProxy {
         listener
             .set_nonblocking(true)
             .expect("listener should support non-blocking mode");
-        let address = listener.local_addr().expect("listener should have a local address");
+        let address = listener
+            .local_addr()
+            .expect("listener should have a local address");
         let state = State {
             fault: AwsFault::None,
             is_stopped: false,
@@ -216,10 +218,14 @@ impl Shared {
     /// Returns the current fault, blocking while that fault holds the call. Returns `None` once the proxy is stopped.
     fn wait_for_fault(&self, is_association: bool) -> Option<AwsFault> {
         let mut state = self.state();
-        let holds_call =
-            |fault| fault == AwsFault::Hang || (is_association && fault == AwsFault::AssociationsHeld);
+        let holds_call = |fault| {
+            fault == AwsFault::Hang || (is_association && fault == AwsFault::AssociationsHeld)
+        };
         while holds_call(state.fault) && !state.is_stopped {
-            state = self.changed.wait(state).expect("mutex should not be poisoned");
+            state = self
+                .changed
+                .wait(state)
+                .expect("mutex should not be poisoned");
         }
         (!state.is_stopped).then_some(state.fault)
     }
@@ -332,7 +338,9 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
                     true => forward()?,
                     false => ec2_error(401, "AuthFailure"),
                 };
-                response.headers.retain(|header| !header.starts_with("Date:"));
+                response
+                    .headers
+                    .retain(|header| !header.starts_with("Date:"));
                 response.headers.push(format!("Date: {SKEWED_DATE}"));
                 response.write(&mut connection)?;
             }
@@ -348,7 +356,8 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
 fn end_of_first_instance(body: &[u8]) -> usize {
     let text = String::from_utf8_lossy(body);
     let end_tag = "</instancesSet>";
-    text.find(end_tag).map_or(body.len() / 2, |index| index + end_tag.len())
+    text.find(end_tag)
+        .map_or(body.len() / 2, |index| index + end_tag.len())
 }
 
 fn xml_response(status: u16, body: &str) -> Message {

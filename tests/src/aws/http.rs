@@ -50,17 +50,30 @@ impl Message {
     }
 
     /// Writes only `body_len` bytes of the body, but announces its full length.
-    pub(super) fn write_truncated(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
+    pub(super) fn write_truncated(
+        &self,
+        stream: &mut TcpStream,
+        body_len: usize,
+    ) -> io::Result<()> {
         let length = format!("Content-Length: {}", self.body.len());
         self.write_with(stream, &length, body_len)
     }
 
     /// Writes only `body_len` bytes of the body, with no length, so that closing the connection ends the body.
-    pub(super) fn write_until_closed(&self, stream: &mut TcpStream, body_len: usize) -> io::Result<()> {
+    pub(super) fn write_until_closed(
+        &self,
+        stream: &mut TcpStream,
+        body_len: usize,
+    ) -> io::Result<()> {
         self.write_with(stream, "Connection: close", body_len)
     }
 
-    fn write_with(&self, stream: &mut TcpStream, framing_header: &str, body_len: usize) -> io::Result<()> {
+    fn write_with(
+        &self,
+        stream: &mut TcpStream,
+        framing_header: &str,
+        body_len: usize,
+    ) -> io::Result<()> {
         let mut bytes = format!("{}\r\n", self.start_line.trim_end());
         let is_hop_by_hop = |header: &&String| {
             let name = header.split(':').next().unwrap_or_default();

@@ -31,7 +31,9 @@ impl InstanceMetadata {
     /// # Panics
     /// Panics if the listener has no local address.
     pub fn serve(listener: TcpListener) -> Self {
-        let address = listener.local_addr().expect("listener should have a local address");
+        let address = listener
+            .local_addr()
+            .expect("listener should have a local address");
         let values = Arc::default();
         let service = Self {
             values: Arc::clone(&values),
@@ -79,7 +81,9 @@ fn serve_connection(mut connection: TcpStream, values: &Mutex<MetadataValues>) -
         let (method, path) = (tokens.next(), tokens.next().unwrap_or_default());
         let has_token = request.header("x-aws-ec2-metadata-token") == Some(TOKEN);
         let category = path.strip_prefix("/latest/meta-data/").unwrap_or_default();
-        let value = lock_values(values).get(&(client, category.to_owned())).cloned();
+        let value = lock_values(values)
+            .get(&(client, category.to_owned()))
+            .cloned();
         let response = match (method, value) {
             (Some("PUT"), _) if path == "/latest/api/token" => text_response(200, TOKEN),
             (Some("GET"), _) if !has_token => text_response(401, ""),

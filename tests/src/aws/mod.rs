@@ -10,20 +10,20 @@
 //! - [`InstanceMetadata`]: the EC2 instance metadata service.
 //! - [`BulkInstanceServer`]: lists more instances than moto can in reasonable time.
 
+mod bulk_instances;
 mod cloud;
 mod elastic_ip;
 mod fault_proxy;
 mod http;
-mod bulk_instances;
 mod metadata;
 mod moto;
-mod route53;
 mod recorder;
+mod route53;
 
-pub use cloud::{MockAws, REGION};
-pub use fault_proxy::{RecordedCall, AwsFault, FaultProxy};
 pub use bulk_instances::BulkInstanceServer;
+pub use cloud::{MockAws, REGION};
+pub use fault_proxy::{AwsFault, FaultProxy, RecordedCall};
 pub use metadata::InstanceMetadata;
 pub use moto::{ACCESS_KEY_ID, Moto};
+pub use recorder::{ForwardingMode, RecordedBatch, RecordedChange, Route53Recorder};
 pub use route53::{MockRoute53, Route53RecordSet};
-pub use recorder::{RecordedBatch, RecordedChange, ForwardingMode, Route53Recorder};

@@ -37,7 +37,8 @@ impl Moto {
     /// # Panics
     /// Panics, with installation instructions, if moto is missing or fails to start.
     pub fn start(settings: &[(&str, &str)]) -> Self {
-        let script = find_in_repository("tests/python/strict_moto_server.py").expect("strict_moto_server.py should exist");
+        let script = find_in_repository("tests/python/strict_moto_server.py")
+            .expect("strict_moto_server.py should exist");
         let mut command = Command::new(python());
         command.args(["-u", "-c", LAUNCHER_SCRIPT]).arg(script);
         Self::spawn(command.envs(settings.iter().copied()))
@@ -56,14 +57,19 @@ impl Moto {
         let mut output = String::new();
         let address = loop {
             let mut line = String::new();
-            let length = stderr.read_line(&mut line).expect("moto's output should be UTF-8");
+            let length = stderr
+                .read_line(&mut line)
+                .expect("moto's output should be UTF-8");
             assert!(
                 length > 0,
                 "moto did not start with {} (`make test-tools` installs it):\n{output}",
                 python.to_string_lossy()
             );
             if let Some((_, address)) = line.split_once("Running on http://") {
-                break address.trim().parse().expect("moto should print a valid address");
+                break address
+                    .trim()
+                    .parse()
+                    .expect("moto should print a valid address");
             }
             output.push_str(&line);
         };
@@ -116,7 +122,10 @@ impl Moto {
         };
         let response = http::exchange(self.address, &request).expect("moto should respond");
         let body = String::from_utf8_lossy(&response.body).into_owned();
-        assert!(response.start_line.contains(" 200 "), "{parameters:?}: {body}");
+        assert!(
+            response.start_line.contains(" 200 "),
+            "{parameters:?}: {body}"
+        );
         body
     }
 }

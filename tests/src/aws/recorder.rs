@@ -116,7 +116,9 @@ impl Route53Recorder {
     /// # Panics
     /// Panics if the listener has no local address.
     pub fn serve(&self, listener: TcpListener) -> String {
-        let address = listener.local_addr().expect("listener should have a local address");
+        let address = listener
+            .local_addr()
+            .expect("listener should have a local address");
         let shared = Arc::clone(&self.shared);
         std::thread::spawn(move || accept(&listener, &shared));
         format!("http://{address}")
@@ -166,7 +168,11 @@ impl Route53Recorder {
                 let change = changes.find(|change| change.is_ownership(name, action));
                 change.and_then(|change| change.values.first())
             };
-            let names: BTreeSet<_> = batch.changes.iter().map(RecordedChange::published_name).collect();
+            let names: BTreeSet<_> = batch
+                .changes
+                .iter()
+                .map(RecordedChange::published_name)
+                .collect();
             for name in names {
                 let before = ownership_value("DELETE", name).map(String::as_str);
                 let after = ownership_value("CREATE", name).map(String::as_str);
@@ -177,7 +183,10 @@ impl Route53Recorder {
                 }
                 match after {
                     Some(after) => {
-                        assert!(seen_values.insert((name, after)), "ownership value {after} was reused");
+                        assert!(
+                            seen_values.insert((name, after)),
+                            "ownership value {after} was reused"
+                        );
                         current.insert(name, after);
                     }
                     None => drop(current.remove(name)),
@@ -198,8 +207,14 @@ impl Drop for Route53Recorder {
 impl RecordedBatch {
     /// Returns the term and leader in the ownership record that the batch creates, if any.
     pub fn writer(&self) -> Option<(u64, &str)> {
-        let creates_ownership = |change: &&RecordedChange| change.record_type == "TXT" && change.action != "DELETE";
-        let ownership = self.changes.iter().find(creates_ownership)?.values.first()?;
+        let creates_ownership =
+            |change: &&RecordedChange| change.record_type == "TXT" && change.action != "DELETE";
+        let ownership = self
+            .changes
+            .iter()
+            .find(creates_ownership)?
+            .values
+            .first()?;
         let term = ownership_field(ownership, "term").parse().ok()?;
         Some((term, ownership_field(ownership, "leader")))
     }
@@ -231,13 +246,26 @@ impl RecordedChange {
 /// Asserts that the ownership value `after` may replace `before`.
 #[track_caller]
 fn assert_valid_successor(before: &str, after: &str) {
-    let number = |text: &str, name: &str| ownership_field(text, name).parse::<u64>().unwrap_or_default();
+    let number = |text: &str, name: &str| {
+        ownership_field(text, name)
+            .parse::<u64>()
+            .unwrap_or_default()
+    };
     let (old_term, new_term) = (number(before, "term"), number(after, "term"));
-    assert!(new_term >= old_term, "{after:?} was written over {before:?}");
+    assert!(
+        new_term >= old_term,
+        "{after:?} was written over {before:?}"
+    );
     let is_same_writer = ownership_field(before, "leader") == ownership_field(after, "leader");
-    assert!(new_term > old_term || is_same_writer, "{after:?} over {before:?}");
+    assert!(
+        new_term > old_term || is_same_writer,
+        "{after:?} over {before:?}"
+    );
     assert!(number(after, "sequence") > number(before, "sequence"));
-    assert_eq!(ownership_field(before, "fleet"), ownership_field(after, "fleet"));
+    assert_eq!(
+        ownership_field(before, "fleet"),
+        ownership_field(after, "fleet")
+    );
 }
 
 /// Returns the field `name` of an ownership record, or an empty string if it is absent.
@@ -270,7 +298,10 @@ impl Shared {
         }
         state.held.push(sender);
         while state.mode(sender) == ForwardingMode::HoldBatches && !state.is_stopped {
-            state = self.changed.wait(state).expect("mutex should not be poisoned");
+            state = self
+                .changed
+                .wait(state)
+                .expect("mutex should not be poisoned");
         }
         if let Some(index) = state.held.iter().position(|held| *held == sender) {
             state.held.swap_remove(index);
@@ -294,7 +325,10 @@ impl Shared {
 
 impl State {
     fn mode(&self, sender: IpAddr) -> ForwardingMode {
-        self.modes.get(&sender).copied().unwrap_or(ForwardingMode::Forward)
+        self.modes
+            .get(&sender)
+            .copied()
+            .unwrap_or(ForwardingMode::Forward)
     }
 }
 
@@ -323,7 +357,8 @@ fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> 
     let mut writer = connection.try_clone()?;
     while let Some(request) = Message::read(&mut requests)? {
         shared.state().calls += 1;
-        let is_batch = request.start_line.starts_with("POST ") && request.start_line.contains("/rrset");
+        let is_batch =
+            request.start_line.starts_with("POST ") && request.start_line.contains("/rrset");
         if is_batch {
             shared.hold(sender);
         }
@@ -342,7 +377,12 @@ fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> 
 fn parse_changes(body: &str) -> Vec<RecordedChange> {
     let changes = element_texts(body, "Change");
     let changes = changes.iter().map(|change| {
-        let first = |name: &str| element_texts(change, name).into_iter().next().unwrap_or_default();
+        let first = |name: &str| {
+            element_texts(change, name)
+                .into_iter()
+                .next()
+                .unwrap_or_default()
+        };
         let values = element_texts(change, "Value").into_iter();
         RecordedChange {
             action: first("Action"),

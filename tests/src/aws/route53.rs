@@ -189,7 +189,8 @@ impl MockRoute53 {
             ],
             body: body.as_bytes().to_vec(),
         };
-        let response = http::exchange(self.moto.address(), &request).expect("Route 53 should respond");
+        let response =
+            http::exchange(self.moto.address(), &request).expect("Route 53 should respond");
         let text = String::from_utf8_lossy(&response.body).into_owned();
         let is_success = [" 200 ", " 201 "]
             .iter()

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use crate::backend::BackendServer;
 use crate::deadline::wait_for;
-use crate::site::{SiteMachine, Site, WITNESS_NUMBER, Distribution};
 use crate::host::repository_root;
+use crate::site::{Distribution, Site, SiteMachine, WITNESS_NUMBER};
 use page::{Action, Step, matches_pattern, parse_steps};
-use shell::{WORKING_DIR, LineResult, Shell};
+use shell::{LineResult, Shell, WORKING_DIR};
 
 /// The time allowed for the fleet to report the expected status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -110,7 +110,8 @@ impl DocRunner {
         let files = [("haproxy/haproxy.cfg", config.as_str())];
         for name in load_balancers {
             let (site, number) = (&runner.site, machine_number(name));
-            let machine = site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
+            let machine =
+                site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
             runner.open_shell(machine);
             match runner.join_token.is_empty() {
                 true => runner.run_command(name, "hafleet init --fleet shop"),
@@ -126,7 +127,9 @@ impl DocRunner {
 
     /// Boots the machine `name`, which has the hafleet package but belongs to no fleet.
     pub fn add_machine(&mut self, name: &str) -> Option<()> {
-        let machine = self.site.boot_with_agent_unit(machine_number(name), &self.environment)?;
+        let machine = self
+            .site
+            .boot_with_agent_unit(machine_number(name), &self.environment)?;
         self.open_shell(machine);
         Some(())
     }
@@ -170,7 +173,10 @@ impl DocRunner {
                 return output;
             }
         }
-        panic!("{} has no further command that starts with `{command}`", self.page)
+        panic!(
+            "{} has no further command that starts with `{command}`",
+            self.page
+        )
     }
 
     /// Executes the rest of the page.
@@ -190,18 +196,24 @@ impl DocRunner {
         let Step { line, host, action } = self.steps.pop_front()?;
         let location = format!("{}:{line}: on {host}", self.page);
         if !self.hosts.contains_key(&host) {
-            self.add_machine(&host).expect("systemd should boot on another machine");
+            self.add_machine(&host)
+                .expect("systemd should boot on another machine");
         }
         match action {
             Action::Write(path, text) => self.write_file(&host, &path, &text),
             Action::Append(path, text) => {
                 let existing = self.machine(&host).read(&path);
-                assert!(!existing.is_empty(), "{location}: {path} is empty or missing");
+                assert!(
+                    !existing.is_empty(),
+                    "{location}: {path} is empty or missing"
+                );
                 self.write_file(&host, &path, &format!("{existing}\n{text}"));
             }
             Action::See(expected) => {
                 let lines = self.unmatched_output.clone();
-                let index = lines.iter().position(|line| matches_pattern(line, &expected));
+                let index = lines
+                    .iter()
+                    .position(|line| matches_pattern(line, &expected));
                 let index = index.unwrap_or_else(|| {
                     panic!("{location}: `{expected}` is missing from the output or out of order:\n{lines:#?}")
                 });
@@ -256,7 +268,9 @@ impl DocRunner {
             is_token_prompt.then(|| token.clone())
         });
         if let LineResult::Exited(_, output) = &reply
-            && let Some(token) = output.lines().find(|line| line.starts_with("hafleet-join-"))
+            && let Some(token) = output
+                .lines()
+                .find(|line| line.starts_with("hafleet-join-"))
         {
             token.trim().clone_into(&mut self.join_token);
         }
@@ -303,7 +317,9 @@ impl DocRunner {
 fn expect_success(location: &str, command: &str, reply: LineResult) -> String {
     match reply {
         LineResult::Exited(0, output) => output,
-        LineResult::Exited(code, output) => panic!("{location}: `{command}` exited with {code}:\n{output}"),
+        LineResult::Exited(code, output) => {
+            panic!("{location}: `{command}` exited with {code}:\n{output}")
+        }
         LineResult::Incomplete => panic!("{location}: `{command}` is incomplete"),
     }
 }

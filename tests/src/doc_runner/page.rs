@@ -78,7 +78,9 @@ fn parse_block(language: &str, block: &[(usize, &str)]) -> Vec<Step> {
             true => Action::Append(path, text),
             false => Action::Write(path, text),
         };
-        let steps = hosts.iter().map(|host| step(*first_line, host, action.clone()));
+        let steps = hosts
+            .iter()
+            .map(|host| step(*first_line, host, action.clone()));
         return steps.collect();
     }
     if language != "sh" {
@@ -131,7 +133,8 @@ impl BlockHeader {
             hosts,
         };
         let is_path = |path: &String| path.contains(['.', '/']) && !path.contains(' ');
-        let is_valid = header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_host_name(host));
+        let is_valid =
+            header.path.iter().all(is_path) && header.hosts.iter().all(|host| is_host_name(host));
         is_valid.then_some(header)
     }
 }

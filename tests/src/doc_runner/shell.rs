@@ -71,7 +71,9 @@ impl Shell {
             while let Some(length) = stdout.as_mut().and_then(|pipe| pipe.read(&mut buffer).ok()) {
                 let chunk = buffer.get(..length).filter(|chunk| !chunk.is_empty());
                 let Some(chunk) = chunk else { return };
-                sink.lock().expect("mutex should not be poisoned").extend(chunk);
+                sink.lock()
+                    .expect("mutex should not be poisoned")
+                    .extend(chunk);
             }
         });
         let mut shell = Self {
@@ -102,10 +104,16 @@ impl Shell {
     fn send_line(&mut self, line: &str) {
         let input = self.process.stdin.as_mut().expect("stdin should be piped");
         let result = input.write_all(format!("{line}\n").as_bytes());
-        result.and_then(|()| input.flush()).expect("shell should accept input");
+        result
+            .and_then(|()| input.flush())
+            .expect("shell should accept input");
     }
 
-    fn wait_for_prompt(&mut self, description: &str, mut respond: impl FnMut(&str) -> Option<String>) -> LineResult {
+    fn wait_for_prompt(
+        &mut self,
+        description: &str,
+        mut respond: impl FnMut(&str) -> Option<String>,
+    ) -> LineResult {
         let mut responded_up_to = 0;
         wait_for(description, COMMAND_TIMEOUT, || {
             let output = self.output().get(self.consumed..).map(<[u8]>::to_vec);
@@ -115,7 +123,9 @@ impl Shell {
                 .strip_suffix(PROMPT_DELIMITER)
                 .and_then(|rest| rest.rsplit_once(PROMPT_DELIMITER))
             {
-                Some((text, code)) => LineResult::Exited(code.parse().unwrap_or(-1), visible_text(text)),
+                Some((text, code)) => {
+                    LineResult::Exited(code.parse().unwrap_or(-1), visible_text(text))
+                }
                 None if text.ends_with(CONTINUATION_PROMPT) => LineResult::Incomplete,
                 None => {
                     if output.len() > responded_up_to

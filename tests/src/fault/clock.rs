@@ -35,8 +35,13 @@ impl ClockSkew {
 
 impl fmt::Display for ClockSkew {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { node, offset_secs, .. } = self;
-        write!(f, "the clock of node {node} is shifted by {offset_secs:+} s")?;
+        let Self {
+            node, offset_secs, ..
+        } = self;
+        write!(
+            f,
+            "the clock of node {node} is shifted by {offset_secs:+} s"
+        )?;
         if self.restarts_agent {
             write!(f, " and its agent is restarted")?;
         }

@@ -9,8 +9,8 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::Fault;
 use crate::deadline::wait_for;
-use crate::fleet::FLEET_TIMEOUT;
 use crate::fault_runner::FaultRunner;
+use crate::fleet::FLEET_TIMEOUT;
 
 /// A way to corrupt the store's file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,8 @@ impl Fault for CorruptStore {
                 new_log()
             );
             // The agent recovers without a restart.
-            fs::rename(&store, store.with_extension("redb.damaged")).expect("corrupt store should be moved aside");
+            fs::rename(&store, store.with_extension("redb.damaged"))
+                .expect("corrupt store should be moved aside");
         }
     }
 
@@ -94,7 +95,10 @@ fn corrupt(store: &Path, corruption: Corruption) {
         Corruption::Truncated(percent) => {
             let file = OpenOptions::new().write(true).open(store);
             let file = file.expect("store file should be accessible");
-            let length = file.metadata().expect("store size should be available").len();
+            let length = file
+                .metadata()
+                .expect("store size should be available")
+                .len();
             file.set_len(length * u64::from(percent) / 100)
                 .expect("store should be truncated");
         }
@@ -108,7 +112,9 @@ fn corrupt(store: &Path, corruption: Corruption) {
             fs::write(store, bytes).expect("store file should be accessible");
         }
         Corruption::Overwritten => {
-            let length = fs::metadata(store).expect("store size should be available").len();
+            let length = fs::metadata(store)
+                .expect("store size should be available")
+                .len();
             let length = usize::try_from(length).expect("store size should fit in usize");
             fs::write(store, vec![b'?'; length]).expect("store file should be accessible");
         }

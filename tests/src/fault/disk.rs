@@ -7,8 +7,8 @@ use hafleet_api::v1::apply_status::State;
 use super::Fault;
 use crate::deadline::wait_for;
 use crate::disk;
-use crate::fleet::FLEET_TIMEOUT;
 use crate::fault_runner::FaultRunner;
+use crate::fleet::FLEET_TIMEOUT;
 
 /// Fills a node's disk.
 #[derive(Debug)]
@@ -123,7 +123,9 @@ impl Fault for BrokenDisk {
         let reason = wait_for("the node reports the disk failure", FLEET_TIMEOUT, || {
             let status = fleet.status_of(others[0])?;
             let broken_node = status.nodes.iter().find(|peer| peer.id == node.id());
-            let unfit = broken_node.map(|broken_node| broken_node.unfit.clone()).unwrap_or_default();
+            let unfit = broken_node
+                .map(|broken_node| broken_node.unfit.clone())
+                .unwrap_or_default();
             match unfit.is_empty() {
                 false => Ok(unfit),
                 true => Err(format!("{status:#?}")),
@@ -134,12 +136,18 @@ impl Fault for BrokenDisk {
             assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
         let leader = fleet.leader();
-        assert_ne!(leader, self.node, "a node with a failed disk should not lead");
+        assert_ne!(
+            leader, self.node,
+            "a node with a failed disk should not lead"
+        );
     }
 
     fn recover(&mut self, runner: &FaultRunner) {
         let (fleet, node) = (runner.fleet(), runner.fleet().node(self.node));
-        assert!(node.is_agent_running(), "the agent should survive the disk failure");
+        assert!(
+            node.is_agent_running(),
+            "the agent should survive the disk failure"
+        );
         disk::repair(&node.settings().data_dir());
         if self.restarts_agent {
             fleet.restart_agent(self.node);

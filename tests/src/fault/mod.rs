@@ -17,12 +17,14 @@ use std::time::Duration;
 use crate::fault_runner::FaultRunner;
 
 pub use clock::ClockSkew;
-pub use corruption::{Corruption, CorruptStore};
+pub use corruption::{CorruptStore, Corruption};
 pub use disk::{BrokenDisk, FullDisk, ReadOnlyDisk};
-pub use network::{NetworkDelay, FlappingLink, PacketLoss, OneWayPartition, Partition, Direction, delay_all_links};
+pub use network::{
+    Direction, FlappingLink, NetworkDelay, OneWayPartition, PacketLoss, Partition, delay_all_links,
+};
 pub use process::{
-    FdExhaustion, KilledAgents, KilledHaproxy, RestartedAgents, SuspendedAgent, SuspendedHaproxy,
-    DuplicateNode,
+    DuplicateNode, FdExhaustion, KilledAgents, KilledHaproxy, RestartedAgents, SuspendedAgent,
+    SuspendedHaproxy,
 };
 pub use random::random_fault;
 

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use super::{Fault, FaultDuration};
 use crate::deadline::repeat_for;
 use crate::delay::{DelayedLink, LinkConditions};
-use crate::fleet::Fleet;
 use crate::fault_runner::FaultRunner;
+use crate::fleet::Fleet;
 
 /// A duration that exceeds the failure detection time.
 const DETECTION_TIME: Duration = Duration::from_secs(9);
@@ -44,7 +44,11 @@ impl fmt::Display for Partition {
         } else {
             ""
         };
-        write!(f, "nodes {:?} are partitioned from the rest{forced}", self.isolated)
+        write!(
+            f,
+            "nodes {:?} are partitioned from the rest{forced}",
+            self.isolated
+        )
     }
 }
 
@@ -119,7 +123,9 @@ impl fmt::Display for OneWayPartition {
 impl Fault for OneWayPartition {
     fn inject(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
-        self.for_each_path(runner.fleet(), |from, to| network.partition_one_way(from, to));
+        self.for_each_path(runner.fleet(), |from, to| {
+            network.partition_one_way(from, to)
+        });
     }
 
     fn recover(&mut self, runner: &FaultRunner) {
@@ -145,7 +151,10 @@ impl FlappingLink {
 impl fmt::Display for FlappingLink {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, times } = self;
-        write!(f, "node {node} is partitioned {times} times for {FLAP_INTERVAL:?}")
+        write!(
+            f,
+            "node {node} is partitioned {times} times for {FLAP_INTERVAL:?}"
+        )
     }
 }
 
@@ -194,7 +203,8 @@ impl Fault for PacketLoss {
     fn inject(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
         for (first, second) in node_pairs(runner.fleet()) {
-            let [first, second] = [first, second].map(|number| runner.fleet().node(number).address());
+            let [first, second] =
+                [first, second].map(|number| runner.fleet().node(number).address());
             network.add_packet_loss(first, second, self.percent);
         }
     }

@@ -9,10 +9,10 @@ use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::{Fault, FaultDuration};
 use crate::deadline::wait_until;
+use crate::fault_runner::FaultRunner;
 use crate::fleet::FLEET_TIMEOUT;
 use crate::node::Node;
 use crate::process::Process;
-use crate::fault_runner::FaultRunner;
 
 /// Kills agents with SIGKILL, and restarts them on recovery.
 #[derive(Debug)]
@@ -205,7 +205,10 @@ pub struct FdExhaustion {
 
 impl FdExhaustion {
     pub fn new(node: usize) -> Self {
-        Self { node, original_limit: None }
+        Self {
+            node,
+            original_limit: None,
+        }
     }
 }
 
@@ -222,7 +225,8 @@ impl fmt::Display for FdExhaustion {
 impl Fault for FdExhaustion {
     fn inject(&mut self, runner: &FaultRunner) {
         let process = runner.fleet().node(self.node).agent_process();
-        let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).expect("agent's file descriptors should be listable");
+        let open = fs::read_dir(format!("/proc/{}/fd", process.pid))
+            .expect("agent's file descriptors should be listable");
         let original_limit = set_fd_limit(&process, open.count() as u64);
         self.original_limit = Some((process, original_limit));
     }
@@ -257,7 +261,10 @@ pub struct DuplicateNode {
 
 impl DuplicateNode {
     pub fn new(node: usize) -> Self {
-        Self { node, duplicate: None }
+        Self {
+            node,
+            duplicate: None,
+        }
     }
 }
 

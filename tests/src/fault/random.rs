@@ -6,9 +6,9 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng, RngExt as _};
 
 use super::{
-    BrokenDisk, Corruption, CorruptStore, NetworkDelay, Fault, FdExhaustion, FlappingLink, FullDisk,
-    KilledAgents, KilledHaproxy, PacketLoss, OneWayPartition, Partition, ReadOnlyDisk, RestartedAgents,
-    SuspendedAgent, SuspendedHaproxy, DuplicateNode, Direction, ClockSkew,
+    BrokenDisk, ClockSkew, CorruptStore, Corruption, Direction, DuplicateNode, Fault, FdExhaustion,
+    FlappingLink, FullDisk, KilledAgents, KilledHaproxy, NetworkDelay, OneWayPartition, PacketLoss,
+    Partition, ReadOnlyDisk, RestartedAgents, SuspendedAgent, SuspendedHaproxy,
 };
 
 const DAY_SECS: i64 = 86_400;
@@ -59,7 +59,16 @@ fn random_corruption(rng: &mut impl Rng) -> Corruption {
 }
 
 fn random_clock_skew(rng: &mut impl Rng, node: usize) -> ClockSkew {
-    let offsets = [-3_600, -1, 1, 60, 3_600, 30 * DAY_SECS, 800 * DAY_SECS, -2 * DAY_SECS];
+    let offsets = [
+        -3_600,
+        -1,
+        1,
+        60,
+        3_600,
+        30 * DAY_SECS,
+        800 * DAY_SECS,
+        -2 * DAY_SECS,
+    ];
     let offset = offsets.choose(rng).copied().unwrap_or(60);
     let fault = ClockSkew::new(node, offset);
     if rng.random() {

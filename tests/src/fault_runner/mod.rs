@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
-use crate::deadline::{poll_delay, wait_until, repeat_for};
+use crate::deadline::{poll_delay, repeat_for, wait_until};
 use crate::fault::{Fault, FaultDuration};
-use crate::fleet::{Fleet, FLEET_TIMEOUT, leadership};
+use crate::fleet::{FLEET_TIMEOUT, Fleet, leadership};
 use crate::load::{Load, LoadPlan};
 use crate::spec::MARKER_HEADER;
 
@@ -151,7 +151,9 @@ impl FaultRunner {
         thread::scope(|scope| {
             scope.spawn(|| {
                 while !is_stopped.load(Ordering::Relaxed) {
-                    let _ = self.writes.attempt(&self.fleet, &self.fleet.node_numbers(), &[]);
+                    let _ = self
+                        .writes
+                        .attempt(&self.fleet, &self.fleet.node_numbers(), &[]);
                     poll_delay();
                 }
             });
@@ -174,7 +176,10 @@ impl FaultRunner {
         let start = Instant::now();
         let mut reason = String::new();
         while start.elapsed() < FLEET_TIMEOUT {
-            let write = match self.writes.attempt(&self.fleet, &self.fleet.node_numbers(), &[]) {
+            let write = match self
+                .writes
+                .attempt(&self.fleet, &self.fleet.node_numbers(), &[])
+            {
                 Ok(write) => write,
                 Err(output) => {
                     reason = output.to_string();
@@ -204,7 +209,10 @@ impl FaultRunner {
                 .ok()
                 .and_then(|response| response.header(MARKER_HEADER));
             if marker != Some(&write.marker) {
-                return Some(format!("node {number}: got {response:?}; expected marker {}", write.marker));
+                return Some(format!(
+                    "node {number}: got {response:?}; expected marker {}",
+                    write.marker
+                ));
             }
         }
         let mut leaders = Vec::new();
@@ -229,7 +237,9 @@ impl FaultRunner {
             .nodes
             .iter()
             .find(|node| node.id == self.fleet.node(number).id());
-        let apply = local_node.and_then(|node| node.apply.clone()).unwrap_or_default();
+        let apply = local_node
+            .and_then(|node| node.apply.clone())
+            .unwrap_or_default();
         live == self.fleet.node_numbers().len()
             && apply.state() == State::Applied
             && apply.revision == revision
@@ -264,6 +274,10 @@ impl FaultRunner {
                 .into_iter()
                 .map(move |leftover| format!("node {number}: {leftover}"))
         };
-        self.fleet.node_numbers().into_iter().flat_map(node_leftovers).collect()
+        self.fleet
+            .node_numbers()
+            .into_iter()
+            .flat_map(node_leftovers)
+            .collect()
     }
 }

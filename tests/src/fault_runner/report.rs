@@ -39,7 +39,10 @@ impl FaultReport {
             .filter(must_not_fail)
             .filter(|number| self.traffic[number].failed() > 0)
             .map(|number| format!("requests to node {number}: {}", self.traffic[number]));
-        let lost = self.lost_writes.iter().map(|lost| format!("lost write: {lost}"));
+        let lost = self
+            .lost_writes
+            .iter()
+            .map(|lost| format!("lost write: {lost}"));
         let leftovers = self
             .leftovers
             .iter()
@@ -66,7 +69,12 @@ impl FaultReport {
 impl fmt::Display for FaultReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.settled {
-            Ok(elapsed) => write!(f, "{}: settled in {:.1} s", self.fault, elapsed.as_secs_f64())?,
+            Ok(elapsed) => write!(
+                f,
+                "{}: settled in {:.1} s",
+                self.fault,
+                elapsed.as_secs_f64()
+            )?,
             Err(_) => write!(f, "{}: NOT SETTLED", self.fault)?,
         }
         let WriteCounts {
@@ -90,7 +98,8 @@ pub(super) fn blocking_rules(namespace: &Namespace) -> Vec<String> {
     let rulesets = [namespace.output(&mut nft), namespace.output(&mut iptables)];
     let blocks_traffic = |line: &&str| {
         let mut tokens = line.split_whitespace();
-        tokens.any(|token| ["drop", "reject", "queue", "DROP", "REJECT", "NFQUEUE"].contains(&token))
+        tokens
+            .any(|token| ["drop", "reject", "queue", "DROP", "REJECT", "NFQUEUE"].contains(&token))
     };
     rulesets
         .iter()

@@ -84,7 +84,9 @@ impl WriteLog {
             return Err(Box::new(output));
         }
         let response: v1::WriteSpecResponse = output.json();
-        let info = response.revision.expect("write response should have a revision");
+        let info = response
+            .revision
+            .expect("write response should have a revision");
         let revision = info.revision;
         let write = AcknowledgedWrite { revision, marker };
         state.acknowledged.push(write.clone());

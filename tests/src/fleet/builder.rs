@@ -4,10 +4,10 @@ use std::net::Ipv4Addr;
 use std::process::Command;
 
 use super::{Fleet, OUTSIDE_ADDRESS};
-use crate::agent::{PORT, AgentSettings};
-use crate::ca::TestCa;
+use crate::agent::{AgentSettings, PORT};
 use crate::aws::MockAws;
 use crate::backend::BackendServer;
+use crate::ca::TestCa;
 use crate::clock;
 use crate::disk::Disk;
 use crate::host::{hafleet_binary, previous_hafleet};
@@ -128,7 +128,11 @@ impl FleetBuilder {
         };
         let disks = nodes.iter().filter_map(disk).collect();
         let backend = |port: u16| {
-            BackendServer::start(&outside, (OUTSIDE_ADDRESS, port).into(), &format!("backend {port}"))
+            BackendServer::start(
+                &outside,
+                (OUTSIDE_ADDRESS, port).into(),
+                &format!("backend {port}"),
+            )
         };
         let backends = [8001, 8002].map(backend).into();
         ca.issue_user("ada", "admin");

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 
-use super::{Fleet, OUTSIDE_ADDRESS, FLEET_TIMEOUT};
+use super::{FLEET_TIMEOUT, Fleet, OUTSIDE_ADDRESS};
 use crate::backend::BackendServer;
 use crate::deadline::wait_for;
 use crate::request::http_get_from;
@@ -31,7 +31,9 @@ impl Fleet {
     /// # Errors
     /// Returns the command's output if it fails.
     pub fn sources(&self, number: usize) -> Result<v1::ListSourcesResponse, String> {
-        let output = self.client_for(number).run(&["sources", "--output", "json"]);
+        let output = self
+            .client_for(number)
+            .run(&["sources", "--output", "json"]);
         match output.code {
             Some(0) => Ok(output.json()),
             _ => Err(output.to_string()),
@@ -71,13 +73,19 @@ impl Fleet {
     pub fn wait_routes_to_names(&self, numbers: &[usize], names: &[&str]) {
         for number in numbers {
             let expected: BTreeSet<_> = names.iter().map(|name| (*name).to_owned()).collect();
-            wait_for("the node routes to exactly these servers", FLEET_TIMEOUT, || {
-                let actual = self.responding_servers(*number, 2 * names.len())?;
-                match actual == expected {
-                    true => Ok(()),
-                    false => Err(format!("node {number}: got responses from {actual:?}; expected {expected:?}")),
-                }
-            });
+            wait_for(
+                "the node routes to exactly these servers",
+                FLEET_TIMEOUT,
+                || {
+                    let actual = self.responding_servers(*number, 2 * names.len())?;
+                    match actual == expected {
+                        true => Ok(()),
+                        false => Err(format!(
+                            "node {number}: got responses from {actual:?}; expected {expected:?}"
+                        )),
+                    }
+                },
+            );
         }
     }
 
@@ -88,11 +96,14 @@ impl Fleet {
         let expected: BTreeSet<_> = servers.iter().map(server_name).collect();
         let mut actual = Ok(BTreeSet::new());
         for _ in 0..20 {
-            actual = self.responding_servers(number, 2 * servers.len()).map(|sample| {
-                let earlier = actual.unwrap_or_default();
-                earlier.into_iter().chain(sample).collect()
-            });
-            if !matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected) {
+            actual = self
+                .responding_servers(number, 2 * servers.len())
+                .map(|sample| {
+                    let earlier = actual.unwrap_or_default();
+                    earlier.into_iter().chain(sample).collect()
+                });
+            if !matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected)
+            {
                 break;
             }
         }

@@ -50,12 +50,14 @@ impl Fleet {
     /// without closing its connections.
     pub fn isolate(&self, number: usize) {
         self.partition(number);
-        self.network.partition(self.node(number).address(), OUTSIDE_ADDRESS);
+        self.network
+            .partition(self.node(number).address(), OUTSIDE_ADDRESS);
     }
 
     /// Undoes [`Fleet::isolate`].
     pub fn reconnect(&self, number: usize) {
-        self.network.heal(self.node(number).address(), OUTSIDE_ADDRESS);
+        self.network
+            .heal(self.node(number).address(), OUTSIDE_ADDRESS);
         self.heal(number);
     }
 

@@ -3,8 +3,8 @@
 //! Nodes are numbered from 1. Node `i` has the ID `n<i>` and the address `10.77.0.<10 + i>`.
 
 mod builder;
-mod faults;
 mod discovery;
+mod faults;
 mod rate_limit;
 mod state;
 
@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 
-use crate::ca::TestCa;
 use crate::backend::BackendServer;
+use crate::ca::TestCa;
 use crate::client::{CliClient, CommandOutput};
 use crate::disk::Disk;
 use crate::namespace::Namespace;
@@ -169,14 +169,21 @@ pub fn committed_revision(output: &CommandOutput) -> String {
     let output = output.clone().expect_code(0);
     let response: v1::WriteSpecResponse = output.json();
     assert!(response.committed, "{output}");
-    response.revision.expect("write response should have a revision").revision
+    response
+        .revision
+        .expect("write response should have a revision")
+        .revision
 }
 
 impl Drop for Fleet {
     fn drop(&mut self) {
         if std::thread::panicking() {
             for node in &self.nodes {
-                eprintln!("--- end of the log of {}:\n{}", node.id(), node.log_tail(40));
+                eprintln!(
+                    "--- end of the log of {}:\n{}",
+                    node.id(),
+                    node.log_tail(40)
+                );
             }
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hafleet_api::v1::{self, apply_status::State, node_status::Liveness};
 
-use super::{Fleet, FLEET_TIMEOUT};
+use super::{FLEET_TIMEOUT, Fleet};
 use crate::deadline::wait_for;
 use crate::request::{HttpResponse, RequestError, http_get_from};
 use crate::spec::MARKER_HEADER;
@@ -79,9 +79,9 @@ impl Fleet {
                     .count()
             };
             let leader = leadership(&statuses[0]);
-            let is_formed = statuses
-                .iter()
-                .all(|status| live_count(status) == self.nodes.len() && leadership(status) == leader);
+            let is_formed = statuses.iter().all(|status| {
+                live_count(status) == self.nodes.len() && leadership(status) == leader
+            });
             (is_formed && !leader.0.is_empty())
                 .then_some(())
                 .ok_or_else(|| format!("{statuses:#?}"))
@@ -109,19 +109,25 @@ impl Fleet {
         number: usize,
         condition: impl Fn(&v1::ApplyStatus) -> bool,
     ) -> v1::ApplyStatus {
-        wait_for("the node reports the expected apply status", FLEET_TIMEOUT, || {
-            let status = self.status_of(number)?;
-            let local_node = status
-                .nodes
-                .iter()
-                .find(|node| node.id == self.node(number).id());
-            let apply = local_node.and_then(|node| node.apply.clone()).unwrap_or_default();
-            if condition(&apply) {
-                Ok(apply)
-            } else {
-                Err(format!("{status:#?}"))
-            }
-        })
+        wait_for(
+            "the node reports the expected apply status",
+            FLEET_TIMEOUT,
+            || {
+                let status = self.status_of(number)?;
+                let local_node = status
+                    .nodes
+                    .iter()
+                    .find(|node| node.id == self.node(number).id());
+                let apply = local_node
+                    .and_then(|node| node.apply.clone())
+                    .unwrap_or_default();
+                if condition(&apply) {
+                    Ok(apply)
+                } else {
+                    Err(format!("{status:#?}"))
+                }
+            },
+        )
     }
 
     /// Sends `GET /` to the HAProxy of node `number`.

@@ -26,7 +26,12 @@ fn help(program: &Path, path: &[String]) -> String {
 
 /// Adds the lines of the command at `path` and its subcommands. Only the top-level help lists `global_options`, and
 /// each subcommand gets a single line with all of them.
-fn walk(program: &Path, path: &[String], global_options: &[HelpOption], lines: &mut BTreeSet<String>) {
+fn walk(
+    program: &Path,
+    path: &[String],
+    global_options: &[HelpOption],
+    lines: &mut BTreeSet<String>,
+) {
     let help = help(program, path);
     let mut local_options = parse_options(&help);
     local_options.retain(|option| path.is_empty() || !global_options.contains(option));
@@ -34,7 +39,8 @@ fn walk(program: &Path, path: &[String], global_options: &[HelpOption], lines: &
     let global_arguments = global_options.iter().filter(|_| !path.is_empty());
     let global_arguments = global_arguments.filter_map(|option| option.spellings().pop());
     let global_arguments = global_arguments.collect::<Vec<_>>().join(" ");
-    for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty())) {
+    for spelling in local_options.chain(Some(global_arguments).filter(|joined| !joined.is_empty()))
+    {
         let arguments = path.iter().map(String::as_str);
         let arguments: Vec<_> = arguments.chain([spelling.as_str(), "--help"]).collect();
         lines.insert(arguments.join(" "));

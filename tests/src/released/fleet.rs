@@ -67,7 +67,11 @@ impl RestoredFleet {
             .arg(&fleet_dir)
             .status();
         assert!(status.expect("tar should start").success(), "{release:?}");
-        replace_in_files(&fleet_dir, DIR_PLACEHOLDER, &fleet_dir.display().to_string());
+        replace_in_files(
+            &fleet_dir,
+            DIR_PLACEHOLDER,
+            &fleet_dir.display().to_string(),
+        );
         let clock_file = scratch.path().join("clock");
         let offset_secs = now.as_second() - Timestamp::now().as_second();
         let mut fleet = Self {
@@ -123,7 +127,8 @@ impl RestoredFleet {
                 (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
             };
             let has_leader = |leadership: v1::Leadership| !leadership.leader.is_empty();
-            let is_ready = status.nodes.iter().filter(|node| is_serving(node)).count() == NODES.len()
+            let is_ready = status.nodes.iter().filter(|node| is_serving(node)).count()
+                == NODES.len()
                 && status.leadership.clone().is_some_and(has_leader);
             is_ready
                 .then_some(())
@@ -167,7 +172,9 @@ impl RestoredFleet {
     /// is replaced with the fleet's directory.
     pub fn record_command(&self, command: &[String]) -> RecordedCommand {
         let directory = self.directory().display().to_string();
-        let arguments = command.iter().map(|argument| argument.replace(DIR_PLACEHOLDER, &directory));
+        let arguments = command
+            .iter()
+            .map(|argument| argument.replace(DIR_PLACEHOLDER, &directory));
         let arguments: Vec<_> = arguments.collect();
         let arguments = arguments.iter().map(String::as_str);
         let output = self.run(&arguments.chain(["--output", "json"]).collect::<Vec<_>>());
@@ -177,7 +184,9 @@ impl RestoredFleet {
         };
         RecordedCommand {
             command: command.to_vec(),
-            exit_status: output.code.expect("command should not be killed by a signal"),
+            exit_status: output
+                .code
+                .expect("command should not be killed by a signal"),
             answer: serde_json::from_str(json)
                 .unwrap_or_else(|error| panic!("{error} in {output}")),
         }
@@ -206,7 +215,10 @@ impl RestoredFleet {
         }
         curl.arg(format!("{LB_AGENT_URL}{path}"));
         let output = self.client().run_command(curl).expect_code(0);
-        let (response, status) = output.stdout.rsplit_once('\n').expect("curl should print the status code");
+        let (response, status) = output
+            .stdout
+            .rsplit_once('\n')
+            .expect("curl should print the status code");
         RecordedExchange {
             status: status.parse().expect("curl should print the status code"),
             answer: serde_json::from_str(response).expect("response should be JSON"),
@@ -237,7 +249,10 @@ pub fn add_vip_subnet(namespace: &Namespace) {
 
 /// Replaces `from` with `to` in all text files below `directory`.
 pub fn replace_in_files(directory: &Path, from: &str, to: &str) {
-    for entry in fs::read_dir(directory).expect("directory should be accessible").flatten() {
+    for entry in fs::read_dir(directory)
+        .expect("directory should be accessible")
+        .flatten()
+    {
         let path = entry.path();
         if path.is_dir() {
             replace_in_files(&path, from, to);

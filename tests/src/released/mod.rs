@@ -6,10 +6,10 @@
 //! - [`protocol`]: the protobuf messages, fields and RPCs.
 //! - [`schema`]: the properties of the spec.
 
-pub mod responses;
 pub mod command_line;
 pub mod fleet;
 pub mod protocol;
+pub mod responses;
 pub mod schema;
 
 use std::collections::BTreeSet;
@@ -39,7 +39,10 @@ impl Release {
         let directories = entries.flatten().map(|entry| entry.path());
         let mut directories: Vec<_> = directories.filter(|path| path.is_dir()).collect();
         directories.sort();
-        assert!(!directories.is_empty(), "tests/released contains no releases");
+        assert!(
+            !directories.is_empty(),
+            "tests/released contains no releases"
+        );
         directories
             .into_iter()
             .map(|directory| Self { directory })
@@ -96,13 +99,17 @@ impl Release {
         let stored: Value = self.json("stored.json");
         let mut write_times = Vec::new();
         collect_write_times(&stored, &mut write_times);
-        write_times.into_iter().max().expect("stored.json should contain a write time")
+        write_times
+            .into_iter()
+            .max()
+            .expect("stored.json should contain a write time")
     }
 
     /// Writes `lines` to `file`.
     pub fn write_lines(&self, file: &str, lines: &BTreeSet<String>) {
         let lines: Vec<_> = lines.iter().map(String::as_str).collect();
-        fs::write(self.path(file), lines.join("\n") + "\n").expect("release file should be writable");
+        fs::write(self.path(file), lines.join("\n") + "\n")
+            .expect("release file should be writable");
     }
 
     /// Writes `value` to `file` as pretty-printed JSON.
@@ -117,10 +124,17 @@ fn collect_write_times(value: &Value, times: &mut Vec<Timestamp>) {
     match value {
         Value::Object(object) => {
             let time = object.get("written_at").and_then(Value::as_str);
-            times.extend(time.map(|time| time.parse::<Timestamp>().expect("timestamp should be valid")));
-            object.values().for_each(|child| collect_write_times(child, times));
+            times.extend(time.map(|time| {
+                time.parse::<Timestamp>()
+                    .expect("timestamp should be valid")
+            }));
+            object
+                .values()
+                .for_each(|child| collect_write_times(child, times));
         }
-        Value::Array(items) => items.iter().for_each(|child| collect_write_times(child, times)),
+        Value::Array(items) => items
+            .iter()
+            .for_each(|child| collect_write_times(child, times)),
         _ => {}
     }
 }

@@ -18,7 +18,8 @@ pub fn protocol_lines() -> BTreeSet<String> {
     let mut files = Vec::new();
     find_proto_files(&root, &mut files);
     let compiled = protox::compile(files, [&root]).expect("proto files should compile");
-    let pool = DescriptorPool::from_file_descriptor_set(compiled).expect("descriptor set should be complete");
+    let pool = DescriptorPool::from_file_descriptor_set(compiled)
+        .expect("descriptor set should be complete");
     let is_hafleet_package = |package: &str| package.starts_with("hafleet.");
     let messages = pool.all_messages();
     let messages = messages.filter(|message| is_hafleet_package(message.package_name()));
@@ -51,7 +52,10 @@ fn message_lines(message: &MessageDescriptor) -> Vec<String> {
     let name = message.full_name();
     let field = |field: FieldDescriptor| {
         let (number, field_name) = (field.number(), field.name());
-        format!("message {name}: {number} {field_name} {}", field_type(&field))
+        format!(
+            "message {name}: {number} {field_name} {}",
+            field_type(&field)
+        )
     };
     let fields = message.fields().map(field);
     fields.chain([format!("message {name}")]).collect()

@@ -131,9 +131,15 @@ mod tests {
         let released = json!([{"revision": "1.2"}, {"revision": "1.1"}]);
         let current = json!([{"revision": "2.1"}, {"revision": "1.2"}, {"revision": "1.1"}]);
         let none = Vec::<String>::new();
-        assert_eq!(incompatibilities(&current, &released, MatchMode::Values), none);
+        assert_eq!(
+            incompatibilities(&current, &released, MatchMode::Values),
+            none
+        );
         let incomplete = json!([{"revision": "2.1"}, {"revision": "1.2"}]);
-        assert_ne!(incompatibilities(&incomplete, &released, MatchMode::Values), none);
+        assert_ne!(
+            incompatibilities(&incomplete, &released, MatchMode::Values),
+            none
+        );
     }
 
     #[test]
@@ -145,7 +151,10 @@ mod tests {
             ".nodes[0].id is missing",
             ".by is 7, but was \"ada\"",
         ];
-        assert_eq!(incompatibilities(&current, &released, MatchMode::Types), expected);
+        assert_eq!(
+            incompatibilities(&current, &released, MatchMode::Types),
+            expected
+        );
         let values = incompatibilities(&current, &released, MatchMode::Values);
         assert!(
             values.contains(&".at is 6, but was 5".to_owned()),

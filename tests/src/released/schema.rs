@@ -25,9 +25,13 @@ pub fn schema_lines(schema: &Value) -> BTreeSet<String> {
 
 /// Returns the lines of `released` that `current` no longer accepts, and new requirements that would reject a
 /// previously valid spec.
-pub fn breaking_changes<'a>(released: &'a BTreeSet<String>, current: &'a BTreeSet<String>) -> Vec<&'a String> {
-    let (required, accepted): (BTreeSet<_>, BTreeSet<_>) =
-        released.iter().partition(|line| line.ends_with(REQUIRED_SUFFIX));
+pub fn breaking_changes<'a>(
+    released: &'a BTreeSet<String>,
+    current: &'a BTreeSet<String>,
+) -> Vec<&'a String> {
+    let (required, accepted): (BTreeSet<_>, BTreeSet<_>) = released
+        .iter()
+        .partition(|line| line.ends_with(REQUIRED_SUFFIX));
     let is_accepted = |line: &String| {
         // Accepting any string covers a specific string that was accepted before.
         let any_string = line
@@ -161,7 +165,8 @@ mod tests {
             current["properties"]["machines"] = servers;
         };
         assert!(breaks(renamed).contains(&".servers: array".to_owned()));
-        let newly_required = |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
+        let newly_required =
+            |current: &mut Value| current["$defs"]["Server"]["required"] = json!(["port"]);
         assert_eq!(breaks(newly_required), [".servers[].port is required"]);
         let narrowed = |current: &mut Value| {
             current["$defs"]["Server"]["properties"]["mode"]["oneOf"] = json!([{"const": "tcp"}]);

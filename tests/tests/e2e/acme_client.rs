@@ -3,13 +3,17 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 
-use hafleet_acme::{AcmeError, CaClient, AcmeErrorKind, ChallengeRecord, OrderHooks, OrderRequest, new_account};
+use hafleet_acme::{
+    AcmeError, AcmeErrorKind, CaClient, ChallengeRecord, OrderHooks, OrderRequest, new_account,
+};
 use hafleet_identity::{Bundle, ExternalTrust};
 use hafleet_model::secrets::{AccountBinding, Confidential};
 use hafleet_model::spec::{CertificateKey, Challenge};
 use hafleet_tests::Namespace;
+use hafleet_tests::failing_acme::{
+    FailingAcmeCa, RATE_LIMIT_DETAIL, RETRY_AFTER_SECS, UNPAUSE_URL,
+};
 use hafleet_tests::pebble::{EAB_CREDENTIALS, Pebble};
-use hafleet_tests::failing_acme::{RETRY_AFTER_SECS, RATE_LIMIT_DETAIL, FailingAcmeCa, UNPAUSE_URL};
 use hafleet_tests::scratch::ScratchDir;
 use jiff::Timestamp;
 
@@ -39,7 +43,11 @@ fn serve_http_challenges(listener: &TcpListener, thumbprint: &str) {
         let token = request_line.split(['/', ' ']).nth(4).unwrap_or_default();
         let key_authorization = format!("{token}.{thumbprint}");
         let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length";
-        let _ = write!(stream, "{head}: {}\r\n\r\n{key_authorization}", key_authorization.len());
+        let _ = write!(
+            stream,
+            "{head}: {}\r\n\r\n{key_authorization}",
+            key_authorization.len()
+        );
     }
 }
 
@@ -79,7 +87,10 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
         });
         let ca = CaClient::connect(&directory, &trust, &account, None).await;
         let ca = ca.unwrap();
-        let first = ca.obtain(&order_for("127.0.0.1"), &NoopHooks).await.unwrap();
+        let first = ca
+            .obtain(&order_for("127.0.0.1"), &NoopHooks)
+            .await
+            .unwrap();
         let bundle = Bundle::read([first.expose()]).unwrap();
         assert_eq!(bundle.leaf().names, ["127.0.0.1"]);
         let (window, _) = ca.renewal_window(first.expose()).await.unwrap().unwrap();
@@ -98,12 +109,17 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
         assert!(error.message.contains("127.0.0.2"), "{error}");
 
         // The second iteration simulates a leader that died before it recorded that the CA has the new key.
-        account.registrations.get_mut(&directory).unwrap().account = Some(ca.account_url().to_owned());
+        account.registrations.get_mut(&directory).unwrap().account =
+            Some(ca.account_url().to_owned());
         account.rotate_key(new_account().unwrap());
         for _ in 0..2 {
             let reopened = CaClient::connect(&directory, &trust, &account, None).await;
             let reopened = reopened.unwrap();
-            assert_eq!(reopened.account_url(), ca.account_url(), "the account is unchanged");
+            assert_eq!(
+                reopened.account_url(),
+                ca.account_url(),
+                "the account is unchanged"
+            );
             reopened.revoke(first.expose()).await.unwrap();
         }
         let with_old_key = ca.revoke(first.expose()).await;
@@ -132,7 +148,12 @@ fn ca_failures_are_classified_with_their_retry_time() {
     let scenario = async {
         let cases = [
             ("busy", AcmeErrorKind::Unreachable, "503", true),
-            ("page", AcmeErrorKind::Unreachable, "no issuer's directory", false),
+            (
+                "page",
+                AcmeErrorKind::Unreachable,
+                "no issuer's directory",
+                false,
+            ),
             ("limited", AcmeErrorKind::Rejected, RATE_LIMIT_DETAIL, true),
         ];
         for (directory, kind, message, has_retry_after) in cases {
@@ -142,9 +163,13 @@ fn ca_failures_are_classified_with_their_retry_time() {
             let remaining = error
                 .retry_after
                 .map(|at| at.duration_since(Timestamp::now()));
-            let is_expected_delay =
-                remaining.is_some_and(|remaining| (RETRY_AFTER_SECS - 60..=RETRY_AFTER_SECS).contains(&remaining.as_secs()));
-            assert_eq!(is_expected_delay, has_retry_after, "{directory}: {remaining:?}");
+            let is_expected_delay = remaining.is_some_and(|remaining| {
+                (RETRY_AFTER_SECS - 60..=RETRY_AFTER_SECS).contains(&remaining.as_secs())
+            });
+            assert_eq!(
+                is_expected_delay, has_retry_after,
+                "{directory}: {remaining:?}"
+            );
         }
         let paused = order_error("paused").await;
         assert_eq!(paused.link.as_deref(), Some(UNPAUSE_URL), "{paused}");

@@ -6,10 +6,10 @@ use std::process::Command;
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::certificate::{TestCertificate, served_pem_from_issuer};
+use hafleet_tests::failing_acme::{CAA_IDENTITY, FailingAcmeCa, RATE_LIMIT_DETAIL};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::knot::{Knot, TSIG_SECRET};
 use hafleet_tests::pebble::{self, Pebble};
-use hafleet_tests::failing_acme::{CAA_IDENTITY, RATE_LIMIT_DETAIL, FailingAcmeCa};
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
@@ -40,16 +40,22 @@ fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
 
 /// Waits until all nodes present the same certificate from the ACME CA, other than `previous`, and returns it.
 fn wait_until_issued(fleet: &Fleet, previous: &str) -> String {
-    wait_for("all nodes present the new certificate", FLEET_TIMEOUT, || {
-        let presented = fleet.node_numbers().into_iter().map(|number| {
-            let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
-            served_pem_from_issuer(&fleet.client(), fleet.outside(), address, "Pebble")
-        });
-        let presented: Option<Vec<_>> = presented.collect();
-        let presented = presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
-        let new = presented.and_then(|presented| presented.into_iter().find(|pem| pem != previous));
-        new.ok_or_else(|| format!("{:?}", list(fleet)))
-    })
+    wait_for(
+        "all nodes present the new certificate",
+        FLEET_TIMEOUT,
+        || {
+            let presented = fleet.node_numbers().into_iter().map(|number| {
+                let address: SocketAddr = (fleet.node(number).address(), TLS_PORT).into();
+                served_pem_from_issuer(&fleet.client(), fleet.outside(), address, "Pebble")
+            });
+            let presented: Option<Vec<_>> = presented.collect();
+            let presented =
+                presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
+            let new =
+                presented.and_then(|presented| presented.into_iter().find(|pem| pem != previous));
+            new.ok_or_else(|| format!("{:?}", list(fleet)))
+        },
+    )
 }
 
 #[test]
@@ -102,8 +108,15 @@ fn assert_no_key_leaks(fleet: &Fleet) {
             .filter(|line| !line.contains("---") && *line != "--");
         lines.map(str::to_owned).collect::<Vec<_>>()
     };
-    let keys: Vec<_> = fleet.node_numbers().into_iter().flat_map(key_lines).collect();
-    assert!(keys.len() >= 3, "each node should have the certificate's key: {keys:?}");
+    let keys: Vec<_> = fleet
+        .node_numbers()
+        .into_iter()
+        .flat_map(key_lines)
+        .collect();
+    assert!(
+        keys.len() >= 3,
+        "each node should have the certificate's key: {keys:?}"
+    );
     let logs = fleet.node_numbers().into_iter();
     let logs = logs.map(|number| fleet.node(number).log_tail(usize::MAX));
     let commands: [&[&str]; 4] = [
@@ -117,7 +130,10 @@ fn assert_no_key_leaks(fleet: &Fleet) {
         fleet.client().run(&args).expect_code(0).stdout
     });
     for text in logs.chain(outputs) {
-        assert!(!keys.iter().any(|key_lines| text.contains(key_lines)), "{text}");
+        assert!(
+            !keys.iter().any(|key_lines| text.contains(key_lines)),
+            "{text}"
+        );
     }
 }
 
@@ -169,16 +185,26 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
         (vec!["shop".to_owned()], vec!["own".to_owned()])
     );
     wait_until_issued(&fleet, &first);
-    wait_for("key rollover and revocation complete", FLEET_TIMEOUT, || {
-        let (new_thumbprint, after) = issuers();
-        let listed = list(&fleet);
-        let is_done = new_thumbprint != thumbprint && after == before && listed.orders[0].unrevoked.is_empty();
-        is_done
-            .then_some(())
-            .ok_or_else(|| format!("{after:?}, {listed:?}"))
-    });
-    let request_counts = ["/revoke-cert", "/rollover-account-key"].map(|path| pebble.count_log_lines(path));
-    assert!(request_counts.iter().all(|count| *count > 0), "{request_counts:?}");
+    wait_for(
+        "key rollover and revocation complete",
+        FLEET_TIMEOUT,
+        || {
+            let (new_thumbprint, after) = issuers();
+            let listed = list(&fleet);
+            let is_done = new_thumbprint != thumbprint
+                && after == before
+                && listed.orders[0].unrevoked.is_empty();
+            is_done
+                .then_some(())
+                .ok_or_else(|| format!("{after:?}, {listed:?}"))
+        },
+    );
+    let request_counts =
+        ["/revoke-cert", "/rollover-account-key"].map(|path| pebble.count_log_lines(path));
+    assert!(
+        request_counts.iter().all(|count| *count > 0),
+        "{request_counts:?}"
+    );
 }
 
 #[test]
@@ -279,19 +305,27 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
 
     knot.set_records("@", &[&format!("CAA 0 issue \"{}\"", pebble::CAA_IDENTITY)]);
     fleet.apply(1, &spec(&[&limited, &pebble.issuers_entry()]));
-    wait_for("the next ACME CA issues the certificate", FLEET_TIMEOUT, || {
-        let listed = list(&fleet);
-        let certificate_info = listed
-            .certificates
-            .first()
-            .and_then(|info| info.certificate.as_ref());
-        let issuer = certificate_info.map_or("", |certificate| certificate.issuer.as_str());
-        issuer
-            .contains("Pebble")
-            .then_some(())
-            .ok_or_else(|| format!("{listed:?}"))
-    });
-    assert_eq!(orders(), [1, 1], "the rate-limited CA must get no further orders");
+    wait_for(
+        "the next ACME CA issues the certificate",
+        FLEET_TIMEOUT,
+        || {
+            let listed = list(&fleet);
+            let certificate_info = listed
+                .certificates
+                .first()
+                .and_then(|info| info.certificate.as_ref());
+            let issuer = certificate_info.map_or("", |certificate| certificate.issuer.as_str());
+            issuer
+                .contains("Pebble")
+                .then_some(())
+                .ok_or_else(|| format!("{listed:?}"))
+        },
+    );
+    assert_eq!(
+        orders(),
+        [1, 1],
+        "the rate-limited CA must get no further orders"
+    );
 }
 
 /// The stage of an order at which the leader is killed.
@@ -316,7 +350,11 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
     for number in fleet.node_numbers() {
         let secret = fleet.scratch().file("key", TSIG_SECRET);
         let key = format!("[dns_keys.fleet]\nsecret_file = {secret:?}");
-        fleet.node_mut(number).settings_mut().extra_sections.push(key);
+        fleet
+            .node_mut(number)
+            .settings_mut()
+            .extra_sections
+            .push(key);
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
@@ -341,7 +379,12 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
         pebble.issuers_entry()
     );
     let stages: &[Stage] = match is_long_run() {
-        true => &[Stage::ChallengePublished, Stage::Ordered, Stage::Issued, Stage::Stored],
+        true => &[
+            Stage::ChallengePublished,
+            Stage::Ordered,
+            Stage::Issued,
+            Stage::Stored,
+        ],
         false => &[Stage::ChallengePublished],
     };
     let (mut previous_sha256, mut issued_before) = (String::new(), 0);
@@ -363,15 +406,22 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
                 fleet.client().run(&renew).expect_code(0);
             }
         }
-        wait_until("the order reaches the stage", FLEET_TIMEOUT, || match stage {
-            Stage::Ordered => count_logged(messages[0]) > ordered,
-            Stage::ChallengePublished => !knot.txt_records().is_empty(),
-            Stage::Issued => pebble.count_log_lines("Issued certificate") > issued_before,
-            Stage::Stored => count_logged(messages[1]) > stored,
-        });
+        wait_until(
+            "the order reaches the stage",
+            FLEET_TIMEOUT,
+            || match stage {
+                Stage::Ordered => count_logged(messages[0]) > ordered,
+                Stage::ChallengePublished => !knot.txt_records().is_empty(),
+                Stage::Issued => pebble.count_log_lines("Issued certificate") > issued_before,
+                Stage::Stored => count_logged(messages[1]) > stored,
+            },
+        );
         fleet.kill_agent(leader);
         if *stage == Stage::ChallengePublished {
-            assert!(!knot.txt_records().is_empty(), "the leader should have died before removing the records");
+            assert!(
+                !knot.txt_records().is_empty(),
+                "the leader should have died before removing the records"
+            );
         }
         previous_sha256 = wait_for("the next leader completes the order", FLEET_TIMEOUT, || {
             let client = fleet.client_for(leader % 3 + 1);
@@ -383,7 +433,8 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
             let listed: v1::ListCertificatesResponse = listed.json();
             let certificate = listed.certificates.first();
             let certificate = certificate.and_then(|info| info.certificate.as_ref());
-            let sha256 = certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
+            let sha256 =
+                certificate.map_or_else(String::new, |certificate| certificate.sha256.clone());
             let is_revoked = listed
                 .orders
                 .first()

@@ -61,7 +61,8 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     issue(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
     issue(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
     issue(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
-    let token = |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
+    let token =
+        |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &token(&bob), "n8").expect_code(0);
     let (unused, on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
     let ada_token = token(&ada);

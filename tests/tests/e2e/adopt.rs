@@ -6,8 +6,8 @@ use std::fs;
 use std::time::Duration;
 
 use hafleet_tests::certificate::TestCertificate;
-use hafleet_tests::site::{AgentUnit, SiteMachine, Site, Distribution};
 use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::site::{AgentUnit, Distribution, Site, SiteMachine};
 use hafleet_tests::{host, wait_for, wait_until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,7 +41,9 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         .replace("frontend web", "frontend \"web\"")
         .replace("backend site", "backend \"site\"");
     let text = DEBIAN_GLOBAL.to_owned() + &sections;
-    let Some(machine) = site.boot_with_haproxy(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &text)]) else {
+    let Some(machine) =
+        site.boot_with_haproxy(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &text)])
+    else {
         return;
     };
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
@@ -68,7 +70,9 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     ]);
     machine.systemd.write(CONFIG, &text);
     let before = machine.haproxy_pid(SOCKET);
-    machine.systemd.systemctl_checked(&["reload", "haproxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["reload", "haproxy.service"]);
     wait_until("HAProxy has reloaded the file", TIMEOUT, || {
         machine.haproxy_pid(SOCKET) != before
     });
@@ -135,7 +139,9 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     merged.expect_output(&["their spec now", "None was reloaded"]);
     assert_eq!(machine.haproxy_pid(SOCKET), process);
     let ready = machine.hafleet(&["server", "ready", "site/site1"]);
-    ready.expect_code(0).expect_output(&["is back in service already"]);
+    ready
+        .expect_code(0)
+        .expect_output(&["is back in service already"]);
 
     let load = site.start_load(&[&machine], 300);
     let undone = machine
@@ -174,14 +180,16 @@ fn red_hat_config_files_are_merged_under_load() {
     let sections = sections.replace("\tbind :80\n", tls);
     let main = format!("{global}{defaults}");
     let scratch = ScratchDir::new();
-    let certificate = TestCertificate::generate(scratch.directory("tls"), "shop.example", "ec:prime256v1");
+    let certificate =
+        TestCertificate::generate(scratch.directory("tls"), "shop.example", "ec:prime256v1");
     let files = [
         ("haproxy/haproxy.cfg", main.as_str()),
         ("haproxy/conf.d/shop.cfg", &sections),
         ("haproxy/shop.pem", &certificate.pem()),
         ("sysconfig/haproxy", "SITE_PORT=8001\n"),
     ];
-    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::RedHat, &files) else {
+    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::RedHat, &files)
+    else {
         return;
     };
     // Some files are not owned by root. The agent needs the capabilities to read them and to preserve their ownership.
@@ -235,7 +243,9 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
                UnsetEnvironment=HAFLEET_AGENT_HAPROXY__RUNTIME_DIR HAFLEET_AGENT_HAPROXY__SECRETS_DIR\n";
     let restart = || {
         machine.systemd.systemctl_checked(&["daemon-reload"]);
-        machine.systemd.systemctl_checked(&["restart", "hafleet.service"]);
+        machine
+            .systemd
+            .systemctl_checked(&["restart", "hafleet.service"]);
         wait_for("the agent has restarted", TIMEOUT, || {
             let status = machine.hafleet(&["status"]);
             match status.code == Some(0) && status.text.contains(" up 2.") {
@@ -302,7 +312,9 @@ fn containerized_haproxy_is_adopted_under_load() {
     };
     let ports = "net.ipv4.ip_unprivileged_port_start=0";
     machine.run("sysctl", &["-w", ports]).expect_code(0);
-    machine.systemd.systemctl_checked(&["start", "proxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["start", "proxy.service"]);
     site.wait_served(&machine);
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 
@@ -324,7 +336,9 @@ fn containerized_haproxy_is_adopted_under_load() {
     load.stop_expecting_no_errors();
 
     // The agent finds HAProxy again after the container runtime restarts it.
-    machine.systemd.systemctl_checked(&["restart", "proxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["restart", "proxy.service"]);
     site.wait_served(&machine);
     wait_for("the agent finds the new HAProxy", TIMEOUT, || {
         let servers = machine.hafleet(&["servers"]);

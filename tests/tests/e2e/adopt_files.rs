@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use hafleet_tests::site::{SiteMachine, Site, Distribution};
+use hafleet_tests::site::{Distribution, Site, SiteMachine};
 use hafleet_tests::wait_for;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,7 +47,9 @@ fn referenced_files_are_adopted_with_the_config() {
             ("haproxy/secret.lst", "192.0.2.67\n"),
             ("haproxy/who.map", map),
         ];
-        let Some(machine) = site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files) else {
+        let Some(machine) =
+            site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)
+        else {
             return;
         };
         machine.run("chmod", &["600", "/etc/haproxy/secret.lst"]);
@@ -56,7 +58,10 @@ fn referenced_files_are_adopted_with_the_config() {
     let [lb1, lb2, lb3] = machines.as_slice() else {
         return;
     };
-    assert_eq!((&*get_who(lb1), &*get_who(lb3)), ("most hello", "other hello"));
+    assert_eq!(
+        (&*get_who(lb1), &*get_who(lb3)),
+        ("most hello", "other hello")
+    );
 
     lb1.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     lb1.hafleet(&["adopt", "--yes"]).expect_code(0);
@@ -100,7 +105,11 @@ fn referenced_files_are_adopted_with_the_config() {
     // Settling the difference distributes one node's version to all nodes.
     let repeated = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
     let repeated = repeated.expect_code(2);
-    assert!(repeated.text.contains("more than once"), "{}", repeated.text);
+    assert!(
+        repeated.text.contains("more than once"),
+        "{}",
+        repeated.text
+    );
     lb1.hafleet(&["adopt", "--settle", "1=lb3"]).expect_code(0);
     for machine in &machines {
         wait_for_who_response(machine, "other hello");

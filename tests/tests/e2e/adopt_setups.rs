@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::site::{AgentUnit, SiteMachine, Site, Distribution};
+use hafleet_tests::site::{AgentUnit, Distribution, Site, SiteMachine};
 use hafleet_tests::{wait_for, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,16 +51,21 @@ fn merge_and_change_spec(machine: &SiteMachine) {
 fn adoption_preserves_maintenance_via_any_admin_interface() {
     let site = Site::new();
     let config_with = |global: &str, rest: &str| {
-        format!("global\n\tmaxconn 500\n{global}\n{}{rest}", Site::haproxy_config())
+        format!(
+            "global\n\tmaxconn 500\n{global}\n{}{rest}",
+            Site::haproxy_config()
+        )
     };
     let stats_page = "listen stats\n\tbind 127.0.0.1:9000\n\tstats uri /\n\tstats auth ada:pw\n\tstats admin if TRUE\n";
     let tcp_socket = "\tstats socket ipv4@127.0.0.1:9999 level admin\n";
     let maint_via_page = "id=$(curl -sfu ada:pw 'localhost:9000/;csv' | awk -F, '$1 == \"site\" && $2 == \"site2\" {print $28}') && \
                    curl -su ada:pw -o /dev/null -d \"s=site2&action=maint&b=%23$id\" localhost:9000/";
     let maint_via_tcp = "exec 3<>/dev/tcp/127.0.0.1/9999 && echo 'set server site/site2 state maint' >&3 && cat <&3";
-    let Some(machine) =
-        site.boot_with_haproxy_and_agent_unit(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &config_with("", ""))])
-    else {
+    let Some(machine) = site.boot_with_haproxy_and_agent_unit(
+        1,
+        Distribution::Debian,
+        &[("haproxy/haproxy.cfg", &config_with("", ""))],
+    ) else {
         return;
     };
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
@@ -84,9 +89,14 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     machine.run("mkdir", &["-p", "/etc/haproxy/conf.d"]);
     machine.systemd.write(UNIT, &Distribution::RedHat.unit());
     machine.systemd.systemctl_checked(&["daemon-reload"]);
-    for (config, maint_command) in [(config_with(tcp_socket, ""), maint_via_tcp), (config_with("", stats_page), maint_via_page)] {
+    for (config, maint_command) in [
+        (config_with(tcp_socket, ""), maint_via_tcp),
+        (config_with("", stats_page), maint_via_page),
+    ] {
         machine.systemd.write(CONFIG, &config);
-        machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+        machine
+            .systemd
+            .systemctl_checked(&["restart", "haproxy.service"]);
         site.wait_served(&machine);
         machine.run("bash", &["-c", maint_command]).expect_code(0);
         let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
@@ -105,7 +115,9 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     ready
         .expect_code(0)
         .expect_output(&["site/site2 is back in service;"]);
-    wait_until("the server is up", WAIT_TIMEOUT, || site2_state(&machine) == "UP");
+    wait_until("the server is up", WAIT_TIMEOUT, || {
+        site2_state(&machine) == "UP"
+    });
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
@@ -123,7 +135,9 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     // If no socket responds, the dry run warns that server states are unknown.
     let unix_socket = "\tstats socket /run/haproxy/admin.sock level admin\n";
     machine.systemd.write(CONFIG, &config_with(unix_socket, ""));
-    machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["restart", "haproxy.service"]);
     site.wait_served(&machine);
     machine.run("rm", &["/run/haproxy/admin.sock"]);
     let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
@@ -157,7 +171,8 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
 
     let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-    adopted.expect_output(&["HAProxy serves as before on port 80; 2 of 2 servers are as they were."]);
+    adopted
+        .expect_output(&["HAProxy serves as before on port 80; 2 of 2 servers are as they were."]);
     load.stop_expecting_no_errors();
 
     // A manually started agent finds HAProxy in the desired state, and does not reload it.
@@ -192,8 +207,11 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
     const LINK_TARGET: &str = "/home/ada/lb/haproxy.cfg";
     let site = Site::new();
     let serving = Site::haproxy_config();
-    let Some(machine) = site.boot_with_haproxy_and_agent_unit(1, Distribution::Debian, &[("haproxy/haproxy.cfg", &serving)])
-    else {
+    let Some(machine) = site.boot_with_haproxy_and_agent_unit(
+        1,
+        Distribution::Debian,
+        &[("haproxy/haproxy.cfg", &serving)],
+    ) else {
         return;
     };
     let original = serving.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
@@ -206,8 +224,12 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
     let target = machine.systemd.host_path(LINK_TARGET);
     fs::create_dir_all(target.parent().expect("a directory")).expect("a directory");
     fs::write(&target, &original).expect("a file");
-    machine.run("ln", &["-sf", LINK_TARGET, CONFIG]).expect_code(0);
-    machine.systemd.systemctl_checked(&["restart", "haproxy.service"]);
+    machine
+        .run("ln", &["-sf", LINK_TARGET, CONFIG])
+        .expect_code(0);
+    machine
+        .systemd
+        .systemctl_checked(&["restart", "haproxy.service"]);
     site.wait_served(&machine);
     let is_link = || {
         let link = machine.run("readlink", &[CONFIG]);
@@ -224,11 +246,17 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
     assert!(is_link());
     wait_up(&machine);
     merge_and_change_spec(&machine);
-    assert!(machine.read(LINK_TARGET).starts_with("# Generated by hafleet"));
+    assert!(
+        machine
+            .read(LINK_TARGET)
+            .starts_with("# Generated by hafleet")
+    );
 
     // Puppet overwrites the file. HAProxy serves Puppet's version until the agent restores its own.
     fs::write(&target, &original).expect("a file");
-    machine.systemd.systemctl_checked(&["reload", "haproxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["reload", "haproxy.service"]);
     let started = Instant::now();
     wait_for("the generated file is restored", WAIT_TIMEOUT, || {
         let status = machine.hafleet(&["status"]).text;
@@ -237,7 +265,10 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
             "after {:?}: {status}",
             started.elapsed()
         );
-        match machine.read(LINK_TARGET).starts_with("# Generated by hafleet") {
+        match machine
+            .read(LINK_TARGET)
+            .starts_with("# Generated by hafleet")
+        {
             true => Ok(()),
             false => Err(status),
         }
@@ -268,11 +299,18 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
         ("haproxy/lists/blocked.lst", "192.0.2.66\n"),
     ];
     let agent_unit = AgentUnit::new(&std::collections::BTreeMap::new());
-    let (agent_files, haproxy_service) = (agent_unit.files(), ("haproxy.service", unit, files.as_slice()));
-    let Some(machine) = site.boot_with_services(1, &[haproxy_service, agent_unit.service(&agent_files)]) else {
+    let (agent_files, haproxy_service) = (
+        agent_unit.files(),
+        ("haproxy.service", unit, files.as_slice()),
+    );
+    let Some(machine) =
+        site.boot_with_services(1, &[haproxy_service, agent_unit.service(&agent_files)])
+    else {
         return;
     };
-    machine.systemd.systemctl_checked(&["start", "haproxy.service"]);
+    machine
+        .systemd
+        .systemctl_checked(&["start", "haproxy.service"]);
     site.wait_served(&machine);
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
 

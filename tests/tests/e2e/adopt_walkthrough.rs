@@ -5,9 +5,9 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::certificate::TestCertificate;
-use hafleet_tests::site::{SiteMachine, MachineOutput, Site, Distribution};
 use hafleet_tests::keep_alive::KeepAliveClients;
 use hafleet_tests::scratch::ScratchDir;
+use hafleet_tests::site::{Distribution, MachineOutput, Site, SiteMachine};
 use hafleet_tests::{host, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,7 +33,13 @@ impl Transcript {
 
     /// Like [`Self::run`], but enters `input` at the command's prompt. The input is left out of the transcript.
     #[track_caller]
-    fn run_with_input(&mut self, machine: &SiteMachine, line: &str, input: &str, code: i32) -> MachineOutput {
+    fn run_with_input(
+        &mut self,
+        machine: &SiteMachine,
+        line: &str,
+        input: &str,
+        code: i32,
+    ) -> MachineOutput {
         let script = match input {
             "" => format!("cd /root && {line}"),
             input => format!("cd /root && echo '{input}' | script -qec '{line}' /dev/null"),
@@ -41,7 +47,9 @@ impl Transcript {
         let output = machine.run("sh", &["-c", &script]).expect_code(code);
         let mut displayed = output.text.clone();
         if !input.is_empty() {
-            displayed = displayed.replace(input, "").replace("on lb1: ", "on lb1: …\n");
+            displayed = displayed
+                .replace(input, "")
+                .replace("on lb1: ", "on lb1: …\n");
         }
         let command = format!("{}# {line}", machine.name);
         self.text
@@ -62,8 +70,9 @@ fn without_progress(text: &str) -> String {
     ];
     let lines = text.split(['\r', '\n']);
     let lines = lines.map(|line| line.trim_start_matches("\u{1b}[2K").trim_end());
-    let final_lines =
-        lines.filter(|line| !line.is_empty() && !PROGRESS_MARKERS.iter().any(|marker| line.contains(marker)));
+    let final_lines = lines.filter(|line| {
+        !line.is_empty() && !PROGRESS_MARKERS.iter().any(|marker| line.contains(marker))
+    });
     final_lines.map(|line| format!("{line}\n")).collect()
 }
 
@@ -150,13 +159,21 @@ fn three_serving_load_balancers_become_a_fleet() {
     join(&mut transcript, lb1, &lb4);
     site.wait_served(&lb4);
 
-    let keep_alive_clients = KeepAliveClients::start(&site.outside, lb2.http_address(), 4, Duration::from_millis(20));
+    let keep_alive_clients = KeepAliveClients::start(
+        &site.outside,
+        lb2.http_address(),
+        4,
+        Duration::from_millis(20),
+    );
     transcript.run(lb1, "hafleet node drain lb2", 0);
     // The mechanism that directs clients to lb2 notices the drain, and the clients disconnect.
     let keep_alive_clients = keep_alive_clients.stop();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
-    assert!(keep_alive_clients.errors.is_empty() && keep_alive_clients.requests > 0, "{keep_alive_clients:?}");
+    assert!(
+        keep_alive_clients.errors.is_empty() && keep_alive_clients.requests > 0,
+        "{keep_alive_clients:?}"
+    );
     let load = site.start_load(&[lb1, lb3, &lb4], 300);
     transcript.run(lb2, "systemctl restart haproxy", 0);
     site.wait_served(lb2);
@@ -170,18 +187,24 @@ fn three_serving_load_balancers_become_a_fleet() {
         .text
         .lines()
         .find_map(|line| line.strip_prefix("to roll back: "));
-    let rollback_command = rollback_command.unwrap_or_else(|| panic!("{}", bad.text)).to_owned();
+    let rollback_command = rollback_command
+        .unwrap_or_else(|| panic!("{}", bad.text))
+        .to_owned();
     transcript.run(lb1, &rollback_command, 0);
     for machine in machines.iter().chain([&lb4]) {
         site.wait_served(machine);
     }
-    wait_for("all nodes are live and no server is down", WAIT_TIMEOUT, || {
-        let status = lb1.hafleet(&["status"]);
-        match status.text.contains("4 of 4 live") && !status.text.contains("is down") {
-            true => Ok(()),
-            false => Err(status.text),
-        }
-    });
+    wait_for(
+        "all nodes are live and no server is down",
+        WAIT_TIMEOUT,
+        || {
+            let status = lb1.hafleet(&["status"]);
+            match status.text.contains("4 of 4 live") && !status.text.contains("is down") {
+                true => Ok(()),
+                false => Err(status.text),
+            }
+        },
+    );
     transcript.run(lb1, "hafleet status", 0);
 
     eprintln!("{}", transcript.text);
@@ -191,12 +214,17 @@ fn three_serving_load_balancers_become_a_fleet() {
         transcript.command_time,
         started.elapsed()
     );
-    assert!(transcript.commands.len() <= 25, "{:#?}", transcript.commands);
+    assert!(
+        transcript.commands.len() <= 25,
+        "{:#?}",
+        transcript.commands
+    );
     assert!(started.elapsed() < Duration::from_secs(120));
     if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
         fs::write(file, &transcript.text).expect("the transcript");
     }
-    let page = fs::read_to_string(host::repository_root().join(MANUAL_PAGE)).expect("the manual page is readable");
+    let page = fs::read_to_string(host::repository_root().join(MANUAL_PAGE))
+        .expect("the manual page is readable");
     let mut rest = page.as_str();
     for command in &transcript.commands {
         // The revision to roll back to depends on the number of elections.
@@ -204,7 +232,8 @@ fn three_serving_load_balancers_become_a_fleet() {
             .split_once(" rollback ")
             .map_or(command.as_str(), |(prefix, _)| prefix);
         let offset = rest.find(command);
-        let offset = offset.unwrap_or_else(|| panic!("{MANUAL_PAGE} lacks `{command}` at this position"));
+        let offset =
+            offset.unwrap_or_else(|| panic!("{MANUAL_PAGE} lacks `{command}` at this position"));
         rest = &rest[offset + command.len()..];
     }
 }

@@ -4,15 +4,16 @@
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
-use hafleet_tests::aws::{MockAws, AwsFault};
+use hafleet_tests::aws::{AwsFault, MockAws};
+use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, ZONE};
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::server_list::spec_with_source;
-use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, ZONE};
-use hafleet_tests::{Fleet, wait_for, wait_until, repeat_for};
+use hafleet_tests::{Fleet, repeat_for, wait_for, wait_until};
 
 fn spec(role: &str, dns_name: &str) -> String {
     let source = format!("ec2: {{tags: {{role: {role}}}, port: 80}}");
-    spec_with_source(&source, &[]) + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
+    spec_with_source(&source, &[])
+        + &format!("dns: {{records: [{{zone: {ZONE}, name: {dns_name}}}]}}\n")
 }
 
 fn has_error(message: &str) -> impl Fn(&v1::ListSourcesResponse) -> bool {
@@ -108,8 +109,13 @@ fn leader_hands_over_only_to_a_node_with_access() {
     for node in fleet.all_except(&[leader]) {
         elastic.set_fault(node, AwsFault::None);
     }
-    fleet.apply(1, &spec_with_source("ec2: {tags: {role: api}, port: 80}", &[]));
-    wait_until("another node leads", DNS_TIMEOUT, || fleet.leader() != leader);
+    fleet.apply(
+        1,
+        &spec_with_source("ec2: {tags: {role: api}, port: 80}", &[]),
+    );
+    wait_until("another node leads", DNS_TIMEOUT, || {
+        fleet.leader() != leader
+    });
     assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
 
     fleet.apply(1, &fleet.spec("static"));

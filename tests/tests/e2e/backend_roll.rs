@@ -10,9 +10,9 @@ use std::process::Command;
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::server_list::ServerListFile;
-use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::host::hafleet_binary;
+use hafleet_tests::load::{Load, LoadPlan};
+use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::{CommandOutput, Fleet, wait_for, wait_until};
 use serde_json::Value;
 
@@ -172,7 +172,10 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
 fn events(finished: &CommandOutput) -> Vec<Value> {
     let lines = finished.stdout.lines();
     let events: Result<Vec<_>, _> = lines.map(serde_json::from_str).collect();
-    assert!(events.is_ok(), "expected one JSON event per line: {finished}");
+    assert!(
+        events.is_ok(),
+        "expected one JSON event per line: {finished}"
+    );
     events.unwrap_or_default()
 }
 
@@ -197,7 +200,11 @@ fn rolls_all_servers_without_failed_requests() {
             .filter(|event| event["event"] == kind)
             .collect()
     };
-    assert_eq!((events_of("safe").len(), events_of("up").len()), (2, 4), "{finished}");
+    assert_eq!(
+        (events_of("safe").len(), events_of("up").len()),
+        (2, 4),
+        "{finished}"
+    );
     for drained in events_of("drained") {
         assert_eq!(drained["sessions"], 0, "{finished}");
     }
@@ -309,7 +316,9 @@ fn unsafe_roll_is_rejected_before_any_change() {
     let script = fixture.script("ran", "true");
     let command = ["--", "sh", "-c", &script];
     let large_batch = ["--at-a-time", "50%", "--min-up", "80%"];
-    let rejected = fixture.roll(&[&large_batch[..], &command].concat()).expect_code(3);
+    let rejected = fixture
+        .roll(&[&large_batch[..], &command].concat())
+        .expect_code(3);
     rejected.expect_stderr(&[
         "not safe to take 2 out of service",
         "4 of 4 up, 2 during a restart, 4 needed",
@@ -454,18 +463,30 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
         // Requests are continuous, so the drain always ends while they are in flight.
         while !roll.is_finished() {
             let was_running = running.exists();
-            let servers = [fixture.sticky_request("s8102"), request_with_cookie(&mut keep_alive, "s8102")];
+            let servers = [
+                fixture.sticky_request("s8102"),
+                request_with_cookie(&mut keep_alive, "s8102"),
+            ];
             if was_running && running.exists() {
                 let hit_rolled_server = servers.iter().any(|server| server == "s8102");
-                assert!(!hit_rolled_server, "a request reached the server while its command ran: {servers:?}");
+                assert!(
+                    !hit_rolled_server,
+                    "a request reached the server while its command ran: {servers:?}"
+                );
                 rerouted += 1;
             }
         }
-        roll.join().expect("the roll thread finishes").expect_code(0);
+        roll.join()
+            .expect("the roll thread finishes")
+            .expect_code(0);
         rerouted
     });
     assert!(rerouted > 10, "{rerouted} requests while the command ran");
-    assert_eq!(fixture.sticky_request("s8102"), "s8102", "sticky sessions return to the server");
+    assert_eq!(
+        fixture.sticky_request("s8102"),
+        "s8102",
+        "sticky sessions return to the server"
+    );
 
     // After a failed command the server's state is unknown, so it gets no traffic.
     let failed = fixture.roll(&["--server", "s8103", "--", "false"]);
@@ -491,32 +512,49 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
         let expression = format!(
             "size(lbs) == 3 && lbs.all(lb, size(lb.servers.filter(s, s.state == 'down')) == {count})"
         );
-        wait_for("all nodes report the servers as down", FLEET_TIMEOUT, || {
-            let result = fixture.fleet.client().run(&["query", "--exit-code", &expression]);
-            match result.code {
-                Some(0) => Ok(()),
-                _ => Err(result),
-            }
-        });
+        wait_for(
+            "all nodes report the servers as down",
+            FLEET_TIMEOUT,
+            || {
+                let result = fixture
+                    .fleet
+                    .client()
+                    .run(&["query", "--exit-code", &expression]);
+                match result.code {
+                    Some(0) => Ok(()),
+                    _ => Err(result),
+                }
+            },
+        );
     };
     // Runs the roll, and restarts the servers on `ports` as their command would.
     let repair = |fixture: &RollFixture, args: &[&str], ports: &[u16]| {
         let args = [args, &["--", "sh", "-c", &script]].concat();
         std::thread::scope(|scope| {
             let roll = scope.spawn(|| fixture.roll(&args));
-            wait_until("the command starts or the roll exits", FLEET_TIMEOUT, || {
-                stop.exists() || roll.is_finished()
-            });
+            wait_until(
+                "the command starts or the roll exits",
+                FLEET_TIMEOUT,
+                || stop.exists() || roll.is_finished(),
+            );
             if !stop.exists() {
-                panic!("no command ran: {}", roll.join().expect("the roll thread finishes"));
+                panic!(
+                    "no command ran: {}",
+                    roll.join().expect("the roll thread finishes")
+                );
             }
-            let servers: Vec<_> = ports.iter().map(|port| fixture.restart_server(*port)).collect();
+            let servers: Vec<_> = ports
+                .iter()
+                .map(|port| fixture.restart_server(*port))
+                .collect();
             // Healthy servers need no repair, so their commands are released immediately.
             while !roll.is_finished() {
                 let _ = fs::remove_file(&stop);
                 std::thread::yield_now();
             }
-            roll.join().expect("the roll thread finishes").expect_code(0);
+            roll.join()
+                .expect("the roll thread finishes")
+                .expect_code(0);
             servers
         })
     };
@@ -536,7 +574,11 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
 
     fixture.servers.clear();
     wait_down(&fixture, 4);
-    let servers = repair(&fixture, &["--at-a-time", "100%"], &[8101, 8102, 8103, 8104]);
+    let servers = repair(
+        &fixture,
+        &["--at-a-time", "100%"],
+        &[8101, 8102, 8103, 8104],
+    );
     assert_eq!(fixture.recorded_servers("ran").len(), 6);
     fixture.wait_served_by(&servers);
 }

@@ -69,13 +69,14 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     fleet.assert_serves(running[0], "first");
 
     fleet.restart_agent(stopped);
-    wait_for("the restarted node blocks too", FLEET_TIMEOUT, || match send_request(
-        &attacker,
-        fleet.node(stopped).traffic_address(),
-    ) {
-        Err(RequestError::Status(403)) => Ok(()),
-        other => Err(format!("{other:?}")),
-    });
+    wait_for(
+        "the restarted node blocks too",
+        FLEET_TIMEOUT,
+        || match send_request(&attacker, fleet.node(stopped).traffic_address()) {
+            Err(RequestError::Status(403)) => Ok(()),
+            other => Err(format!("{other:?}")),
+        },
+    );
     let after: Vec<_> = all
         .iter()
         .map(|number| fleet.node(*number).haproxy())
@@ -177,9 +178,15 @@ fn broken_feed_keeps_the_previous_deny_list() {
 #[ignore = "needs root"]
 fn published_lists_are_normalized_and_cause_no_lockout() {
     let fleet = Fleet::builder().nodes(1).start();
-    let (client, attacker, other_client) = (fleet.client(), fleet.add_external_host(1), fleet.add_external_host(2));
+    let (client, attacker, other_client) = (
+        fleet.client(),
+        fleet.add_external_host(1),
+        fleet.add_external_host(2),
+    );
     let deny_rule = "access: [{deny_file: feed.txt}]\n    default_backend:";
-    let spec = fleet.spec("first").replacen("default_backend:", deny_rule, 1);
+    let spec = fleet
+        .spec("first")
+        .replacen("default_backend:", deny_rule, 1);
     let apply = |entry: &str| {
         let spec = format!("{spec}files:\n  feed.txt: {entry}\n");
         let file = fleet
@@ -291,7 +298,11 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     }
     assert_blocked(&fleet, &attacker, enforcing_nodes);
     let output = block("203.0.113.7");
-    assert_eq!(output.code, Some(if lacks_blocks { 3 } else { 0 }), "{output}");
+    assert_eq!(
+        output.code,
+        Some(if lacks_blocks { 3 } else { 0 }),
+        "{output}"
+    );
 
     force_leader(false);
     let unblocked = fleet.client_for(2).run(&["unblock", ATTACKER]);

@@ -81,16 +81,31 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let second = generate(&fleet, "two", "two.example.com", "rsa:2048");
     let bundle = fleet.scratch().file("all.pem", &second.pem());
     let client = fleet.client_for(follower);
-    let args = ["certificate", "put", "www.pem", &bundle.display().to_string()];
+    let args = [
+        "certificate",
+        "put",
+        "www.pem",
+        &bundle.display().to_string(),
+    ];
     let prompt = "www.pem is no more for one.example.com, and is used by web";
-    assert_eq!(Terminal::run_with_confirmation(&client, &args, prompt, "n\n"), Some(3));
+    assert_eq!(
+        Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),
+        Some(3)
+    );
     let args = ["certificate", "remove", "www.pem", "--force"];
     let prompt = "www.pem and its key are deleted for good, and used by web";
-    assert_eq!(Terminal::run_with_confirmation(&client, &args, prompt, "n\n"), Some(3));
+    assert_eq!(
+        Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),
+        Some(3)
+    );
     let written = upload(&fleet, follower, &[bundle.display().to_string()]);
     wait_until_presented(&fleet, "two.example.com");
     for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
-        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
+        assert_eq!(
+            fleet.node(number).haproxy(),
+            *process,
+            "HAProxy must not reload"
+        );
         let file = certificate_path(&fleet, number);
         let on_disk = fs::read_to_string(&file).unwrap();
         assert_eq!(
@@ -113,7 +128,11 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     fleet.node(follower).start_agent();
     wait_until_presented(&fleet, "three.example.com");
     for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
-        assert_eq!(fleet.node(number).haproxy(), *process, "HAProxy must not reload");
+        assert_eq!(
+            fleet.node(number).haproxy(),
+            *process,
+            "HAProxy must not reload"
+        );
     }
     let listed = list(&fleet, follower);
     assert_eq!(listed[0].used_by, ["web"]);
@@ -170,7 +189,9 @@ fn local_certificate_files_keep_working() {
     for number in fleet.node_numbers() {
         wait_for("the certificate file is deleted", FLEET_TIMEOUT, || {
             let file = certificate_path(&fleet, number);
-            (!file.exists()).then_some(()).ok_or("the file still exists")
+            (!file.exists())
+                .then_some(())
+                .ok_or("the file still exists")
         });
     }
     assert!(list(&fleet, 1).is_empty());

@@ -173,7 +173,11 @@ fn pki_commands_issue_and_show_certificates() {
             .expect("a key")
             .permissions()
             .mode();
-        assert_eq!(mode & 0o077, 0, "{key} must be accessible only to its owner");
+        assert_eq!(
+            mode & 0o077,
+            0,
+            "{key} must be accessible only to its owner"
+        );
     }
 }
 

@@ -45,7 +45,10 @@ fn run_browser_test(fleet: &Fleet, python: &Path, scenario: &str) {
         .env("HAFLEET_ENDPOINT", fleet.node(1).endpoint())
         .env("ADMIN", fleet.ca().issue_user("boss", "admin"))
         .env("VIEWER", fleet.ca().issue_user("vic", "viewer"))
-        .env("TRAFFIC", format!("http://{}/", fleet.node(1).traffic_address()));
+        .env(
+            "TRAFFIC",
+            format!("http://{}/", fleet.node(1).traffic_address()),
+        );
     fleet.client().run_command(command).expect_code(0);
 }
 
@@ -101,10 +104,15 @@ fn agent_dashboard_survives_leader_failure() {
         .env("WATCHING", &ready_marker);
     thread::scope(|scope| {
         let browser = scope.spawn(|| fleet.client().run_command(command));
-        wait_until("the browser has opened the dashboard", 2 * FLEET_TIMEOUT, || {
-            ready_marker.exists() || browser.is_finished()
-        });
+        wait_until(
+            "the browser has opened the dashboard",
+            2 * FLEET_TIMEOUT,
+            || ready_marker.exists() || browser.is_finished(),
+        );
         fleet.kill_agent(leader);
-        browser.join().expect("the browser test finishes").expect_code(0);
+        browser
+            .join()
+            .expect("the browser test finishes")
+            .expect_code(0);
     });
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use hafleet_api::v1;
 use hafleet_tests::agent::AgentSettings;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
-use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::host::other_haproxy;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::request::KeepAliveConnection;
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{CliClient, Fleet, wait_for, wait_until};
@@ -33,7 +33,9 @@ fn haproxy_status(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
             .nodes
             .into_iter()
             .find(|node| node.id == fleet.node(number).id());
-        let haproxy = node_status.and_then(|node| node.haproxy).unwrap_or_default();
+        let haproxy = node_status
+            .and_then(|node| node.haproxy)
+            .unwrap_or_default();
         let is_up = haproxy.health() == v1::haproxy_status::Health::Up;
         if is_up {
             Ok(haproxy)
@@ -49,7 +51,9 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     let (fleet, _) = Fleet::start_serving();
     let process = fleet.node(2).haproxy();
     let load = start_load(&fleet, 150);
-    let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address()).expect("a connection");
+    let mut connection =
+        KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
+            .expect("a connection");
     connection.get("/").expect("a response");
 
     fleet.kill_agent(2);
@@ -62,7 +66,9 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
         "HAProxy must be adopted, not replaced"
     );
     assert_eq!(fleet.node(2).haproxy(), process);
-    connection.get("/").expect("a response after the agent restarted");
+    connection
+        .get("/")
+        .expect("a response after the agent restarted");
 
     fleet.apply_and_wait(1, &fleet.spec("second"));
     assert_eq!(
@@ -109,12 +115,16 @@ fn reloads_under_load_are_hitless() {
 fn idle_connections_survive_automatic_and_manual_reloads() {
     let (fleet, _) = Fleet::start_serving();
     for round in 0..3 {
-        let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).expect("a connection");
+        let mut connection =
+            KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address())
+                .expect("a connection");
         connection.get("/").expect("a response");
         let marker = format!("round-{round}");
         fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
-        connection.get("/").expect("a response from the old process");
+        connection
+            .get("/")
+            .expect("a response from the old process");
     }
 
     let before = fleet
@@ -122,7 +132,9 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         .into_iter()
         .map(|number| haproxy_status(&fleet, number).pid);
     let before: Vec<_> = before.collect();
-    let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address()).expect("a connection");
+    let mut connection =
+        KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
+            .expect("a connection");
     connection.get("/").expect("a response");
     // SIGHUP must not stop the agent. It can come from a closed terminal, or from an operator who expects it to reload
     // a daemon.
@@ -148,7 +160,9 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         assert_eq!(reload.reason, "it was asked for");
     }
     assert_eq!(reloaded.len(), ids.len());
-    connection.get("/").expect("a response from the old process");
+    connection
+        .get("/")
+        .expect("a response from the old process");
 }
 
 #[test]
@@ -177,7 +191,9 @@ fn killing_the_agent_during_a_reload_loses_no_requests() {
 #[ignore = "needs root"]
 fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
     let drop_syn = |settings: &mut AgentSettings| {
-        settings.haproxy_lines.push("handover = \"drop-syn\"".into());
+        settings
+            .haproxy_lines
+            .push("handover = \"drop-syn\"".into());
     };
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
@@ -190,7 +206,9 @@ fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
         });
         fleet.kill_agent(1);
         // Any firewall rule that the agent left behind must expire without an agent.
-        wait_for("traffic flows", Duration::from_secs(10), || fleet.http_get(1));
+        wait_for("traffic flows", Duration::from_secs(10), || {
+            fleet.http_get(1)
+        });
         fleet.restart_agent(1);
         fleet.wait_formed();
         fleet.wait_served(&marker);
@@ -239,7 +257,9 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
     };
     let fleet = Fleet::builder().settings(move |settings| {
         if settings.id == "n3" {
-            settings.haproxy_lines.push(format!("binary = {other_binary:?}"));
+            settings
+                .haproxy_lines
+                .push(format!("binary = {other_binary:?}"));
         }
     });
     let fleet = fleet.start();
@@ -261,8 +281,14 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
             .join(" ");
         message.contains("refuses it: ") && message.contains("pause")
     });
-    assert_eq!(matching.count(), 1, "only one version should accept it: {rejections:?}");
-    let rejected = fleet.client().apply(&spec_with("http-request pause 1ms"), &[]);
+    assert_eq!(
+        matching.count(),
+        1,
+        "only one version should accept it: {rejections:?}"
+    );
+    let rejected = fleet
+        .client()
+        .apply(&spec_with("http-request pause 1ms"), &[]);
     rejected.expect_failure(2, &["pause"]);
     assert_eq!(fleet.spec_revision(1), first);
 
@@ -324,8 +350,11 @@ fn unsupported_haproxy_version_is_reported() {
 #[test]
 #[ignore = "needs root"]
 fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
-    let drop_syn =
-        |settings: &mut AgentSettings| settings.haproxy_lines.push("handover = \"drop-syn\"".into());
+    let drop_syn = |settings: &mut AgentSettings| {
+        settings
+            .haproxy_lines
+            .push("handover = \"drop-syn\"".into())
+    };
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");

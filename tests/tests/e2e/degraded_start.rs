@@ -34,9 +34,11 @@ fn power_off(fleet: &Fleet) {
 fn boot(fleet: &Fleet, marker: &str) {
     let started = Instant::now();
     fleet.node(NODE).start_agent();
-    let time_to_serve = wait_for("clients are served", FLEET_TIMEOUT, || match fleet.http_get(NODE) {
-        Ok(response) if response.header(MARKER_HEADER) == Some(marker) => Ok(started.elapsed()),
-        other => Err(format!("{other:?}: {}", fleet.node(NODE).log_tail(20))),
+    let time_to_serve = wait_for("clients are served", FLEET_TIMEOUT, || {
+        match fleet.http_get(NODE) {
+            Ok(response) if response.header(MARKER_HEADER) == Some(marker) => Ok(started.elapsed()),
+            other => Err(format!("{other:?}: {}", fleet.node(NODE).log_tail(20))),
+        }
     });
     assert!(time_to_serve < MAX_TIME_TO_SERVE, "{time_to_serve:?}");
 }
@@ -46,14 +48,18 @@ fn boot(fleet: &Fleet, marker: &str) {
 fn wait_degraded(fleet: &Fleet, reason: &str) {
     let node = fleet.node(NODE);
     let path = node.settings().data_dir().join("apart.json");
-    wait_for("the agent reports that it cannot join", FLEET_TIMEOUT, || {
-        let log = node.log_tail(usize::MAX);
-        let recorded = fs::read_to_string(&path).unwrap_or_default();
-        match log.contains("cannot take part in its fleet") && recorded.contains(reason) {
-            true => Ok(()),
-            false => Err(format!("{recorded}: {log}")),
-        }
-    });
+    wait_for(
+        "the agent reports that it cannot join",
+        FLEET_TIMEOUT,
+        || {
+            let log = node.log_tail(usize::MAX);
+            let recorded = fs::read_to_string(&path).unwrap_or_default();
+            match log.contains("cannot take part in its fleet") && recorded.contains(reason) {
+                true => Ok(()),
+                false => Err(format!("{recorded}: {log}")),
+            }
+        },
+    );
     assert!(node.is_agent_running(), "{}", node.log_tail(5));
 }
 
@@ -114,16 +120,20 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
 
 /// Waits until the problem `port-taken` has `cause` in its cause, or, for `None`, until that problem clears.
 fn wait_port_problem(fleet: &Fleet, cause: Option<&str>) {
-    wait_for("the port problem is in the expected state", FLEET_TIMEOUT, || {
-        let status = fleet.status_of(1)?;
-        let mut problems = status.problems.iter();
-        let reported = problems.find(|problem| problem.id == "port-taken");
-        match (reported, cause) {
-            (None, None) => Ok(()),
-            (Some(reported), Some(cause)) if reported.cause.contains(cause) => Ok(()),
-            _ => Err(format!("{reported:?}: {}", fleet.node(1).log_tail(10))),
-        }
-    });
+    wait_for(
+        "the port problem is in the expected state",
+        FLEET_TIMEOUT,
+        || {
+            let status = fleet.status_of(1)?;
+            let mut problems = status.problems.iter();
+            let reported = problems.find(|problem| problem.id == "port-taken");
+            match (reported, cause) {
+                (None, None) => Ok(()),
+                (Some(reported), Some(cause)) if reported.cause.contains(cause) => Ok(()),
+                _ => Err(format!("{reported:?}: {}", fleet.node(1).log_tail(10))),
+            }
+        },
+    );
 }
 
 #[test]
@@ -176,7 +186,8 @@ fn boot_serves_despite_a_rejected_spec_and_an_occupied_port() {
     let first = fleet.apply_and_wait(1, &fleet.spec_on_ports("first", &[8080, 9090]));
     // All nodes but one have the certificate that the next spec references.
     for number in fleet.all_except(&[NODE]) {
-        let generated = TestCertificate::generate(fleet.scratch().directory("site"), "site", "ec:prime256v1");
+        let generated =
+            TestCertificate::generate(fleet.scratch().directory("site"), "site", "ec:prime256v1");
         let directory = fleet.node(number).settings().home.join("certificates");
         fs::write(directory.join("site.pem"), generated.pem()).expect("a certificate");
     }
@@ -214,10 +225,13 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     let fleet = Fleet::builder()
         .settings(|settings| {
             let memory = settings.home.join("memory");
-            settings.haproxy_lines.push(format!("secrets_dir = {memory:?}"));
+            settings
+                .haproxy_lines
+                .push(format!("secrets_dir = {memory:?}"));
         })
         .start();
-    let generated = TestCertificate::generate(fleet.scratch().directory("www"), "www", "ec:prime256v1");
+    let generated =
+        TestCertificate::generate(fleet.scratch().directory("www"), "www", "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| generated.path(file));
     let args = ["certificate", "put", "www.pem"];
     let args: Vec<_> = args
@@ -312,14 +326,24 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
         fleet.wait_formed();
         fleet.apply_and_wait(1, &fleet.spec(marker));
         fleet.wait_served(marker);
-        assert!(agent.try_wait().expect("the child's status is available").is_none(), "{marker}");
+        assert!(
+            agent
+                .try_wait()
+                .expect("the child's status is available")
+                .is_none(),
+            "{marker}"
+        );
         let pid = i32::try_from(agent.id()).ok();
         let pid = pid
             .and_then(rustix::process::Pid::from_raw)
             .expect("a process");
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process runs");
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM)
+            .expect("the process runs");
         wait_until("the agent exits on SIGTERM", FLEET_TIMEOUT, || {
-            agent.try_wait().expect("the child's status is available").is_some()
+            agent
+                .try_wait()
+                .expect("the child's status is available")
+                .is_some()
         });
     }
     // The test is only meaningful if the log filled the pipe.

@@ -121,7 +121,10 @@ fn demo_reports_why_it_cannot_start() {
         .expect_code(1)
         .expect_stderr(&[&used_dir, &running, "127.0.0.11"]);
     let status = first.client("127.0.0.11:7440").status();
-    assert!(status.is_ok(), "the first demo's files must be intact: {status:?}");
+    assert!(
+        status.is_ok(),
+        "the first demo's files must be intact: {status:?}"
+    );
 
     let missing = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
@@ -139,7 +142,8 @@ fn demo_reports_why_it_cannot_start() {
 #[ignore = "needs root"]
 fn documented_elb_example_works_on_all_demo_nodes() {
     let Some(python) = python() else { return };
-    let page = fs::read_to_string(repository_root().join("docs/src/compatible.md")).expect("the page");
+    let page =
+        fs::read_to_string(repository_root().join("docs/src/compatible.md")).expect("the page");
     let example = page.split_once("### Example with the demo fleet");
     let example = example.and_then(|(_, rest)| rest.split("```").nth(1));
     let example = example.and_then(|block| block.strip_prefix("sh\n"));

@@ -91,7 +91,9 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     let files = ScratchDir::new();
     let environment = user_environment(&files);
     let mut command = Command::new(python);
-    command.arg("-I").arg(repository_root().join("scripts/demo-aws"));
+    command
+        .arg("-I")
+        .arg(repository_root().join("scripts/demo-aws"));
     command.arg(hafleet_binary()).envs(environment.clone());
     let mut demo = Demo::spawn(command, ScratchDir::new(), |_| {});
     let decoy = demo.namespace().run(|| TcpListener::bind(DECOY)).unwrap();

@@ -34,7 +34,9 @@ impl Rng {
 
     fn bytes(&mut self, max_length: u64) -> Vec<u8> {
         let length = self.next_u64() % max_length + 1;
-        (0..length).map(|_| self.next_u64().to_be_bytes()[0]).collect()
+        (0..length)
+            .map(|_| self.next_u64().to_be_bytes()[0])
+            .collect()
     }
 }
 
@@ -151,7 +153,10 @@ impl Invariants {
         }
         for pid in &self.agent_pids {
             let kilobytes = memory_kb(*pid);
-            assert!(kilobytes < MAX_MEMORY_KB, "process {pid} uses {kilobytes} kB");
+            assert!(
+                kilobytes < MAX_MEMORY_KB,
+                "process {pid} uses {kilobytes} kB"
+            );
         }
     }
 }
@@ -173,7 +178,9 @@ fn agent_address(fleet: &Fleet, number: usize) -> SocketAddr {
 #[ignore = "needs root"]
 fn random_bytes_do_not_disrupt_the_fleet() {
     let (fleet, revision) = Fleet::start_serving();
-    let bystanders: Vec<_> = (0..3).map(|number| fleet.add_external_host(number)).collect();
+    let bystanders: Vec<_> = (0..3)
+        .map(|number| fleet.add_external_host(number))
+        .collect();
     let foreign_ca =
         hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
     let mallory = foreign_ca.issue_user("mallory", "admin");
@@ -213,7 +220,12 @@ fn random_bytes_do_not_disrupt_the_fleet() {
 }
 
 /// Sends random bytes over a well-formed TLS connection, with a certificate from a foreign CA.
-fn send_with_foreign_certificate(fleet: &Fleet, namespace: &Namespace, identity: &Path, attack: &Attack<'_>) {
+fn send_with_foreign_certificate(
+    fleet: &Fleet,
+    namespace: &Namespace,
+    identity: &Path,
+    attack: &Attack<'_>,
+) {
     let client = RawPeer::in_namespace(namespace, identity);
     let mut rng = Rng(3);
     while attack.next_attempt() {

@@ -134,7 +134,10 @@ fn instance_is_drained_only_on_termination() {
     }
     let others = calls.iter().filter(|call| !call.starts_with("curl"));
     let others: Vec<_> = others.map(String::as_str).collect();
-    assert_eq!(others, [&format!("hafleet {DRAIN_ARGS}"), COMPLETE_LIFECYCLE_CALL]);
+    assert_eq!(
+        others,
+        [&format!("hafleet {DRAIN_ARGS}"), COMPLETE_LIFECYCLE_CALL]
+    );
 }
 
 /// A `curl` stub for the metadata service of an interrupted Spot Instance that has no Auto Scaling group.
@@ -229,7 +232,10 @@ fn hook_completes_after_a_failed_drain_and_retries_completion() {
     assert_exit_code(&output, 0);
     assert!(String::from_utf8_lossy(&output.stderr).contains("drain failed with exit status 4"));
     let calls = stubs.take_calls();
-    let completed = calls.iter().filter(|call| *call == COMPLETE_LIFECYCLE_CALL).count();
+    let completed = calls
+        .iter()
+        .filter(|call| *call == COMPLETE_LIFECYCLE_CALL)
+        .count();
     assert_eq!(completed, 3, "{calls:#?}");
 
     stubs.add("aws", "exit 255\n");
@@ -243,7 +249,11 @@ fn scripts_report_missing_variables() {
     let empty: Environment<'_> = &[];
     let cases = [
         ("aws/lifecycle-hook", "HAFLEET_NODE", &HOOK_ENV[1..]),
-        ("aws/lifecycle-hook", "LIFECYCLE_HOOK", &[HOOK_ENV[0], HOOK_ENV[2]]),
+        (
+            "aws/lifecycle-hook",
+            "LIFECYCLE_HOOK",
+            &[HOOK_ENV[0], HOOK_ENV[2]],
+        ),
         ("aws/lifecycle-hook", "LIFECYCLE_GROUP", &HOOK_ENV[..2]),
         ("systemd/hafleet-drain", "HAFLEET_NODE", empty),
     ];
@@ -266,7 +276,11 @@ fn boot_reverts_the_shutdown_drain() {
     let stubs = Stubs::new();
     stubs.add("hafleet", NO_OVERRIDES_STUB);
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], NODE_ENV), 0);
-    assert_eq!(stubs.take_calls(), Vec::<String>::new(), "there is no drain to revert");
+    assert_eq!(
+        stubs.take_calls(),
+        Vec::<String>::new(),
+        "there is no drain to revert"
+    );
 
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["stop"], NODE_ENV), 0);
     let drained = "hafleet node drain lb1 --wait 5m -m system shutdown";
@@ -276,7 +290,10 @@ fn boot_reverts_the_shutdown_drain() {
     // While the fleet is unreachable, the script retries and eventually gives up.
     stubs.add("hafleet", "exit 4\n");
     let three_attempts = [NODE_ENV[0], ("START_ATTEMPTS", "3")];
-    assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], &three_attempts), 1);
+    assert_exit_code(
+        &stubs.run("systemd/hafleet-drain", &["start"], &three_attempts),
+        1,
+    );
     assert_eq!(stubs.take_calls().len(), 3);
     assert!(stubs.marker_path().exists());
     stubs.add("hafleet", "");
@@ -325,7 +342,10 @@ fn script_units_are_valid() {
         };
         let stderr = String::from_utf8_lossy(&output.stderr);
         let file = path.file_name().expect("a name").to_string_lossy();
-        let diagnostics: Vec<_> = stderr.lines().filter(|line| line.contains(&*file)).collect();
+        let diagnostics: Vec<_> = stderr
+            .lines()
+            .filter(|line| line.contains(&*file))
+            .collect();
         assert!(diagnostics.is_empty(), "{stderr}");
     }
 }

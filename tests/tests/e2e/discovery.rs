@@ -3,9 +3,9 @@
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::process::Process;
+use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 
@@ -35,7 +35,9 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
 fn wait_for_endpoints_revision(fleet: &Fleet, revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
         let (numbers, revision) = (fleet.node_numbers().into_iter(), revision());
-        let stored: Vec<_> = numbers.map(|number| fleet.endpoints_revision(number)).collect();
+        let stored: Vec<_> = numbers
+            .map(|number| fleet.endpoints_revision(number))
+            .collect();
         let all_match = stored.iter().all(|stored| *stored == revision);
         all_match
             .then_some(())
@@ -45,7 +47,9 @@ fn wait_for_endpoints_revision(fleet: &Fleet, revision: impl Fn() -> String) {
 
 fn start_load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
-    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    let targets = numbers
+        .map(|number| fleet.node(number).traffic_address())
+        .collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 150 })
 }
 
@@ -71,14 +75,20 @@ fn discovered_server_reaches_all_nodes_without_a_reload() {
     assert_eq!(haproxies(&fleet), before, "HAProxy must not reload");
 
     // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
-    wait_for("all nodes report the latest endpoints", FLEET_TIMEOUT, || {
-        let status = fleet.status_of(2)?;
-        let newest = status.endpoints.clone().unwrap_or_default().revision;
-        let state = |node: &v1::NodeStatus| node.endpoints.clone().unwrap_or_default();
-        let is_current = |node: &v1::NodeStatus| state(node).applied_revision == newest;
-        let all_current = !newest.is_empty() && status.nodes.iter().all(is_current);
-        all_current.then_some(()).ok_or_else(|| format!("{status:#?}"))
-    });
+    wait_for(
+        "all nodes report the latest endpoints",
+        FLEET_TIMEOUT,
+        || {
+            let status = fleet.status_of(2)?;
+            let newest = status.endpoints.clone().unwrap_or_default().revision;
+            let state = |node: &v1::NodeStatus| node.endpoints.clone().unwrap_or_default();
+            let is_current = |node: &v1::NodeStatus| state(node).applied_revision == newest;
+            let all_current = !newest.is_empty() && status.nodes.iter().all(is_current);
+            all_current
+                .then_some(())
+                .ok_or_else(|| format!("{status:#?}"))
+        },
+    );
     let spec = fleet.scratch().file("spec.yaml", &list.spec(&[]));
     let spec = spec.to_str().expect("a UTF-8 path");
     let rendered = fleet.client().run(&["render", spec, "--node", "n3"]);
@@ -116,7 +126,8 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
             let output = fleet.client().run(command);
-            let is_reported = output.stdout.contains("on loopback") && output.stdout.contains("s8102");
+            let is_reported =
+                output.stdout.contains("on loopback") && output.stdout.contains("s8102");
             is_reported.then_some(()).ok_or(output.to_string())
         });
     }
@@ -144,7 +155,11 @@ fn new_leader_resumes_discovery() {
     });
     assert_eq!(sources.leader, fleet.node(next).id());
     assert_eq!(app_backend(&sources).servers, 4, "{sources:#?}");
-    assert_eq!(fleet.endpoints_revision(next), before, "the endpoints must not be rewritten");
+    assert_eq!(
+        fleet.endpoints_revision(next),
+        before,
+        "the endpoints must not be rewritten"
+    );
 
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
@@ -173,7 +188,10 @@ fn failing_source_removes_no_servers() {
     assert_eq!((source.found, app_backend(&sources).servers), (4, 4));
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["file /", "fails since", "app", "as its sources say"] {
-        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
+        assert!(
+            table.stdout.contains(expected),
+            "{expected:?} is not in {table}"
+        );
     }
 
     // A new leader also keeps the servers, although it has never had a response from the source.
@@ -216,7 +234,10 @@ fn mass_removal_is_held_until_approved() {
     assert_eq!(fleet.endpoints_revision(follower), before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["holds back 3", "hafleet source approve app"] {
-        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
+        assert!(
+            table.stdout.contains(expected),
+            "{expected:?} is not in {table}"
+        );
     }
 
     // Viewers cannot approve a removal, and a backend without sources has none to approve.
@@ -233,7 +254,10 @@ fn mass_removal_is_held_until_approved() {
     fleet.ca().issue_user("olaf", "operator");
     let olaf = fleet.client_as("olaf", &[follower]);
     let prompt = "clients lose 3 of 4 servers of app: s8102, s8103, s8104";
-    assert_eq!(Terminal::run_with_confirmation(&olaf, &confirm, prompt, "n\n"), Some(3));
+    assert_eq!(
+        Terminal::run_with_confirmation(&olaf, &confirm, prompt, "n\n"),
+        Some(3)
+    );
     // Approving three removals does not approve a fourth that is held while the prompt is open.
     let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
@@ -317,14 +341,19 @@ fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
 fn switching_to_a_new_source_is_hitless() {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
-    let (list, next_list) = (ServerListFile::new(fleet.scratch()), ServerListFile::new(fleet.scratch()));
+    let (list, next_list) = (
+        ServerListFile::new(fleet.scratch()),
+        ServerListFile::new(fleet.scratch()),
+    );
     let line = |server: &BackendServer| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
     };
     let lines: String = servers[..2].iter().map(line).collect();
     let source_spec = list.spec(&[]);
-    let (spec_prefix, _) = source_spec.split_once("    sources:").expect("the spec has sources");
+    let (spec_prefix, _) = source_spec
+        .split_once("    sources:")
+        .expect("the spec has sources");
     fleet.apply(1, &format!("{spec_prefix}    servers:\n{lines}"));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..2]);
 

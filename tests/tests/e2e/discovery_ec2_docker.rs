@@ -18,7 +18,12 @@ fn ip(args: &[&str]) -> Command {
 }
 
 /// Launches an emulated instance and starts a server on it. Returns the instance ID and the server.
-fn launch_instance(fleet: &Fleet, cloud: &MockAws, group: &str, port: u16) -> (String, BackendServer) {
+fn launch_instance(
+    fleet: &Fleet,
+    cloud: &MockAws,
+    group: &str,
+    port: u16,
+) -> (String, BackendServer) {
     let (id, address) = fleet.outside().run(|| {
         let id = cloud.launch_instance(group, &[("port", &port.to_string())]);
         let address = cloud.private_ip(&id);
@@ -51,12 +56,18 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     servers.push(launch_instance(&fleet, &cloud, &group, 8104).1);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    fleet.outside().run(|| cloud.terminate_instances(&[&ids[0]]));
+    fleet
+        .outside()
+        .run(|| cloud.terminate_instances(&[&ids[0]]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
 
     let before = fleet.endpoints_revision(fleet.follower());
     cloud.start_outage();
-    fleet.wait_sources(fleet.follower(), "the error is reported", has_failing_source);
+    fleet.wait_sources(
+        fleet.follower(),
+        "the error is reported",
+        has_failing_source,
+    );
     let leader = fleet.leader();
     fleet.kill_agent(leader);
     let next = fleet.leader();
@@ -113,11 +124,19 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
         }
     };
     let docker_config = format!("[docker]\nendpoint = {:?}", docker.endpoint());
-    fleet.node_mut(host).settings_mut().extra_sections.push(docker_config);
+    fleet
+        .node_mut(host)
+        .settings_mut()
+        .extra_sections
+        .push(docker_config);
     fleet.restart_agent(host);
     fleet.wait_formed();
     let gateway = fleet.node(host).address().to_string();
-    for number in fleet.node_numbers().into_iter().filter(|number| *number != host) {
+    for number in fleet
+        .node_numbers()
+        .into_iter()
+        .filter(|number| *number != host)
+    {
         let route = ["route", "add", CONTAINER_SUBNET, "via", &gateway];
         fleet.node(number).namespace().output(&mut ip(&route));
     }
@@ -134,7 +153,11 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     fleet.kill_agent(leader);
     let next = fleet.leader();
     let id = fleet.node(host).id().to_owned();
-    fleet.wait_sources(next, "the new leader receives the containers", reports_containers(&id, 3));
+    fleet.wait_sources(
+        next,
+        "the new leader receives the containers",
+        reports_containers(&id, 3),
+    );
     assert_eq!(fleet.endpoints_revision(next), before);
     fleet.restart_agent(leader);
     fleet.wait_formed();

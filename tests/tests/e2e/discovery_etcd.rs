@@ -66,8 +66,9 @@ fn services_spec(etcd: &Etcd<'_>) -> String {
 
 /// Registers a TCP service on `port` with one server.
 fn put_tcp_service(etcd: &Etcd<'_>, name: &str, port: u16, server: &BackendServer) {
-    let put =
-        |field: &str, value: &str| etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value);
+    let put = |field: &str, value: &str| {
+        etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value)
+    };
     put("upstreams/one", &server.address().to_string());
     put("internal_port", &server.address().port().to_string());
     put("external_port", &port.to_string());
@@ -103,17 +104,22 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
         hafleet_tests::request::http_get_from(fleet.outside(), address, timeout)
     };
     for number in [1, 3] {
-        wait_for("the other nodes serve the port", FLEET_TIMEOUT, || match request(number) {
-            Ok(response) if response.body == "s8102" => Ok(()),
-            response => Err(format!("{response:?}")),
-        });
+        wait_for(
+            "the other nodes serve the port",
+            FLEET_TIMEOUT,
+            || match request(number) {
+                Ok(response) if response.body == "s8102" => Ok(()),
+                response => Err(format!("{response:?}")),
+            },
+        );
     }
     let wait_for_conflict = |should_exist: bool| {
         let description = format!("the port conflict is reported: {should_exist}");
         wait_for(&description, FLEET_TIMEOUT, || {
             let problems = fleet.status_of(1)?.problems;
             let mut conflicts = problems.iter().filter(|problem| problem.id == "port-taken");
-            let is_reported = conflicts.any(|problem| problem.node_ids == ["n2"] && problem.cause.contains("9000"));
+            let is_reported = conflicts
+                .any(|problem| problem.node_ids == ["n2"] && problem.cause.contains("9000"));
             (is_reported == should_exist)
                 .then_some(())
                 .ok_or(format!("{problems:#?}"))
@@ -129,9 +135,11 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     fleet.assert_routes_to(2, &servers[..1]);
 
     drop(listener);
-    wait_for("node 2 serves the port", FLEET_TIMEOUT, || match request(2) {
-        Ok(response) if response.body == "s8102" => Ok(()),
-        response => Err(format!("{response:?}")),
+    wait_for("node 2 serves the port", FLEET_TIMEOUT, || {
+        match request(2) {
+            Ok(response) if response.body == "s8102" => Ok(()),
+            response => Err(format!("{response:?}")),
+        }
     });
     wait_for_conflict(false);
 }
@@ -149,12 +157,15 @@ fn service_certificate_is_stored_in_the_fleet() {
         .scratch()
         .file("www.pem", &generate("own", "www.test").pem());
     let default_pem = default_pem.display().to_string();
-    let put = fleet.client().run(&["certificate", "put", "www.pem", &default_pem]);
+    let put = fleet
+        .client()
+        .run(&["certificate", "put", "www.pem", &default_pem]);
     put.expect_code(0);
     let bind = "binds: [{ address: node, port: 8080 }";
     let tls_binds =
         format!("{bind}, {{ address: node, port: 8443, tls: {{ certificates: [www.pem] }} }}");
-    let put_field = |name: &str, value: &str| etcd.put(&format!("/haproxy/services/shop/{name}"), value);
+    let put_field =
+        |name: &str, value: &str| etcd.put(&format!("/haproxy/services/shop/{name}"), value);
     put_field("url_beg", "/");
     put_field("port", "8101");
     put_field("upstreams/one", &servers[0].address().to_string());

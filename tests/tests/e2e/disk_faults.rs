@@ -2,7 +2,7 @@
 
 use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
-use hafleet_tests::{Fleet, FaultRunner, disk, wait_for};
+use hafleet_tests::{FaultRunner, Fleet, disk, wait_for};
 
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
     Box::new(fault)

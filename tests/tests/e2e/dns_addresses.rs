@@ -8,9 +8,9 @@ use hafleet_dns::rfc2136::{NameServer, UpdateKey};
 use hafleet_dns::{Ownership, Provider as _, RecordData, RecordSet, RecordType};
 use hafleet_tests::agent::AgentSettings;
 use hafleet_tests::aws::InstanceMetadata;
-use hafleet_tests::knot::{Knot, TSIG_SECRET};
-use hafleet_tests::host::python;
 use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, DnsFleet, Route53Fixture, ZONE};
+use hafleet_tests::host::python;
+use hafleet_tests::knot::{Knot, TSIG_SECRET};
 use hafleet_tests::{Fleet, elb, is_long_run, wait_for};
 use serde_json::Value;
 
@@ -66,16 +66,20 @@ fn publishes_addresses_from_instance_metadata() {
 /// Waits until the name's records of `record_type` have exactly the `expected` values.
 #[track_caller]
 fn wait_values(published: &DnsFleet, record_type: &str, expected: &[&str]) {
-    wait_for("DNS has the addresses from instance metadata", DNS_TIMEOUT, || {
-        let sets = published.record_sets();
-        let matching = sets.iter().filter(|set| set.record_type == record_type);
-        let mut values: Vec<_> = matching.flat_map(|set| set.values.clone()).collect();
-        values.sort();
-        match values == expected {
-            true => Ok(()),
-            false => Err(format!("{sets:#?}")),
-        }
-    });
+    wait_for(
+        "DNS has the addresses from instance metadata",
+        DNS_TIMEOUT,
+        || {
+            let sets = published.record_sets();
+            let matching = sets.iter().filter(|set| set.record_type == record_type);
+            let mut values: Vec<_> = matching.flat_map(|set| set.values.clone()).collect();
+            values.sort();
+            match values == expected {
+                true => Ok(()),
+                false => Err(format!("{sets:#?}")),
+            }
+        },
+    );
 }
 
 /// A fleet that publishes to a Knot name server by RFC 2136 dynamic updates.
@@ -135,23 +139,28 @@ impl Rfc2136Fleet {
     fn wait_published(&self, name: &str, numbers: &[usize]) -> Ownership {
         let address = |number: &usize| self.fleet.node(*number).address().to_string();
         let expected: Vec<_> = numbers.iter().map(address).collect();
-        wait_for("the name server has the nodes in service", DNS_TIMEOUT, || {
-            let records = self.records();
-            let values_of = |name: &str, record_type| {
-                let mut records = records.iter();
-                let set = records.find(|set| set.key.name == name && set.key.record_type == record_type);
-                match set.map(|set| &set.data) {
-                    Some(RecordData::Values { values, .. }) => values.iter().cloned().collect(),
-                    _ => Vec::new(),
+        wait_for(
+            "the name server has the nodes in service",
+            DNS_TIMEOUT,
+            || {
+                let records = self.records();
+                let values_of = |name: &str, record_type| {
+                    let mut records = records.iter();
+                    let set = records
+                        .find(|set| set.key.name == name && set.key.record_type == record_type);
+                    match set.map(|set| &set.data) {
+                        Some(RecordData::Values { values, .. }) => values.iter().cloned().collect(),
+                        _ => Vec::new(),
+                    }
+                };
+                let owner = values_of(&Ownership::record_name(name), RecordType::Txt);
+                let owner = owner.first().map(|text| text.trim_matches('"').parse());
+                match (values_of(name, RecordType::A) == expected, owner) {
+                    (true, Some(Ok(owner))) => Ok(owner),
+                    _ => Err(format!("not {expected:?}: {records:#?}")),
                 }
-            };
-            let owner = values_of(&Ownership::record_name(name), RecordType::Txt);
-            let owner = owner.first().map(|text| text.trim_matches('"').parse());
-            match (values_of(name, RecordType::A) == expected, owner) {
-                (true, Some(Ok(owner))) => Ok(owner),
-                _ => Err(format!("not {expected:?}: {records:#?}")),
-            }
-        })
+            },
+        )
     }
 }
 
@@ -200,6 +209,8 @@ fn elb_dns_name_is_under_the_published_wildcard() {
     create.args(["--availability-zones", "eu-west-1a", "--listeners"]);
     create.arg("Protocol=HTTP,LoadBalancerPort=8085,InstancePort=8101");
     let key = elb::create_key(fleet, "deploy", "admin");
-    let created: Value = elb::run_client(fleet, 1, &key, create).expect_code(0).json();
+    let created: Value = elb::run_client(fleet, 1, &key, create)
+        .expect_code(0)
+        .json();
     assert_eq!(created["DNSName"], "shop.lb.example.com");
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::ForwardingMode;
-use hafleet_tests::dns_fleet::{LEASE_TTL, DNS_NAME, DNS_TIMEOUT, DnsFleet, Route53Fixture, ZONE};
-use hafleet_tests::{is_long_run, short_or_full, wait_for, repeat_for};
+use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, DnsFleet, LEASE_TTL, Route53Fixture, ZONE};
+use hafleet_tests::{is_long_run, repeat_for, short_or_full, wait_for};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -77,7 +77,11 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         published.run_node_command("drain", follower, &others);
         published.wait_batch_held(leader);
         fleet.partition(leader);
-        let Route53Fixture { route53: dns, zone_id: zone, .. } = &*published.service;
+        let Route53Fixture {
+            route53: dns,
+            zone_id: zone,
+            ..
+        } = &*published.service;
         dns.rewrite_ownership(zone, DNS_NAME, |record| {
             let record = record.replace(&format!("term={term},"), &format!("term={},", term + 1));
             record.replace(&format!("leader={holder},"), "leader=n9,")
@@ -86,12 +90,16 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         published.set_mode(leader, ForwardingMode::Forward);
 
         let isolated = fleet.node(leader).address();
-        repeat_for(Instant::now(), short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL), || {
-            let batches = published.recorder().batches();
-            let mut later = batches.iter().skip(batches_before);
-            let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
-            assert!(takeover.is_none(), "{takeover:#?}");
-        });
+        repeat_for(
+            Instant::now(),
+            short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL),
+            || {
+                let batches = published.recorder().batches();
+                let mut later = batches.iter().skip(batches_before);
+                let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
+                assert!(takeover.is_none(), "{takeover:#?}");
+            },
+        );
         published.wait_owner(&others, term);
         published.run_node_command("undrain", follower, &others);
         published.wait_published(&others);
@@ -161,7 +169,10 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
         scope.spawn(|| mall.apply_records(&records));
     });
     let (winner, loser) = wait_for("one of the fleets owns the name", LEASE_TTL, || {
-        let owner = shop.service.route53.ownership(&shop.service.zone_id, DNS_NAME);
+        let owner = shop
+            .service
+            .route53
+            .ownership(&shop.service.zone_id, DNS_NAME);
         match owner.get("fleet").map(String::as_str) {
             Some("shop") => Ok((&shop, &mall)),
             Some("mall") => Ok((&mall, &shop)),
@@ -200,14 +211,21 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
         published.apply_records(&format!("[{}]", records.join(", ")));
     };
     let wait_sets = |address: &str, expected: usize, timeout| {
-        wait_for("the expected number of sets contain the node", timeout, || {
-            let sets = published.service.route53.record_sets(&published.service.zone_id);
-            let values = sets.iter().flat_map(|set| &set.values);
-            match values.filter(|value| *value == address).count() {
-                count if count == expected => Ok(()),
-                count => Err(format!("{count} sets have {address}, not {expected}")),
-            }
-        });
+        wait_for(
+            "the expected number of sets contain the node",
+            timeout,
+            || {
+                let sets = published
+                    .service
+                    .route53
+                    .record_sets(&published.service.zone_id);
+                let values = sets.iter().flat_map(|set| &set.values);
+                match values.filter(|value| *value == address).count() {
+                    count if count == expected => Ok(()),
+                    count => Err(format!("{count} sets have {address}, not {expected}")),
+                }
+            },
+        );
     };
     let follower = fleet.follower();
     let address = fleet.node(follower).address().to_string();

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hafleet_tests::aws::ForwardingMode;
-use hafleet_tests::short_or_full;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet, Route53Fixture, ZONE};
+use hafleet_tests::short_or_full;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -17,12 +17,13 @@ fn records() -> String {
 #[ignore = "needs root"]
 fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     // The first node of a new fleet becomes its leader.
-    let published = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |number, settings| {
-        if number == 1 {
-            settings.environment.remove("AWS_ACCESS_KEY_ID");
-            settings.environment.remove("AWS_SECRET_ACCESS_KEY");
-        }
-    });
+    let published =
+        DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |number, settings| {
+            if number == 1 {
+                settings.environment.remove("AWS_ACCESS_KEY_ID");
+                settings.environment.remove("AWS_SECRET_ACCESS_KEY");
+            }
+        });
     let fleet = &published.fleet;
     assert_eq!(fleet.leader(), 1);
     published.apply_records(&records());

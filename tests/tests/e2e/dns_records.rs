@@ -54,10 +54,39 @@ fn records_track_the_nodes_in_service() {
     assert_eq!(list.names[0].nodes, ["n1", "n2", "n3"]);
     let table = fleet.client().run(&["dns"]).expect_code(0);
     for expected in [DNS_NAME, "as wanted", "in sync", "in service"] {
-        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
+        assert!(
+            table.stdout.contains(expected),
+            "{expected:?} is not in {table}"
+        );
     }
     let plan = fleet.client().run(&["dns", "plan"]).expect_code(0);
     assert!(plan.stdout.contains("nothing would change"), "{plan}");
+}
+
+#[test]
+#[ignore = "needs root"]
+fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
+    let published = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
+        let name = "HAFLEET_AGENT_DRAIN_ON_STOP".to_owned();
+        settings.environment.insert(name, "3s".to_owned());
+    });
+    let fleet = &published.fleet;
+    published.publish("");
+    published.wait_published(&fleet.node_numbers());
+
+    for number in [fleet.follower(), fleet.leader()] {
+        let others = published.others(number);
+        fleet.node(number).terminate_agent();
+        published.wait_published(&others);
+        // The leader's probe finds that HAProxy still serves, which must not publish the node again.
+        let (leader, id) = (fleet.leader_among(&others), fleet.node(number).id());
+        published.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
+        assert_eq!(published.addresses().len(), 2);
+        fleet.http_get(number).expect("HAProxy still serves");
+
+        fleet.restart_agent(number);
+        published.wait_published(&fleet.node_numbers());
+    }
 }
 
 #[test]
@@ -99,7 +128,9 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
     wait_for("each node has its own record set", DNS_TIMEOUT, || {
         let sets = published.record_sets();
         let per_node = sets.iter().filter(|set| !set.identifier.is_empty());
-        (per_node.count() == 3).then_some(()).ok_or(format!("{sets:?}"))
+        (per_node.count() == 3)
+            .then_some(())
+            .ok_or(format!("{sets:?}"))
     });
     fleet.kill_agent(follower);
     published.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
@@ -123,10 +154,13 @@ fn foreign_records_are_untouched_until_adopted() {
 
     // Any agent forwards the request to the leader. It requires the admin role.
     fleet.ca().issue_user("eve", "operator");
-    let denied = fleet.client_as("eve", &[1]).run(&["dns", "adopt", DNS_NAME]);
+    let denied = fleet
+        .client_as("eve", &[1])
+        .run(&["dns", "adopt", DNS_NAME]);
     assert_ne!(denied.code, Some(0), "{denied}");
     let adopt = ["dns", "adopt", DNS_NAME];
-    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(2), &adopt, "for good: 192.0.2.1", "n\n");
+    let exit_code =
+        Terminal::run_with_confirmation(&fleet.client_for(2), &adopt, "for good: 192.0.2.1", "n\n");
     assert_eq!(exit_code, Some(3));
     assert_eq!(published.addresses(), ["192.0.2.1"]);
     for number in fleet.node_numbers() {
@@ -137,14 +171,19 @@ fn foreign_records_are_untouched_until_adopted() {
 
     // On a terminal, the command first describes the impact on clients and asks for confirmation.
     let warning = format!("clients find these names no more: {DNS_NAME} (10.");
-    let exit_code = Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
+    let exit_code =
+        Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
     assert_eq!(exit_code, Some(3));
     published.wait_published(&fleet.node_numbers());
     let released = fleet.client_for(3).run(&["dns", "release"]).expect_code(0);
     assert!(released.stdout.contains(DNS_NAME), "{released}");
     released.expect_stderr(&["warning", DNS_NAME, "--yes"]);
     published.wait_published(&[]);
-    let remaining: Vec<_> = dns.record_sets(zone).into_iter().map(|set| set.name).collect();
+    let remaining: Vec<_> = dns
+        .record_sets(zone)
+        .into_iter()
+        .map(|set| set.name)
+        .collect();
     assert_eq!(
         remaining,
         [format!("{unrelated_name}.")],

@@ -46,19 +46,30 @@ impl DrainCommand {
     fn wait_for_stderr(&mut self, expected: &str) {
         let mut output = String::new();
         while !output.contains(expected) {
-            let read = self.stderr.read_line(&mut output).expect("stderr is readable");
-            assert!(read > 0, "the command exited without printing {expected:?}: {output}");
+            let read = self
+                .stderr
+                .read_line(&mut output)
+                .expect("stderr is readable");
+            assert!(
+                read > 0,
+                "the command exited without printing {expected:?}: {output}"
+            );
         }
     }
 
     fn is_running(&mut self) -> bool {
-        self.child.try_wait().expect("the child can be polled").is_none()
+        self.child
+            .try_wait()
+            .expect("the child can be polled")
+            .is_none()
     }
 
     /// Waits for the command to exit, and returns its exit code and remaining stderr.
     fn finish(mut self) -> (Option<i32>, String) {
         let mut rest = String::new();
-        self.stderr.read_to_string(&mut rest).expect("stderr is readable");
+        self.stderr
+            .read_to_string(&mut rest)
+            .expect("stderr is readable");
         let status = self.child.wait().expect("the child can be waited for");
         (status.code(), rest)
     }
@@ -73,12 +84,14 @@ fn connections(fleet: &Fleet, number: usize) -> Option<u64> {
 
 #[track_caller]
 fn wait_for_connections(fleet: &Fleet, number: usize, expected: u64) {
-    wait_for("connections are counted", FLEET_TIMEOUT, || {
-        match connections(fleet, number) {
+    wait_for(
+        "connections are counted",
+        FLEET_TIMEOUT,
+        || match connections(fleet, number) {
             Some(count) if count == expected => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    });
+        },
+    );
 }
 
 /// Opens a client connection to node `number` and waits until the node counts it.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use hafleet_tests::aws::AwsFault;
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::{is_long_run, wait_until, repeat_for};
+use hafleet_tests::{is_long_run, repeat_for, wait_until};
 
 #[test]
 #[ignore = "needs root"]
@@ -22,7 +22,8 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     elastic.wait_problem(first, "elastic-ip-immovable", Some(missing));
     let health = fleet.client().run(&["check", "health"]).expect_code(1);
     assert!(health.stdout.contains(missing), "{health}");
-    all.iter().for_each(|node| elastic.set_fault(*node, AwsFault::None));
+    all.iter()
+        .for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first, "elastic-ip-immovable", None);
 
     // The leader disassociates the address from a drained node, and is suspended before it can associate it with

@@ -10,8 +10,8 @@ use hafleet_tests::certificate::TestCertificate;
 use hafleet_tests::client::CommandOutput;
 use hafleet_tests::elb::{self, AccessKeyPair};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::host::{python, repository_root};
+use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 use serde_json::Value;
@@ -20,7 +20,12 @@ fn start_fleet() -> Fleet {
     Fleet::builder().settings(elb::enable_listener).start()
 }
 
-fn aws(fleet: &Fleet, number: usize, key: &AccessKeyPair, arguments: &[&str]) -> Option<CommandOutput> {
+fn aws(
+    fleet: &Fleet,
+    number: usize,
+    key: &AccessKeyPair,
+    arguments: &[&str],
+) -> Option<CommandOutput> {
     let mut command = Command::new(python()?.with_file_name("aws"));
     command.arg("elb").args(arguments);
     Some(elb::run_client(fleet, number, key, command))
@@ -29,7 +34,10 @@ fn aws(fleet: &Fleet, number: usize, key: &AccessKeyPair, arguments: &[&str]) ->
 #[test]
 #[ignore = "needs root"]
 fn unauthenticated_requests_cannot_flood_the_audit_log() {
-    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
+    let fleet = Fleet::builder()
+        .nodes(1)
+        .settings(elb::enable_listener)
+        .start();
     fleet.apply(1, &fleet.spec("first"));
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
     let unknown = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
@@ -48,7 +56,11 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
         let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
-        assert_eq!((responses.count() > 1, reused.count()), (true, 0), "{output}");
+        assert_eq!(
+            (responses.count() > 1, reused.count()),
+            (true, 0),
+            "{output}"
+        );
     }
     let audit = ["audit", "--limit", "2000", "--output", "json"];
     let audit = fleet.client().run(&audit).expect_code(0);
@@ -148,7 +160,9 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         let finished = finished.expect_code(0);
         if arguments == ["describe-load-balancers"] {
             let response: Value = finished.json();
-            let names = response["LoadBalancerDescriptions"].as_array().expect("a list");
+            let names = response["LoadBalancerDescriptions"]
+                .as_array()
+                .expect("a list");
             let names: Vec<_> = names
                 .iter()
                 .map(|item| item["LoadBalancerName"].clone())
@@ -165,29 +179,45 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     ];
     let rejected = aws(&fleet, 1, &key, &conflicting_listener).expect("the AWS CLI is installed");
     assert!(
-        rejected.code != Some(0) && rejected.stderr.contains("port 8085 is in use: old binds it"),
+        rejected.code != Some(0)
+            && rejected
+                .stderr
+                .contains("port 8085 is in use: old binds it"),
         "{rejected}"
     );
     let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
-    let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+    let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"])
+        .expect("the AWS CLI is installed");
     assert!(
         rejected.stderr.contains("SignatureDoesNotMatch"),
         "{rejected}"
     );
     let short_lived_key = elb::create_key_valid_for(&fleet, "brief", "viewer", "2s");
-    wait_for("the key expires with its user's access", FLEET_TIMEOUT, || {
-        let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
-        let expected = ["(ExpiredToken)", "hafleet elb key create"];
-        let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
-        is_explained.then_some(()).ok_or(rejected)
-    });
+    wait_for(
+        "the key expires with its user's access",
+        FLEET_TIMEOUT,
+        || {
+            let rejected = aws(&fleet, 1, &short_lived_key, &["describe-load-balancers"])
+                .expect("the AWS CLI is installed");
+            let expected = ["(ExpiredToken)", "hafleet elb key create"];
+            let is_explained = expected.iter().all(|word| rejected.stderr.contains(word));
+            is_explained.then_some(()).ok_or(rejected)
+        },
+    );
     let client = fleet.client();
     let remove = ["elb", "key", "remove", &key[0]];
     let prompt = "are refused from then on";
-    assert_eq!(Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"), Some(3));
+    assert_eq!(
+        Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"),
+        Some(3)
+    );
     client.run(&remove).expect_code(0);
-    let rejected = aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
-    assert!(rejected.stderr.contains("InvalidClientTokenId"), "{rejected}");
+    let rejected =
+        aws(&fleet, 1, &key, &["describe-load-balancers"]).expect("the AWS CLI is installed");
+    assert!(
+        rejected.stderr.contains("InvalidClientTokenId"),
+        "{rejected}"
+    );
 }
 
 #[test]
@@ -297,7 +327,10 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
 #[test]
 #[ignore = "needs root"]
 fn access_logs_are_private_and_complete_across_an_agent_restart() {
-    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
+    let fleet = Fleet::builder()
+        .nodes(1)
+        .settings(elb::enable_listener)
+        .start();
     let _server = fleet.start_servers([8101]);
     let server = fleet.outside_address();
     let spec = format!(

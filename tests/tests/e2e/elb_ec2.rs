@@ -14,7 +14,9 @@ const SPEC: &str = "version: 1\ndiscovery: {poll_interval: 1s}\n";
 #[ignore = "needs root"]
 fn waiters_track_instance_registration_and_removal() {
     let Some(python) = python() else { return };
-    let (fleet, cloud) = Fleet::builder().settings(elb::enable_listener).start_with_ec2();
+    let (fleet, cloud) = Fleet::builder()
+        .settings(elb::enable_listener)
+        .start_with_ec2();
     fleet.apply(1, SPEC);
     let key = elb::create_key(&fleet, "deploy", "admin");
     let mut command = Command::new(python);

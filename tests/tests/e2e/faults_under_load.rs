@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_tests::fault::{
-    Corruption, CorruptStore, NetworkDelay, Fault, FdExhaustion, KilledAgents, KilledHaproxy, PacketLoss, OneWayPartition,
-    Partition, ReadOnlyDisk, SuspendedAgent, SuspendedHaproxy, Direction, ClockSkew,
+    ClockSkew, CorruptStore, Corruption, Direction, Fault, FdExhaustion, KilledAgents,
+    KilledHaproxy, NetworkDelay, OneWayPartition, PacketLoss, Partition, ReadOnlyDisk,
+    SuspendedAgent, SuspendedHaproxy,
 };
 use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
 use hafleet_tests::host::hafleet_binary;
-use hafleet_tests::{Fleet, FaultRunner, wait_for};
+use hafleet_tests::{FaultRunner, Fleet, wait_for};
 
 /// A day, in seconds.
 const DAY: i64 = 86_400;
@@ -102,7 +103,9 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
             let servers = overrides.servers.iter();
             let weights: Vec<_> = servers.map(|server| server.weight).collect();
             let is_expected = weights == [Some(weight)];
-            is_expected.then_some(()).ok_or_else(|| format!("{weights:?}"))
+            is_expected
+                .then_some(())
+                .ok_or_else(|| format!("{weights:?}"))
         });
     }
 }

@@ -12,8 +12,8 @@ use std::time::Duration;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::elb::{self, AccessKeyPair};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::host::python;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::request::http_get_from;
 use hafleet_tests::{Fleet, wait_for};
 
@@ -23,11 +23,19 @@ const BOOT_TIME: Duration = Duration::from_secs(8);
 const PORTS: (u16, u16) = (8080, 8101);
 
 /// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
-fn aws(fleet: &Fleet, key: &AccessKeyPair, action: &str, instance: Option<Ipv4Addr>, extra_args: &[&str]) {
+fn aws(
+    fleet: &Fleet,
+    key: &AccessKeyPair,
+    action: &str,
+    instance: Option<Ipv4Addr>,
+    extra_args: &[&str],
+) {
     let program = python().expect("Python is installed");
     let mut command = Command::new(program.with_file_name("aws"));
     command.arg("elb").args(action.split(' '));
-    command.args(["--load-balancer-name", "shop"]).args(extra_args);
+    command
+        .args(["--load-balancer-name", "shop"])
+        .args(extra_args);
     command.args(instance.map(|address| format!("--instances={address}")));
     elb::run_client(fleet, 1, key, command).expect_code(0);
 }
@@ -93,7 +101,10 @@ fn slow_starting_instance_loses_no_requests() {
             BackendServer::start(&machine, (new, instance_port).into(), "new")
         });
         aws(&fleet, &key, "wait instance-in-service", Some(new), &[]);
-        assert!(starting.is_finished(), "the instance was in service before it responded");
+        assert!(
+            starting.is_finished(),
+            "the instance was in service before it responded"
+        );
         starting.join().expect("the new instance starts")
     });
     aws(

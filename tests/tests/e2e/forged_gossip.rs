@@ -41,7 +41,10 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
     // A 0.2.0 agent relays a user's call in this way even though its node is not leaving.
-    let node = RawPeer::new(fleet.node(FORGER), &fleet.node(FORGER).settings().identity_dir);
+    let node = RawPeer::new(
+        fleet.node(FORGER),
+        &fleet.node(FORGER).settings().identity_dir,
+    );
     let rejected = node.announce_leave(fleet.node(leader), generation, Some(&operator));
     let rejected = rejected.expect_err("the node is not leaving");
     assert!(rejected.message().contains("has not said"), "{rejected}");
@@ -118,7 +121,11 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     }
 
     // Forge future versions in the current generation, which would permanently mask the victim's own updates.
-    send_gossip(&fleet, receiver, &gossip_for(first).with_entry("zone", FORGED_ZONE, 1_000_000));
+    send_gossip(
+        &fleet,
+        receiver,
+        &gossip_for(first).with_entry("zone", FORGED_ZONE, 1_000_000),
+    );
     let log = fleet.node(victim).wait_agent_exit();
     assert!(
         log.contains("told the fleet what this one never said"),
@@ -130,7 +137,11 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
 
     // Forge a future generation.
     let later = peer_status(&fleet, receiver, victim).generation + 3_600_000;
-    send_gossip(&fleet, receiver, &gossip_for(later).with_entry("zone", FORGED_ZONE, 1));
+    send_gossip(
+        &fleet,
+        receiver,
+        &gossip_for(later).with_entry("zone", FORGED_ZONE, 1),
+    );
     let log = fleet.node(victim).wait_agent_exit();
     assert!(log.contains("knows a later run of this node"), "{log}");
     fleet.node(victim).start_agent();

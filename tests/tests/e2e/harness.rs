@@ -33,7 +33,10 @@ fn request(namespace: &Namespace, address: SocketAddr) -> Result<String, Request
 }
 
 /// Sends one request that is expected to time out, and waits only half a second.
-fn request_with_short_timeout(namespace: &Namespace, address: SocketAddr) -> Result<String, RequestError> {
+fn request_with_short_timeout(
+    namespace: &Namespace,
+    address: SocketAddr,
+) -> Result<String, RequestError> {
     http_get_from(namespace, address, Duration::from_millis(500)).map(|response| response.body)
 }
 
@@ -43,10 +46,16 @@ fn partition_drops_packets_until_healed() {
     let (client, server, network) = connected_namespaces();
     let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
     assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
-    assert_eq!(request(&client, (SERVER_ADDRESS, 81).into()), Err(RequestError::Refused));
+    assert_eq!(
+        request(&client, (SERVER_ADDRESS, 81).into()),
+        Err(RequestError::Refused)
+    );
 
     network.partition(CLIENT_ADDRESS, SERVER_ADDRESS);
-    assert_eq!(request_with_short_timeout(&client, backend.address()), Err(RequestError::TimedOut));
+    assert_eq!(
+        request_with_short_timeout(&client, backend.address()),
+        Err(RequestError::TimedOut)
+    );
     network.heal(CLIENT_ADDRESS, SERVER_ADDRESS);
     assert_eq!(request(&client, backend.address()).as_deref(), Ok("here"));
 }
@@ -66,7 +75,10 @@ fn gate_can_be_dropped_after_its_namespace() {
         sender.send(())
     });
     let timeout = Duration::from_secs(20);
-    assert!(receiver.recv_timeout(timeout).is_ok(), "dropping the gate hangs");
+    assert!(
+        receiver.recv_timeout(timeout).is_ok(),
+        "dropping the gate hangs"
+    );
 }
 
 #[test]

@@ -10,21 +10,31 @@ use hafleet_tests::{Fleet, disk, wait_for};
 
 /// Waits until node `number` reports the problem `problem_id`, or no longer reports it if `should_exist` is false.
 fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist: bool) {
-    wait_for(&format!("{problem_id} is reported: {should_exist}"), FLEET_TIMEOUT, || {
-        let status = fleet.status_of(number)?;
-        let reported: Vec<_> = status.problems.into_iter().map(|problem| problem.id).collect();
-        match reported.iter().any(|id| id == problem_id) == should_exist {
-            true => Ok(()),
-            false => Err(format!("{reported:?}")),
-        }
-    });
+    wait_for(
+        &format!("{problem_id} is reported: {should_exist}"),
+        FLEET_TIMEOUT,
+        || {
+            let status = fleet.status_of(number)?;
+            let reported: Vec<_> = status
+                .problems
+                .into_iter()
+                .map(|problem| problem.id)
+                .collect();
+            match reported.iter().any(|id| id == problem_id) == should_exist {
+                true => Ok(()),
+                false => Err(format!("{reported:?}")),
+            }
+        },
+    );
 }
 
 /// Applies a spec and starts a client load on the nodes `numbers`.
 fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     fleet.apply(1, &fleet.spec("before"));
     fleet.wait_served("before");
-    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
+    let targets = numbers
+        .iter()
+        .map(|number| fleet.node(*number).traffic_address());
     let plan = LoadPlan {
         targets: targets.collect(),
         rate: 60,
@@ -95,7 +105,8 @@ fn lost_address_is_reported_until_restored() {
     // Send no load to the address that is about to be removed.
     let load = start_load(&fleet, &others);
     let address = fleet.node(affected).address();
-    let change = |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
+    let change =
+        |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
     change(format!("del {address}/24"));
     change("add 10.77.0.222/24".to_owned());
     wait_for_problem(&fleet, observer, "address-lost", true);

@@ -114,7 +114,8 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     for args in [&revoke[..], &["issuer", "--replace"]] {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
         let warning = "people need another certificate, and nodes that are off need a token";
-        let exit_code = Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
+        let exit_code =
+            Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
         assert_eq!(exit_code, Some(3), "{args:?}");
     }
     // An admin whose certificate comes from the old intermediate CA revokes the node, and keeps access.
@@ -125,7 +126,12 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         .run(&[&args[..], &["--out", path_str(&carol)]].concat());
     issued.expect_code(0);
     let carol = fleet.client_as("carol", &[1]);
-    let args = [&["pki"], &revoke[..], &["--authority", path_str(&ca_directory)]].concat();
+    let args = [
+        &["pki"],
+        &revoke[..],
+        &["--authority", path_str(&ca_directory)],
+    ]
+    .concat();
     carol.run(&args).expect_code(0);
     carol.run(&["nodes"]).expect_code(0);
     let new_ca = wait_live(&fleet, 1, &["n1", "n3", "n4"]).issuer;

@@ -22,7 +22,11 @@ const TOKEN: &str = "a-token-that-is-long-enough-for-this";
 /// certificate directory and `{address}` for the node's address.
 fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     let builder = Fleet::builder().nodes(nodes).settings(move |settings| {
-        let pki = settings.identity_dir.parent().expect("a directory").display();
+        let pki = settings
+            .identity_dir
+            .parent()
+            .expect("a directory")
+            .display();
         let section = section.replace("{pki}", &pki.to_string());
         let address = settings.address.to_string();
         let section = section.replace("{address}", &address);
@@ -32,7 +36,8 @@ fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     fleet.ca().issue_user("vic", "viewer");
     let token = fleet.ca().directory().with_file_name("token");
     fs::write(&token, TOKEN).expect("a token");
-    fs::set_permissions(&token, fs::Permissions::from_mode(0o600)).expect("the permissions are set");
+    fs::set_permissions(&token, fs::Permissions::from_mode(0o600))
+        .expect("the permissions are set");
     fleet
         .node_numbers()
         .into_iter()
@@ -63,7 +68,12 @@ fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> (u16, Value) {
 }
 
 /// Like [`curl`], but with a `command` that is curl or a wrapper around it.
-fn curl_with(fleet: &Fleet, number: usize, mut command: Command, arguments: &[&str]) -> (u16, Value) {
+fn curl_with(
+    fleet: &Fleet,
+    number: usize,
+    mut command: Command,
+    arguments: &[&str],
+) -> (u16, Value) {
     let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
         ..fleet.client()
@@ -86,7 +96,10 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> (u16
     let body = format!("@{}", file.display());
     let mut arguments = vec!["--data-binary", &body];
     arguments.extend(extra_args);
-    if !extra_args.iter().any(|argument| argument.starts_with("http")) {
+    if !extra_args
+        .iter()
+        .any(|argument| argument.starts_with("http"))
+    {
         arguments.push("http://127.0.0.1:6666/reloadHaproxy");
     }
     curl(fleet, number, &arguments)
@@ -120,7 +133,10 @@ fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::
 }
 
 fn state_of(response: &(u16, Value), server: &str) -> String {
-    let servers = response.1["message"].as_array().cloned().unwrap_or_default();
+    let servers = response.1["message"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
     let entry = servers.iter().find(|item| item["instance_id"] == server);
     let state = entry.map(|entry| format!("{}: {}", entry["state"], entry["description"]));
     state.unwrap_or_default().replace('"', "")
@@ -134,7 +150,11 @@ fn python_requests_client_works_unchanged() {
     };
     let section = "default_backend = \"scaling_nodes\"\ncertificate = \"{pki}/ada/cert.pem\"";
     let fleet = Fleet::builder().settings(move |settings| {
-        let pki = settings.identity_dir.parent().expect("a directory").display();
+        let pki = settings
+            .identity_dir
+            .parent()
+            .expect("a directory")
+            .display();
         let section = section.replace("{pki}", &pki.to_string());
         settings.extra_sections = vec![format!("[lb_agent]\n{section}")];
     });
@@ -210,7 +230,11 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     assert_eq!(post(&fleet, number, &large, &chunked), up_to_date());
     fleet.wait_served("large");
 
-    let (status, body) = curl(&fleet, number, &["-X", "PUT", &format!("{LOCAL_URL}/reload")]);
+    let (status, body) = curl(
+        &fleet,
+        number,
+        &["-X", "PUT", &format!("{LOCAL_URL}/reload")],
+    );
     assert_eq!(status, 405, "{body}");
     let (status, body) = curl(&fleet, number, &[&format!("{LOCAL_URL}/stats")]);
     assert_eq!(status, 404, "{body}");
@@ -261,14 +285,18 @@ fn fleet_scope_needs_a_response_from_every_node() {
     drained.expect_code(0);
     wait_state(&fleet_url, "i-1", "DRAIN");
     fleet.suspend_agent(3);
-    let unavailable = wait_for("the fleet scope reports the missing node", FLEET_TIMEOUT, || {
-        let response = curl(&fleet, 1, &[&fleet_url]);
-        if response.0 == 503 {
-            Ok(response)
-        } else {
-            Err(format!("{response:?}"))
-        }
-    });
+    let unavailable = wait_for(
+        "the fleet scope reports the missing node",
+        FLEET_TIMEOUT,
+        || {
+            let response = curl(&fleet, 1, &[&fleet_url]);
+            if response.0 == 503 {
+                Ok(response)
+            } else {
+                Err(format!("{response:?}"))
+            }
+        },
+    );
     assert!(error_of(&unavailable).contains("n3: "), "{unavailable:?}");
     assert_eq!(curl(&fleet, 1, &[&node_url]).0, 200);
     fleet.resume_agent(3);
@@ -344,9 +372,11 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     let config = node_config(&fleet, 2, "own", 8001);
     assert_eq!(post(&fleet, 2, &config, &[]), up_to_date());
     fleet.wait_served_by(&[2], "own");
-    let reported = wait_for("another node learns of the local configuration", FLEET_TIMEOUT, || {
-        local_config_of(&fleet, 2, 1).ok_or("not reported yet")
-    });
+    let reported = wait_for(
+        "another node learns of the local configuration",
+        FLEET_TIMEOUT,
+        || local_config_of(&fleet, 2, 1).ok_or("not reported yet"),
+    );
     assert_eq!(reported.author, "node n2");
 
     // All other nodes apply the fleet's spec.
@@ -393,7 +423,10 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     fleet.restart_agent(2);
     fleet.wait_formed();
     fleet.wait_served_by(&[2], "own");
-    assert_eq!(local_config_of(&fleet, 2, 2).map(|config| config.since), Some(reported.since));
+    assert_eq!(
+        local_config_of(&fleet, 2, 2).map(|config| config.since),
+        Some(reported.since)
+    );
     let nodes = fleet.client_for(1).run(&["nodes"]).expect_code(0);
     let expected = "n2: runs a configuration of its own, set by node n2";
     assert!(nodes.stdout.contains(expected), "{nodes}");
@@ -446,7 +479,10 @@ fn only_root_and_listed_local_users_may_write() {
         let rejected = post_as(&fleet, uid, &config_with("other"));
         assert_eq!(rejected.0, 403, "{rejected:?}");
         for expected in [expected, "lb_agent.tokens"] {
-            assert!(error_of(&rejected).contains(expected), "{expected}: {rejected:?}");
+            assert!(
+                error_of(&rejected).contains(expected),
+                "{expected}: {rejected:?}"
+            );
         }
         assert_eq!(
             curl_as(&fleet, uid, &[&format!("{LOCAL_URL}/getBackends")]).0,
@@ -463,8 +499,11 @@ fn only_root_and_listed_local_users_may_write() {
         config.len() + 1
     );
     fleet.node(1).namespace().run(|| {
-        let mut stream = TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts the connection");
-        stream.write_all(request.as_bytes()).expect("the request is sent");
+        let mut stream =
+            TcpStream::connect("127.0.0.1:6666").expect("the kernel accepts the connection");
+        stream
+            .write_all(request.as_bytes())
+            .expect("the request is sent");
     });
     fleet.resume_agent(1);
     let audit = wait_for("the audit log records the rejection", FLEET_TIMEOUT, || {

@@ -6,10 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use hafleet_tests::site::{SiteMachine, AGENT_LOG, OUTSIDE_ADDRESS, MachineOutput, Site, AGENT_UNIT};
 use hafleet_tests::knot::{Knot, TSIG_SECRET};
 use hafleet_tests::released::Release;
 use hafleet_tests::released::fleet::INIT_ARCHIVE;
+use hafleet_tests::site::{
+    AGENT_LOG, AGENT_UNIT, MachineOutput, OUTSIDE_ADDRESS, Site, SiteMachine,
+};
 use hafleet_tests::{clock, is_long_run, wait_for};
 use jiff::Timestamp;
 
@@ -43,7 +45,9 @@ impl AgingFleet {
         clock::write_offset(&clock, start_offset);
         let knot_clock = site.shared_dir().join("knot-clock");
         let environment = clock::env_with_offset(&knot_clock, start_offset);
-        let knot = site.outside.run(|| Knot::start_at(OUTSIDE_ADDRESS, environment));
+        let knot = site
+            .outside
+            .run(|| Knot::start_at(OUTSIDE_ADDRESS, environment));
         Self {
             machines: Vec::new(),
             knot,
@@ -88,7 +92,8 @@ impl AgingFleet {
             .arg(&shared)
             .status();
         assert!(unpacked.expect("tar starts").success());
-        let created_at = fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
+        let created_at =
+            fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
         let mut fleet = Self::at(site, created_at.trim().parse().expect("a valid timestamp"));
         for number in 1..=3 {
             let machine = fleet.machine(number)?;
@@ -220,7 +225,9 @@ impl AgingFleet {
         self.wait_healthy();
         // Open connections would hide expired certificates, so a restart forces new handshakes.
         let restarted = self.machines.last().expect("the fleet has a machine");
-        restarted.systemd.systemctl_checked(&["restart", AGENT_UNIT]);
+        restarted
+            .systemd
+            .systemctl_checked(&["restart", AGENT_UNIT]);
         self.wait_healthy();
         self.apply();
         let (first, user) = (&self.machines[0], format!("p{}", self.day));
@@ -236,7 +243,10 @@ impl AgingFleet {
         self.wait_healthy();
         drop(self.machines.pop());
         wait_for("a dead node can be removed", WAIT_TIMEOUT, || {
-            let removed = self.hafleet(&self.machines[0], &format!("node remove lb{TEMPORARY_NODE}"));
+            let removed = self.hafleet(
+                &self.machines[0],
+                &format!("node remove lb{TEMPORARY_NODE}"),
+            );
             (removed.code == Some(0)).then_some(()).ok_or(removed.text)
         });
         self.wait_healthy();
@@ -258,7 +268,11 @@ impl Drop for AgingFleet {
                 let log = machine.read(AGENT_LOG);
                 let lines: Vec<_> = log.lines().rev().take(40).collect();
                 let lines: Vec<_> = lines.into_iter().rev().collect();
-                eprintln!("--- end of the log of {}:\n{}", machine.name, lines.join("\n"));
+                eprintln!(
+                    "--- end of the log of {}:\n{}",
+                    machine.name,
+                    lines.join("\n")
+                );
             }
         }
     }
@@ -367,7 +381,9 @@ fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
     fleet.wait_status("all is well");
     let output = fleet.hafleet(&fleet.machines[0], "status");
     output.expect_output(&["Nodes do not renew their certificates"]);
-    fleet.run(&fleet.machines[0], create_intermediate).expect_code(0);
+    fleet
+        .run(&fleet.machines[0], create_intermediate)
+        .expect_code(0);
     fleet.advance_to(25);
     fleet.assert_works();
 }

@@ -8,12 +8,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::MockAws;
-use hafleet_tests::site::{Site, is_installed};
+use hafleet_tests::doc_runner::{DocRunner, FLEET_HOSTS};
 use hafleet_tests::host::{hafleet_binary, previous_hafleet, python, repository_root};
 use hafleet_tests::package::build_deb;
 use hafleet_tests::request::http_get_from;
-use hafleet_tests::doc_runner::{FLEET_HOSTS, DocRunner};
-use hafleet_tests::{wait_for, repeat_for};
+use hafleet_tests::site::{Site, is_installed};
+use hafleet_tests::{repeat_for, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -91,7 +91,11 @@ fn upgrading_page_upgrades_without_failed_requests() {
     }
     let site = Site::for_docs();
     let shared = site.shared_dir();
-    build_deb(&shared, 1, &previous_hafleet().unwrap_or_else(hafleet_binary));
+    build_deb(
+        &shared,
+        1,
+        &previous_hafleet().unwrap_or_else(hafleet_binary),
+    );
     build_deb(&shared, 2, &hafleet_binary());
     let mut reader = DocRunner::new("upgrading.md", site, BTreeMap::new());
     for name in FLEET_HOSTS {
@@ -135,7 +139,10 @@ fn upgrading_page_upgrades_without_failed_requests() {
 fn api_page_calls_the_api_from_python() {
     let Some(python) = python() else { return };
     let site = Site::for_docs();
-    copy(&repository_root().join("proto"), &site.shared_dir().join("proto"));
+    copy(
+        &repository_root().join("proto"),
+        &site.shared_dir().join("proto"),
+    );
     let mut bin_dir = python.parent().expect("the binary has a parent directory");
     // Each machine has a private /tmp, which would hide the Python environment of a clone there.
     if bin_dir.starts_with("/tmp") {
@@ -161,9 +168,12 @@ fn copy(from: &Path, to: &Path) {
 #[ignore = "needs root"]
 fn ec2_page_discovers_servers_by_tag() {
     let site = Site::for_docs();
-    let cloud = site.outside.run(|| MockAws::start_at([192, 0, 2, 1].into()));
+    let cloud = site
+        .outside
+        .run(|| MockAws::start_at([192, 0, 2, 1].into()));
     let environment = cloud.environment().into();
-    let Some(mut reader) = DocRunner::new("sources-ec2.md", site, environment).set_up_fleet() else {
+    let Some(mut reader) = DocRunner::new("sources-ec2.md", site, environment).set_up_fleet()
+    else {
         return;
     };
     let address = reader.site.outside.run(|| {

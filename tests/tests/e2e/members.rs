@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1::{self, node_status::Liveness};
-use hafleet_tests::aws::{MockAws, InstanceMetadata};
+use hafleet_tests::aws::{InstanceMetadata, MockAws};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
@@ -91,7 +91,9 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     assert_eq!(removal_reason(&status, &name), Some("left"), "{status:#?}");
     let text_status = fleet.client_for(others[0]).run(&["status"]).expect_code(0);
     assert!(
-        text_status.stdout.contains(&format!("gone    {name} (left ")),
+        text_status
+            .stdout
+            .contains(&format!("gone    {name} (left ")),
         "{text_status}"
     );
 
@@ -103,7 +105,9 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
         .run(&["node", "leave", &second, "--now"])
         .expect_code(0);
     assert_eq!(wait_exit_code(&fleet, others[1]), Some(0));
-    let status = wait_status(&fleet, last, "the quorum is one node", |status| status.majority == 1);
+    let status = wait_status(&fleet, last, "the quorum is one node", |status| {
+        status.majority == 1
+    });
     assert_eq!(node_ids(&status).len(), 1);
     fleet.leader_among(&[last]);
     fleet.apply(last, &fleet.spec("alone"));
@@ -121,7 +125,10 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
                 .nodes
                 .iter()
                 .all(|node| !node.removed && node.liveness() == Liveness::Live);
-            are_all_live && node_ids(status).len() == 3 && status.majority == 2 && status.removed.is_empty()
+            are_all_live
+                && node_ids(status).len() == 3
+                && status.majority == 2
+                && status.removed.is_empty()
         });
     }
     let status = wait_status(&fleet, last, "the node responds", |_| true);
@@ -196,17 +203,24 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     fleet.partition_all();
     for (number, other) in [(1, 2), (2, 1)] {
         let name = node_id(&fleet, other);
-        wait_status(&fleet, number, "the other node is reported dead", |status| {
-            let node = status.nodes.iter().find(|node| node.id == name);
-            node.is_some_and(|node| node.liveness() == Liveness::Dead)
-        });
+        wait_status(
+            &fleet,
+            number,
+            "the other node is reported dead",
+            |status| {
+                let node = status.nodes.iter().find(|node| node.id == name);
+                node.is_some_and(|node| node.liveness() == Liveness::Dead)
+            },
+        );
         fleet.leader_among(&[number]);
         let client = fleet.client_for(number);
         let rejected = client.run(&["node", "forget", &name]).expect_code(3);
         rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
         let args = ["node", "forget", &name, "--force-without-majority"];
         client.run(&args).expect_code(0);
-        wait_status(&fleet, number, "the quorum is one node", |status| status.majority == 1);
+        wait_status(&fleet, number, "the quorum is one node", |status| {
+            status.majority == 1
+        });
         let marker = format!("half-{number}");
         fleet.apply(number, &fleet.spec(&marker));
     }
@@ -218,9 +232,12 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     }
     let leader = fleet.leader();
     // Both halves wrote a spec, so one revision becomes a conflict, which an operator dismisses.
-    let status = wait_status(&fleet, leader, "the losing revision is listed as a conflict", |status| {
-        !status.conflicts.is_empty()
-    });
+    let status = wait_status(
+        &fleet,
+        leader,
+        "the losing revision is listed as a conflict",
+        |status| !status.conflicts.is_empty(),
+    );
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
@@ -320,11 +337,16 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.wait_applied(&[1, 2], &revision);
     fleet.kill_agent(1);
     fleet.kill_agent(2);
-    wait_status(&fleet, 3, "both load balancers are reported dead", |status| {
-        status.nodes[..2]
-            .iter()
-            .all(|node| node.liveness() == Liveness::Dead)
-    });
+    wait_status(
+        &fleet,
+        3,
+        "both load balancers are reported dead",
+        |status| {
+            status.nodes[..2]
+                .iter()
+                .all(|node| node.liveness() == Liveness::Dead)
+        },
+    );
     let unchecked = fleet
         .client_for(3)
         .apply(&fleet.spec("unchecked"), &["--force-without-majority"]);
@@ -344,7 +366,11 @@ fn dead_nodes_expire_only_with_a_quorum() {
     let status = wait_status(&fleet, 1, "the dead node is removed", |status| {
         node_ids(status).len() == 2
     });
-    assert_eq!(removal_reason(&status, "n3"), Some("expired"), "{status:#?}");
+    assert_eq!(
+        removal_reason(&status, "n3"),
+        Some("expired"),
+        "{status:#?}"
+    );
     // One of the two remaining nodes is not a quorum, so it keeps the other as a member.
     fleet.kill_agent(2);
     wait_status(&fleet, 1, "the other node is reported dead", |status| {
@@ -427,7 +453,11 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     let status = wait_status(&fleet, leader, "the terminated node is removed", |status| {
         node_ids(status).len() == 2
     });
-    assert_eq!(removal_reason(&status, &name), Some("terminated"), "{status:#?}");
+    assert_eq!(
+        removal_reason(&status, &name),
+        Some("terminated"),
+        "{status:#?}"
+    );
 }
 
 #[test]
@@ -471,7 +501,10 @@ fn unreached_seeds_are_shown_and_count_towards_quorum() {
     let seeds: Vec<_> = [2, 3].map(|number| fleet.node(number).endpoint()).into();
     assert_eq!(status.unmet_seeds, seeds);
     let text_status = fleet.client_for(1).run(&["status"]).expect_code(0);
-    assert!(text_status.stdout.contains("seeds   never met"), "{text_status}");
+    assert!(
+        text_status.stdout.contains("seeds   never met"),
+        "{text_status}"
+    );
     fleet.node(2).start_agent();
     wait_status(&fleet, 1, "two of three nodes form a quorum", |status| {
         status.unmet_seeds.is_empty() && node_ids(status).len() == 2
@@ -504,7 +537,10 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     }
     // The logged addresses can be resolved with the binary's symbols.
     let log = fleet.node(1).log_tail(20);
-    let addresses = log.split_once("for addr2line: ").expect("the log has backtrace addresses").1;
+    let addresses = log
+        .split_once("for addr2line: ")
+        .expect("the log has backtrace addresses")
+        .1;
     let mut addr2line = Command::new("addr2line");
     addr2line.arg("-fCe").arg(hafleet_binary());
     addr2line.args(addresses.lines().next().unwrap_or_default().split(' '));

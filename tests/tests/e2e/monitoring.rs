@@ -74,12 +74,16 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         "{bad}"
     );
     // HAProxy does not report the result of a check while the next check is running.
-    wait_for("the status reports the backend as down", FLEET_TIMEOUT, || {
-        let status = client.run(&["status"]).expect_code(0).stdout;
-        let expected = ["clients notice 1 problem", "Connection refused"];
-        let is_reported = expected.iter().all(|expected| status.contains(expected));
-        is_reported.then_some(()).ok_or(status)
-    });
+    wait_for(
+        "the status reports the backend as down",
+        FLEET_TIMEOUT,
+        || {
+            let status = client.run(&["status"]).expect_code(0).stdout;
+            let expected = ["clients notice 1 problem", "Connection refused"];
+            let is_reported = expected.iter().all(|expected| status.contains(expected));
+            is_reported.then_some(()).ok_or(status)
+        },
+    );
     let check = client.run(&["check", "health"]);
     assert_eq!(check.code, Some(2), "{check}");
     let servers = client.run(&["servers", "app"]).expect_code(0);
@@ -88,7 +92,10 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         "{servers}"
     );
     let misspelled = client.run(&["servers", "apb"]);
-    assert!(misspelled.stderr.contains("did you mean \"app\""), "{misspelled}");
+    assert!(
+        misspelled.stderr.contains("did you mean \"app\""),
+        "{misspelled}"
+    );
 
     client
         .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
@@ -99,7 +106,10 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     let options = ["--wait", "30s", "--rollback-on-failure"];
     let rolled_back = client.apply(&health_checked_spec(&fleet, 8199), &options);
     assert_eq!(rolled_back.code, Some(1), "{rolled_back}");
-    assert!(rolled_back.stderr.contains("rolled back to"), "{rolled_back}");
+    assert!(
+        rolled_back.stderr.contains("rolled back to"),
+        "{rolled_back}"
+    );
     let spec = client.run(&["spec", "get"]).expect_code(0);
     assert!(spec.stdout.contains("8101"), "{spec}");
 }
@@ -122,15 +132,19 @@ fn prometheus_scrapes_metrics_and_problems() {
     assert_eq!(http_status(&fleet, 1, "/live"), "200");
     assert_eq!(http_status(&fleet, 2, "/ready"), "200");
     client.run(&["node", "drain", "n2"]).expect_code(0);
-    wait_for("n2 is no longer ready", FLEET_TIMEOUT, || {
-        match http_status(&fleet, 2, "/ready") {
+    wait_for(
+        "n2 is no longer ready",
+        FLEET_TIMEOUT,
+        || match http_status(&fleet, 2, "/ready") {
             status if status == "503" => Ok(()),
             other => Err(other),
-        }
-    });
+        },
+    );
 
     let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
-    let wait = |description: &str, expression: &str, count| prometheus.wait_series(description, expression, count);
+    let wait = |description: &str, expression: &str, count| {
+        prometheus.wait_series(description, expression, count)
+    };
     wait("all agents are scraped", "up == 1", 3);
     wait("there is one leader", "hafleet_is_leader == 1", 1);
     wait(
@@ -139,7 +153,9 @@ fn prometheus_scrapes_metrics_and_problems() {
         3,
     );
     assert!(prometheus.series("hafleet_problem").is_empty());
-    client.apply(&health_checked_spec(&fleet, 8199), &[]).expect_code(0);
+    client
+        .apply(&health_checked_spec(&fleet, 8199), &[])
+        .expect_code(0);
     wait(
         "the problem is reported once",
         "hafleet_problem{id=\"backend-down\"}",
@@ -151,7 +167,11 @@ fn prometheus_scrapes_metrics_and_problems() {
         1,
     );
     fleet.kill_agent(3);
-    wait("the dead node is reported", "hafleet_problem{id=\"node-silent\"}", 1);
+    wait(
+        "the dead node is reported",
+        "hafleet_problem{id=\"node-silent\"}",
+        1,
+    );
 }
 
 /// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Series with the value NaN
@@ -163,7 +183,8 @@ fn series(page: &str) -> BTreeSet<String> {
     let samples = samples.map(|(series, _)| {
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
         let labels = labels.trim_end_matches(['}', ',']).split(',');
-        let is_haproxy_label = |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
+        let is_haproxy_label =
+            |label: &&str| !label.starts_with("fleet=") && !label.starts_with("node=");
         let mut labels: Vec<_> = labels.filter(is_haproxy_label).collect();
         labels.sort_unstable();
         format!("{name} {}", labels.join(","))
@@ -174,7 +195,10 @@ fn series(page: &str) -> BTreeSet<String> {
 #[test]
 #[ignore = "needs root"]
 fn haproxy_metrics_match_the_built_in_exporter() {
-    let fleet = Fleet::builder().nodes(1).settings(enable_monitoring).start();
+    let fleet = Fleet::builder()
+        .nodes(1)
+        .settings(enable_monitoring)
+        .start();
     let _server = fleet.start_servers([8101]);
     let spec = health_checked_spec(&fleet, 8101).replace(
         "frontends:\n",
@@ -209,7 +233,8 @@ fn spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().map(|line| {
         let bytes = (0..line.len()).step_by(2);
-        let bytes = bytes.map(|offset| u8::from_str_radix(&line[offset..offset + 2], 16).expect("hex"));
+        let bytes =
+            bytes.map(|offset| u8::from_str_radix(&line[offset..offset + 2], 16).expect("hex"));
         let bytes: Vec<_> = bytes.collect();
         ExportTraceServiceRequest::decode(&*bytes).expect("an OTLP message")
     });

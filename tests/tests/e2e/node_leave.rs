@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::ForwardingMode;
+use hafleet_tests::dns_fleet::DnsFleet;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::hafleet_binary;
-use hafleet_tests::dns_fleet::DnsFleet;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
 /// The TTL of the records that [`DnsFleet::start`] publishes.
@@ -42,7 +42,12 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
     let sets: Vec<_> = batches
         .iter()
         .filter(|batch| batch.is_applied)
-        .flat_map(|batch| batch.changes.iter().map(|change| (batch.responded_at, change)))
+        .flat_map(|batch| {
+            batch
+                .changes
+                .iter()
+                .map(|change| (batch.responded_at, change))
+        })
         .filter(|(_, change)| change.record_type == "A" && change.action != "DELETE")
         .collect();
     let last_with_node = sets
@@ -110,7 +115,9 @@ fn node_leaves_a_mixed_version_fleet() {
     };
     let leave = |number: usize, leader: usize| {
         let id = fleet.node(number).id();
-        let left = fleet.client_for(leader).run(&["node", "leave", id, "--now"]);
+        let left = fleet
+            .client_for(leader)
+            .run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
         wait_until("the agent exits", FLEET_TIMEOUT, || {
             !fleet.node(number).is_agent_running()

@@ -71,7 +71,9 @@ fn writes_succeed_while_all_machines_are_replaced() {
         let id = fleet.node(old).id();
         let left = fleet.client_for(next).run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
-        wait_until("the old agent exits", FLEET_TIMEOUT, || !fleet.node(old).is_agent_running());
+        wait_until("the old agent exits", FLEET_TIMEOUT, || {
+            !fleet.node(old).is_agent_running()
+        });
         write(next);
         // Restart all nodes in turn, as an upgrade does. This includes the leader, so that newer nodes also become the
         // leader.
@@ -86,7 +88,11 @@ fn writes_succeed_while_all_machines_are_replaced() {
     }
     // Whichever node is down, the other two elect a leader and accept writes.
     for number in members.clone() {
-        let others: Vec<_> = members.iter().copied().filter(|member| *member != number).collect();
+        let others: Vec<_> = members
+            .iter()
+            .copied()
+            .filter(|member| *member != number)
+            .collect();
         fleet.kill_agent(number);
         fleet.leader_among(&others);
         write(others[0]);

@@ -44,7 +44,9 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
 
 fn load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
-    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    let targets = numbers
+        .map(|number| fleet.node(number).traffic_address())
+        .collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 150 })
 }
 
@@ -114,7 +116,10 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     assert_eq!(list.servers[2].weight, Some(0));
     let table = fleet.client().run(&["overrides"]).expect_code(0);
     for expected in ["app/s8102", "maint", "disks", "weight 0", "ada (admin)"] {
-        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
+        assert!(
+            table.stdout.contains(expected),
+            "{expected:?} is not in {table}"
+        );
     }
 
     // Overrides are not differences, so a plan for the current spec is empty.
@@ -137,7 +142,10 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     assert_no_drift(&fleet);
     let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
     let repeated = repeated.expect_code(0);
-    assert!(repeated.stdout.contains("nothing was written"), "{repeated}");
+    assert!(
+        repeated.stdout.contains("nothing was written"),
+        "{repeated}"
+    );
 }
 
 #[test]
@@ -252,13 +260,18 @@ fn timed_override_expires_even_without_a_quorum() {
     assert_served_from(&fleet, &servers[1..]);
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert!(overrides(&fleet, 1).servers.is_empty());
-    wait_for("the leader removes the expired override", FLEET_TIMEOUT, || {
-        let revision = overrides(&fleet, 2).revision.unwrap_or_default();
-        let is_later = revision.revision != initial_revision && revision.author.contains("expiry");
-        is_later
-            .then_some(())
-            .ok_or_else(|| format!("{revision:?}"))
-    });
+    wait_for(
+        "the leader removes the expired override",
+        FLEET_TIMEOUT,
+        || {
+            let revision = overrides(&fleet, 2).revision.unwrap_or_default();
+            let is_later =
+                revision.revision != initial_revision && revision.author.contains("expiry");
+            is_later
+                .then_some(())
+                .ok_or_else(|| format!("{revision:?}"))
+        },
+    );
 
     // Expiry needs no quorum.
     server_command(&fleet, 1, &["drain", "app/s8102", "--for", "12s"]);
@@ -293,12 +306,14 @@ fn override_duration_ignores_a_skewed_follower_clock() {
 
     // The skew is reported in the status.
     let id = fleet.node(skewed).id();
-    wait_for("the clock skew is reported", FLEET_TIMEOUT, || {
-        match clock_offsets(&fleet, leader)?.as_slice() {
+    wait_for(
+        "the clock skew is reported",
+        FLEET_TIMEOUT,
+        || match clock_offsets(&fleet, leader)?.as_slice() {
             [(node, ahead)] if node == id && (7_190..7_210).contains(ahead) => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    });
+        },
+    );
     let table = fleet.client_for(leader).run(&["status"]).expect_code(0);
     let expected = format!("{id}: its clock is 2 h ahead of the others'");
     assert!(table.stdout.contains(&expected), "{table}");
@@ -359,12 +374,18 @@ fn drained_node_is_reported_and_keeps_serving() {
     });
     let table = client.run(&["status"]).expect_code(0);
     for expected in ["drained by ada (admin) until", "kernel"] {
-        assert!(table.stdout.contains(expected), "{expected:?} is not in {table}");
+        assert!(
+            table.stdout.contains(expected),
+            "{expected:?} is not in {table}"
+        );
     }
     assert_served_from(&fleet, &servers);
     let undrained = client.run(&["node", "undrain", "n2", "--output", "json"]);
     let undrained: v1::WriteOverrideResponse = undrained.expect_code(0).json();
-    assert!(undrained.committed && !undrained.unchanged, "{undrained:#?}");
+    assert!(
+        undrained.committed && !undrained.unchanged,
+        "{undrained:#?}"
+    );
     let repeated = client.run(&["node", "undrain", "n2", "--output", "json"]);
     let repeated: v1::WriteOverrideResponse = repeated.expect_code(0).json();
     assert!(repeated.unchanged, "{repeated:#?}");
@@ -394,7 +415,10 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
         .map(|item| item.without_effect)
         .collect();
     assert!(
-        ineffective.iter().all(|words| words.contains("no server s8101")) && ineffective.len() == 1,
+        ineffective
+            .iter()
+            .all(|words| words.contains("no server s8101"))
+            && ineffective.len() == 1,
         "{ineffective:?}"
     );
     // When the server returns, its override applies again.

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use hafleet_tests::aws::{MockAws, REGION, Route53Recorder};
+use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, LEASE_TTL, ZONE};
 use hafleet_tests::elastic_ip::ElasticIpFleet;
-use hafleet_tests::dns_fleet::{LEASE_TTL, DNS_NAME, DNS_TIMEOUT, ZONE};
-use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until, repeat_for};
+use hafleet_tests::{Fleet, is_long_run, repeat_for, wait_for, wait_until};
 
 /// How long a short partition is observed after the successor's first write. The isolated leader counts its peers as live, and
 /// rereads the zone, within this time.
@@ -98,7 +98,8 @@ fn partition_repeatedly(partition: Partition) {
     let (elastic, route53) = ElasticIpFleet::start_with_route53(1, ZONE);
     let (fleet, elastic_ip) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let lease = LEASE_TTL.as_secs();
-    let dns = format!("dns: {{lease_ttl: {lease}s, records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
+    let dns =
+        format!("dns: {{lease_ttl: {lease}s, records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
     fleet.apply_and_wait(1, &(elastic.spec() + &dns));
     elastic.wait_held_by(elastic_ip, &fleet.node_numbers());
 
@@ -106,7 +107,9 @@ fn partition_repeatedly(partition: Partition) {
         let leader = isolate_leader(fleet, &route53, partition);
         let isolated = address(fleet, leader);
         let first_write = wait_for("the successor writes", DNS_TIMEOUT, || {
-            let last = route53.last_applied().filter(|batch| batch.sender != isolated);
+            let last = route53
+                .last_applied()
+                .filter(|batch| batch.sender != isolated);
             last.map(|batch| batch.responded_at).ok_or("no write yet")
         });
 
@@ -204,7 +207,9 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
 
     let isolated = address(fleet, leader);
     wait_until("the successor writes", DNS_TIMEOUT, || {
-        route53.last_applied().is_some_and(|batch| batch.sender != isolated)
+        route53
+            .last_applied()
+            .is_some_and(|batch| batch.sender != isolated)
     });
     let batches = route53.batches().into_iter();
     for batch in batches.filter(|batch| batch.sender == isolated && batch.responded_at >= cut_at) {

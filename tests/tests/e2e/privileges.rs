@@ -102,15 +102,19 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     let haproxy = fleet.node(1).haproxy();
     assert_eq!(uid_and_capabilities(haproxy.pid).0, UID);
     let url = format!("http://{}/", fleet.node(1).address());
-    wait_for("port 80 is served", hafleet_tests::fleet::FLEET_TIMEOUT, || {
-        let mut curl = Command::new("curl");
-        curl.args(["--silent", "--include", "--max-time", "5", &url]);
-        let response = fleet.outside().output(&mut curl);
-        match response.contains("second") {
-            true => Ok(()),
-            false => Err(response),
-        }
-    });
+    wait_for(
+        "port 80 is served",
+        hafleet_tests::fleet::FLEET_TIMEOUT,
+        || {
+            let mut curl = Command::new("curl");
+            curl.args(["--silent", "--include", "--max-time", "5", &url]);
+            let response = fleet.outside().output(&mut curl);
+            match response.contains("second") {
+                true => Ok(()),
+                false => Err(response),
+            }
+        },
+    );
     let detail = node_detail(fleet);
     let reloads = detail
         .reloads
@@ -161,18 +165,25 @@ fn request_proxied_by_a_root_haproxy_is_not_trusted_as_root() {
     );
     // The unprivileged agent cannot inspect this process's sockets.
     let mut root_haproxy = Command::new("haproxy");
-    root_haproxy.args(["-db", "-f"])
+    root_haproxy
+        .args(["-db", "-f"])
         .arg(fleet.scratch().file("open.cfg", &config));
     let mut root_haproxy = fleet.node(1).namespace().spawn(&mut root_haproxy);
     let url = format!("http://{address}:8081/reload");
-    let rejection = wait_for("the agent responds", hafleet_tests::fleet::FLEET_TIMEOUT, || {
-        let mut curl = Command::new("curl");
-        curl.args(["-s", "--max-time", "5", "-H", "Host: 127.0.0.1"]);
-        curl.args(["--data-binary", &config, &url]);
-        let response = fleet.outside().run(|| curl.output()).expect("curl runs");
-        let response = String::from_utf8_lossy(&response.stdout).into_owned();
-        (!response.is_empty()).then_some(response).ok_or("no response")
-    });
+    let rejection = wait_for(
+        "the agent responds",
+        hafleet_tests::fleet::FLEET_TIMEOUT,
+        || {
+            let mut curl = Command::new("curl");
+            curl.args(["-s", "--max-time", "5", "-H", "Host: 127.0.0.1"]);
+            curl.args(["--data-binary", &config, &url]);
+            let response = fleet.outside().run(|| curl.output()).expect("curl runs");
+            let response = String::from_utf8_lossy(&response.stdout).into_owned();
+            (!response.is_empty())
+                .then_some(response)
+                .ok_or("no response")
+        },
+    );
     root_haproxy.kill().expect("the process runs");
     root_haproxy.wait().expect("the process exits");
     assert!(rejection.contains("comes through HAProxy"), "{rejection}");

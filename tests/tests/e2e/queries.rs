@@ -55,14 +55,18 @@ fn check_rolling_restart(fleet: &Fleet, backend: &str, min_up: &str) -> CommandO
 /// Repeats the check until it exits with `code`.
 #[track_caller]
 fn wait_check(fleet: &Fleet, args: &[&str], code: i32) -> CommandOutput {
-    wait_for("the check exits with the expected status", FLEET_TIMEOUT, || {
-        let finished = check(fleet, args);
-        if finished.code == Some(code) {
-            Ok(finished)
-        } else {
-            Err(finished)
-        }
-    })
+    wait_for(
+        "the check exits with the expected status",
+        FLEET_TIMEOUT,
+        || {
+            let finished = check(fleet, args);
+            if finished.code == Some(code) {
+                Ok(finished)
+            } else {
+                Err(finished)
+            }
+        },
+    )
 }
 
 fn query(fleet: &Fleet, expression: &str) -> CommandOutput {
@@ -101,7 +105,9 @@ fn checks_and_queries_aggregate_all_nodes() {
         "{result}"
     );
     assert!(
-        result.stdout.contains("app: 5 of 5 up before, 4 of 4 after"),
+        result
+            .stdout
+            .contains("app: 5 of 5 up before, 4 of 4 after"),
         "{result}"
     );
     check(&fleet, &["restart-impact", "app/s8101", "s8102"]).expect_code(0);
@@ -127,11 +133,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         (&"ok".into(), &0.into()),
         "{json}"
     );
-    assert_eq!(
-        json["verdicts"].as_array().map(Vec::len),
-        Some(3),
-        "{json}"
-    );
+    assert_eq!(json["verdicts"].as_array().map(Vec::len), Some(3), "{json}");
 
     for (expression, value) in [
         ("size(lbs)", "3"),
@@ -198,7 +200,9 @@ fn overridden_servers_are_distinguished_from_down_servers() {
     server_command(&["maint", "app/s8102"]);
     let result = check(&fleet, &["up", "app"]).expect_code(0);
     assert!(
-        result.stdout.contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
+        result
+            .stdout
+            .contains("3 of 5 up; s8101 DRAIN, s8102 MAINT"),
         "{result}"
     );
     check_rolling_restart(&fleet, "app", "60%").expect_code(2);
@@ -263,7 +267,11 @@ fn unresponsive_node_makes_the_result_unknown() {
         first_line(&result).contains("1 of 3 load balancers did not answer: n3"),
         "{result}"
     );
-    check(&fleet, &[&check_args[..], &["--allow-missing", "1"]].concat()).expect_code(0);
+    check(
+        &fleet,
+        &[&check_args[..], &["--allow-missing", "1"]].concat(),
+    )
+    .expect_code(0);
     fleet.resume_agent(3);
     wait_check(&fleet, &["up", "app"], 0);
 
@@ -332,7 +340,10 @@ fn security_check_reports_problems_with_remedies() {
     let check_security = || check(&fleet, &["security", "--output", "json"]);
     let key_problem_id = "authority-key-here";
     let before = ids(&check_security());
-    assert!(before.iter().all(|(id, _)| id != key_problem_id), "{before:?}");
+    assert!(
+        before.iter().all(|(id, _)| id != key_problem_id),
+        "{before:?}"
+    );
     // The check looks only at the file name of the root CA's key.
     let ca_key = fleet.node(3).settings().identity_dir.join("ca-key.pem");
     std::fs::write(&ca_key, "made for this test").unwrap();
@@ -349,7 +360,10 @@ fn security_check_reports_problems_with_remedies() {
         first_line(&text_output).starts_with("SECURITY WARNING - "),
         "{text_output}"
     );
-    assert!(text_output.stdout.contains("agents need ca.pem alone"), "{text_output}");
+    assert!(
+        text_output.stdout.contains("agents need ca.pem alone"),
+        "{text_output}"
+    );
 
     let spec = "version: 1\nbackends: [{name: app, servers: [{name: agent, address: 127.0.0.1, port: 7440}]}]\n";
     let file = fleet.scratch().file("agent.yaml", spec);

@@ -29,7 +29,8 @@ impl StandaloneHaproxy {
     fn start() -> Self {
         let (namespace, scratch) = (Namespace::new("plain"), ScratchDir::new());
         let socket = scratch.path().join("stats.sock");
-        let certificate = TestCertificate::generate(scratch.directory("tls"), "localhost", "ec:prime256v1");
+        let certificate =
+            TestCertificate::generate(scratch.directory("tls"), "localhost", "ec:prime256v1");
         let certificate = scratch.file("localhost.pem", &certificate.pem());
         let config = format!(
             "global\n  stats socket {} level user\n  stats socket ipv4@127.0.0.1:9999 level user\n\
@@ -252,14 +253,18 @@ fn unreadable_or_stale_statistics_are_unknown() {
         .write(true)
         .open(&stale)
         .expect("the file");
-    file.set_modified(modified_at).expect("the modification time is set");
+    file.set_modified(modified_at)
+        .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(3);
     assert!(
         result.stdout.contains("its data is 12") && result.stdout.contains("--max-age is 10 s"),
         "{result}"
     );
     let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(3);
-    assert!(without_scheme.stdout.contains("http://lb4:8404/…"), "{without_scheme}");
+    assert!(
+        without_scheme.stdout.contains("http://lb4:8404/…"),
+        "{without_scheme}"
+    );
     let invalid_query = haproxy
         .run(&["query", "lbs.all(lb, lb.server)", "--stats", closed_port])
         .expect_code(3);

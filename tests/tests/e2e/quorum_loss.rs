@@ -32,14 +32,18 @@ fn minority_rejects_writes_unless_forced() {
     let others = fleet.all_except(&[isolated]);
     fleet.partition(isolated);
     let client = fleet.client_for(isolated);
-    let rejected = wait_for("the isolated node detects the loss of quorum", FLEET_TIMEOUT, || {
-        let finished = client.apply(&fleet.spec("refused"), &[]);
-        if finished.code == Some(3) {
-            Ok(finished)
-        } else {
-            Err(finished)
-        }
-    });
+    let rejected = wait_for(
+        "the isolated node detects the loss of quorum",
+        FLEET_TIMEOUT,
+        || {
+            let finished = client.apply(&fleet.spec("refused"), &[]);
+            if finished.code == Some(3) {
+                Ok(finished)
+            } else {
+                Err(finished)
+            }
+        },
+    );
     rejected.expect_stderr(&["majority", "--force-without-majority"]);
     assert_eq!(
         history(&fleet, isolated).revisions.len(),

@@ -7,8 +7,10 @@ use std::time::Duration;
 use hafleet_model::Spec;
 use hafleet_model::report::Capability;
 use hafleet_tests::host::hafleet_binary;
-use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange, MatchMode, incompatibilities};
 use hafleet_tests::released::fleet::{FLEET_ARCHIVE, RestoredFleet};
+use hafleet_tests::released::responses::{
+    MatchMode, RecordedCommand, RecordedExchange, incompatibilities,
+};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use hafleet_tests::{wait_for, wait_until};
 
@@ -21,7 +23,12 @@ fn protocol_is_backward_compatible() {
     for release in Release::all() {
         let released = release.lines("protocol.txt");
         let removed: Vec<_> = released.difference(&current).collect();
-        assert_eq!(removed, Vec::<&String>::new(), "removed since {}", release.name());
+        assert_eq!(
+            removed,
+            Vec::<&String>::new(),
+            "removed since {}",
+            release.name()
+        );
     }
 }
 
@@ -85,7 +92,10 @@ fn command_lines_to_be_recorded_all_parse() {
     let lines = command_line::accepted_command_lines(&hafleet_binary());
     let rejected = lines.iter().filter(|line| {
         let args = line.split(' ').take_while(|arg| *arg != "--");
-        let output = Command::new(hafleet_binary()).args(args).arg("--help").output();
+        let output = Command::new(hafleet_binary())
+            .args(args)
+            .arg("--help")
+            .output();
         !output.expect("the binary starts").status.success()
     });
     assert_eq!(rejected.collect::<Vec<_>>(), Vec::<&String>::new());
@@ -109,9 +119,11 @@ fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
         for recorded in release.json::<Vec<RecordedCommand>>(file) {
             let description = format!("{}: {}", release.name(), recorded.command.join(" "));
             // Node states take a moment to spread by gossip.
-            wait_for(&description, SETTLE_TIMEOUT, || match differences_from(&recorded, likeness) {
-                none if none.is_empty() => Ok(()),
-                differences => Err(differences.join("\n")),
+            wait_for(&description, SETTLE_TIMEOUT, || {
+                match differences_from(&recorded, likeness) {
+                    none if none.is_empty() => Ok(()),
+                    differences => Err(differences.join("\n")),
+                }
             });
         }
     }
@@ -124,12 +136,15 @@ fn stored_state_of_each_release_survives_an_upgrade() {
         let fleet = RestoredFleet::start(&release, release.last_write());
         expect_recorded_responses(&fleet, &release);
         let certificate = fleet.directory().join("lb1/data/haproxy/certificates/www");
-        wait_until("the certificate is decrypted", SETTLE_TIMEOUT, || certificate.is_file());
+        wait_until("the certificate is decrypted", SETTLE_TIMEOUT, || {
+            certificate.is_file()
+        });
         for exchange in release.json::<Vec<RecordedExchange>>("lb-agent.json") {
             let description = format!("{}: {} {}", release.name(), exchange.method, exchange.path);
             wait_for(&description, SETTLE_TIMEOUT, || {
                 let current = fleet.replay(&exchange);
-                let differences = incompatibilities(&current.answer, &exchange.answer, exchange.match_mode());
+                let differences =
+                    incompatibilities(&current.answer, &exchange.answer, exchange.match_mode());
                 match current.status == exchange.status && differences.is_empty() {
                     true => Ok(()),
                     false => Err(format!("{current:?} lacks {differences:?} of {exchange:?}")),

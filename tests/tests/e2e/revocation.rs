@@ -23,14 +23,10 @@ fn pki(fleet: &Fleet, directory: &Path, args: &[&str]) -> CommandOutput {
 /// Waits until every agent rejects `user` as revoked.
 fn wait_rejected(fleet: &Fleet, user: &str) {
     for number in fleet.node_numbers() {
-        wait_until(
-            "the node rejects the revoked user",
-            FLEET_TIMEOUT,
-            || {
-                let rejected = fleet.client_as(user, &[number]).run(&["status"]);
-                rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
-            },
-        );
+        wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
+            let rejected = fleet.client_as(user, &[number]).run(&["status"]);
+            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+        });
     }
 }
 
@@ -74,7 +70,9 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     }
     // Revocations survive a restart.
     fleet.restart_agent(2);
-    wait_until("the agent has restarted", FLEET_TIMEOUT, || fleet.status_of(2).is_ok());
+    wait_until("the agent has restarted", FLEET_TIMEOUT, || {
+        fleet.status_of(2).is_ok()
+    });
     for user in ["eve", "mallory", "trudy"] {
         wait_rejected(&fleet, user);
     }
@@ -89,13 +87,22 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
-    let revision_id = [varint_field(1, term), varint_field(2, 1), bytes_field(3, digest.as_bytes())].concat();
+    let revision_id = [
+        varint_field(1, term),
+        varint_field(2, 1),
+        bytes_field(3, digest.as_bytes()),
+    ]
+    .concat();
     let header = [
         bytes_field(1, b"spec"),
         bytes_field(2, &revision_id),
         bytes_field(4, b"ada (admin)"),
     ];
-    let document = [bytes_field(1, &header.concat()), bytes_field(2, body.as_bytes())].concat();
+    let document = [
+        bytes_field(1, &header.concat()),
+        bytes_field(2, body.as_bytes()),
+    ]
+    .concat();
     [varint_field(1, term), bytes_field(2, &document)].concat()
 }
 
@@ -109,7 +116,12 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
     });
     let revision = fleet.spec_revision(1);
     let ca_directory = fleet.ca().directory();
-    pki(&fleet, &ca_directory, &["revoke", "--node", "n3", "--publish"]).expect_code(0);
+    pki(
+        &fleet,
+        &ca_directory,
+        &["revoke", "--node", "n3", "--publish"],
+    )
+    .expect_code(0);
     fleet.kill_agent(3);
 
     // The new node's identity predates the revocation and has no revocation list, and the revoked node is its first
@@ -131,26 +143,34 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
     let term = leadership.unwrap_or_default().term + 1;
     let request = store_spec_request(term, &fleet.spec("theirs"));
     new_node.start_agent();
-    wait_for("the new node defers the revoked node's write", FLEET_TIMEOUT, || {
-        let response = revoked_node.call(
-            new_node,
-            "/hafleet.v1.Peer/StoreDocument",
-            vec![request.clone()],
-        );
-        match response {
-            Err(status) if status.message().contains("list of revoked certificates") => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    wait_for(
+        "the new node defers the revoked node's write",
+        FLEET_TIMEOUT,
+        || {
+            let response = revoked_node.call(
+                new_node,
+                "/hafleet.v1.Peer/StoreDocument",
+                vec![request.clone()],
+            );
+            match response {
+                Err(status) if status.message().contains("list of revoked certificates") => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        },
+    );
     // The revoked node keeps calling while the new node fetches the revocation list. No call may succeed in between.
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            wait_until("the new node rejects the revoked node", FLEET_TIMEOUT, || {
-                let path = "/hafleet.v1.Peer/StoreDocument";
-                let rejected = revoked_node.call(new_node, path, vec![request.clone()]);
-                let rejected = rejected.expect_err("a revoked node's write is rejected");
-                rejected.message().contains("has been revoked")
-            });
+            wait_until(
+                "the new node rejects the revoked node",
+                FLEET_TIMEOUT,
+                || {
+                    let path = "/hafleet.v1.Peer/StoreDocument";
+                    let rejected = revoked_node.call(new_node, path, vec![request.clone()]);
+                    let rejected = rejected.expect_err("a revoked node's write is rejected");
+                    rejected.message().contains("has been revoked")
+                },
+            );
         });
         for other in others {
             fleet.network().heal(new_node.address(), other);
@@ -166,11 +186,18 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
 fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let (fleet, revision) = Fleet::start_serving();
     let host = fleet.node(3);
-    let identity = fleet.ca().issue_duplicate_node("outcast", "n9", host.address());
+    let identity = fleet
+        .ca()
+        .issue_duplicate_node("outcast", "n9", host.address());
     let revoked_node = RawPeer::new(host, &identity);
     fleet.kill_agent(2);
     let ca_directory = fleet.ca().directory();
-    pki(&fleet, &ca_directory, &["revoke", "--node", "n9", "--publish"]).expect_code(0);
+    pki(
+        &fleet,
+        &ca_directory,
+        &["revoke", "--node", "n9", "--publish"],
+    )
+    .expect_code(0);
     let leadership = fleet.status_of(1).expect("a status").leadership;
     let term = leadership.unwrap_or_default().term + 1;
     let request = store_spec_request(term, &fleet.spec("theirs"));

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use hafleet_api::v1;
 use hafleet_tests::deadline::repeat_for;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::host::previous_hafleet;
+use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, is_long_run, wait_for};
 
@@ -16,7 +16,9 @@ fn rounds() -> u32 {
 }
 
 fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
-    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
+    let targets = numbers
+        .iter()
+        .map(|number| fleet.node(*number).traffic_address());
     let targets = targets.collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
@@ -24,8 +26,12 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
 /// Returns the marker in the response of node `number`.
 fn served_marker(fleet: &Fleet, number: usize) -> String {
     let response = fleet.http_get(number);
-    let response = response.unwrap_or_else(|error| panic!("node {number} does not respond: {error:?}"));
-    response.header(MARKER_HEADER).unwrap_or_default().to_owned()
+    let response =
+        response.unwrap_or_else(|error| panic!("node {number} does not respond: {error:?}"));
+    response
+        .header(MARKER_HEADER)
+        .unwrap_or_default()
+        .to_owned()
 }
 
 /// Starts a canary with `marker` on node `canary`, retrying across leader changes.
@@ -75,10 +81,17 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let assert_stable_for = |duration| {
             repeat_for(Instant::now(), duration, || {
                 for other in &others {
-                    assert_eq!(served_marker(&fleet, *other), base, "node {other}, round {round}");
+                    assert_eq!(
+                        served_marker(&fleet, *other),
+                        base,
+                        "node {other}, round {round}"
+                    );
                 }
                 let served = served_marker(&fleet, canary);
-                assert!(served == candidate || served == base, "{served}, round {round}");
+                assert!(
+                    served == candidate || served == base,
+                    "{served}, round {round}"
+                );
             });
         };
         start_canary(&fleet, canary, &candidate, &[]);

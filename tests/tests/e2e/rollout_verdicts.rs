@@ -78,7 +78,10 @@ fn wait_for_wave(fleet: &Fleet, wave: u32) {
 
 fn wait_until_served(fleet: &Fleet) {
     wait_until("all nodes serve clients", FLEET_TIMEOUT, || {
-        let mut responses = fleet.node_numbers().into_iter().map(|number| fleet.http_get(number));
+        let mut responses = fleet
+            .node_numbers()
+            .into_iter()
+            .map(|number| fleet.http_get(number));
         responses.all(|response| response.is_ok())
     });
 }
@@ -133,7 +136,9 @@ fn tcp_connections_without_a_response_fail_the_canary() {
 #[ignore = "needs root"]
 fn idle_fleet_completes_a_rollout_as_inconclusive() {
     let fleet = fleet(2, &spec_with_rollout("", ""));
-    let applied = fleet.client().apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
+    let applied = fleet
+        .client()
+        .apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
     applied
         .expect_code(0)
         .expect_stderr(&["inconclusive", "nothing was verified"]);
@@ -159,9 +164,7 @@ fn good_change_passes() {
     let applied = fleet
         .client()
         .apply(&renamed, &["--wait", "120s", "--require-pass"]);
-    applied
-        .expect_code(0)
-        .expect_stderr(&["analysis passed"]);
+    applied.expect_code(0).expect_stderr(&["analysis passed"]);
     load.stop_expecting_no_errors();
 }
 
@@ -173,7 +176,9 @@ fn failure_in_the_last_wave_is_rolled_back() {
     let address = fleet.node(fleet.leader()).address();
     let breaks_the_leader =
         format!("raw: ['http-request set-header x-fail 1 if {{ dst {address} }}']");
-    let applied = fleet.client().apply(&spec_with_rollout("", &breaks_the_leader), &WAIT);
+    let applied = fleet
+        .client()
+        .apply(&spec_with_rollout("", &breaks_the_leader), &WAIT);
     applied
         .expect_code(1)
         .expect_stderr(&["wave 2 of 2", "5xx at backend app"]);
@@ -185,7 +190,11 @@ fn failure_in_the_last_wave_is_rolled_back() {
 fn single_node_commits_immediately_and_rolls_back_automatically() {
     let fleet = fleet(1, &spec_with_rollout("", ""));
     let _load = load(&fleet, &[1]);
-    committed_revision(&fleet.client().apply(&spec_with_rollout("", FAIL_WITH_503), &[]));
+    committed_revision(
+        &fleet
+            .client()
+            .apply(&spec_with_rollout("", FAIL_WITH_503), &[]),
+    );
     wait_until("the change is rolled back", FLEET_TIMEOUT, || {
         rollout(&fleet).taken_back.is_some_and(|last| last.harmful)
     });

@@ -40,7 +40,9 @@ fn count_serving(fleet: &Fleet, marker: &str) -> usize {
 
 fn load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
-    let targets = numbers.map(|number| fleet.node(number).traffic_address()).collect();
+    let targets = numbers
+        .map(|number| fleet.node(number).traffic_address())
+        .collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 

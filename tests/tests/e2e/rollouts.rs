@@ -25,7 +25,9 @@ fn serving() -> (Fleet, usize, Vec<usize>) {
 }
 
 fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
-    let targets = numbers.iter().map(|number| fleet.node(*number).traffic_address());
+    let targets = numbers
+        .iter()
+        .map(|number| fleet.node(*number).traffic_address());
     let targets = targets.collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
@@ -116,8 +118,12 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     fleet.assert_serves(canary, "second");
     let comparison = rollout(&fleet).comparison.unwrap_or_default();
     let traffic = |traffic: Option<v1::RolloutTraffic>| traffic.unwrap_or_default();
-    let (canary_traffic, baseline_traffic) = (traffic(comparison.nodes), traffic(comparison.others));
-    assert!(canary_traffic.requests > 100 && baseline_traffic.requests > 100, "{comparison:?}");
+    let (canary_traffic, baseline_traffic) =
+        (traffic(comparison.nodes), traffic(comparison.others));
+    assert!(
+        canary_traffic.requests > 100 && baseline_traffic.requests > 100,
+        "{comparison:?}"
+    );
     assert_eq!((canary_traffic.errors, baseline_traffic.errors), (0, 0));
     let outcome = canary_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
@@ -254,7 +260,11 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     });
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.assert_serves(canary, "second");
-    assert_eq!(fleet.node(canary).haproxy().pid, pid, "the canary was reloaded");
+    assert_eq!(
+        fleet.node(canary).haproxy().pid,
+        pid,
+        "the canary was reloaded"
+    );
 
     // Only the candidate uses this file.
     let map = fleet.scratch().file("marker.map", "site third\n");

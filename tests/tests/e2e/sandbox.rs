@@ -342,7 +342,11 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
     );
     let rejected = fleet.client().apply(&deep, &[]).expect_code(2);
     rejected.expect_stderr(&["the limit"]);
-    assert_eq!(fleet.node(1).agent_process(), agent, "the agent is still running");
+    assert_eq!(
+        fleet.node(1).agent_process(),
+        agent,
+        "the agent is still running"
+    );
 }
 
 #[test]
@@ -354,7 +358,8 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
         fleet.client(),
         fleet.client_as("vic", &[1]),
     );
-    let certificate = TestCertificate::generate(scratch.directory("www"), "www.example.com", "rsa:2048");
+    let certificate =
+        TestCertificate::generate(scratch.directory("www"), "www.example.com", "rsa:2048");
     let pem_file = scratch.file("own.pem", &certificate.pem());
     ada.run(&["certificate", "put", "www.pem", path_str(&pem_file)])
         .expect_code(0);
@@ -369,7 +374,8 @@ fn viewer_sandbox_has_only_the_files_that_the_spec_names_and_no_keys() {
     let unrelated = scratch.file("unrelated", "secret");
 
     // The script stands in for any way in which HAProxy might disclose what it can read. It reports in a response header.
-    let probes = [&managed_pem, &pem_file, &keys, &unrelated, &list].map(|file| format!("io.open({file:?})"));
+    let probes = [&managed_pem, &pem_file, &keys, &unrelated, &list]
+        .map(|file| format!("io.open({file:?})"));
     let probes = probes.into_iter().chain(["os.getenv('PATH')".to_owned()]);
     let probes: Vec<_> = probes
         .map(|probe| format!("({probe} and 'y' or 'n')"))
@@ -408,7 +414,8 @@ frontends:
             .stdout
     };
     for options in [&[][..], &["--file", path_str(&changed)]] {
-        let (admin_output, viewer_output) = (route_output(&ada, options), route_output(&vic, options));
+        let (admin_output, viewer_output) =
+            (route_output(&ada, options), route_output(&vic, options));
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }

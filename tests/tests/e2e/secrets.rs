@@ -12,10 +12,10 @@ use hafleet_api::v1;
 use hafleet_model::Digest;
 use hafleet_tests::certificate::{TestCertificate, served_common_name};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::protobuf::{bytes_field, varint_field};
-use hafleet_tests::spec::MARKER_HEADER;
-use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::packet_capture::PacketCapture;
+use hafleet_tests::protobuf::{bytes_field, varint_field};
+use hafleet_tests::raw_peer::RawPeer;
+use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
@@ -47,7 +47,8 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
 
 /// Uploads a new certificate for `name` through node `number`, and returns a unique fragment of its private key.
 fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
-    let certificate = TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let certificate =
+        TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|file| certificate.path(file));
     let mut args = vec!["certificate", "put", "www.pem", "--output", "json"];
     args.extend(files.iter().map(String::as_str));
@@ -100,15 +101,27 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.node_numbers() {
         let node = fleet.node(number);
         let home = &node.settings().home;
-        assert_eq!(files_containing(&home.join("data"), key_fragment), Vec::<PathBuf>::new());
-        assert_eq!(files_containing(&home.join("run"), key_fragment), Vec::<PathBuf>::new());
+        assert_eq!(
+            files_containing(&home.join("data"), key_fragment),
+            Vec::<PathBuf>::new()
+        );
+        assert_eq!(
+            files_containing(&home.join("run"), key_fragment),
+            Vec::<PathBuf>::new()
+        );
         let log = fs::read(node.settings().log_path()).expect("a log");
-        assert!(!contains(&log, key_fragment), "the log of node {number} contains the key");
+        assert!(
+            !contains(&log, key_fragment),
+            "the log of node {number} contains the key"
+        );
         for process in node.namespace().processes() {
             for file in ["cmdline", "environ"] {
                 let path = format!("/proc/{}/{file}", process.pid);
                 let bytes = fs::read(path).unwrap_or_default();
-                assert!(!contains(&bytes, key_fragment), "{file} of {process:?} contains the key");
+                assert!(
+                    !contains(&bytes, key_fragment),
+                    "{file} of {process:?} contains the key"
+                );
             }
         }
         let peer = RawPeer::new(node, &node.settings().identity_dir);
@@ -117,7 +130,10 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(response) = peer.call(node, path, vec![request]) {
-                assert!(!contains(&response, key_fragment), "the {kind} document contains the key in plaintext");
+                assert!(
+                    !contains(&response, key_fragment),
+                    "the {kind} document contains the key in plaintext"
+                );
             }
         }
     }
@@ -145,7 +161,10 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
 fn assert_only_in_memory(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.node_numbers() {
         let memory = fleet.node(number).settings().home.join("memory");
-        assert_ne!(files_containing(&memory, key_fragment), Vec::<PathBuf>::new());
+        assert_ne!(
+            files_containing(&memory, key_fragment),
+            Vec::<PathBuf>::new()
+        );
     }
     assert_not_leaked(fleet, key_fragment);
 }
@@ -177,8 +196,16 @@ fn private_key_reaches_every_node_without_leaking() {
     // A packet capture has the responses to clients, but neither the key nor any plaintext traffic between agents.
     fleet.wait_served("first");
     for (number, capture) in fleet.node_numbers().into_iter().zip(&captures) {
-        assert!(capture.contains(MARKER_HEADER), "nothing was captured at node {number}");
-        for secret in [key_fragment.as_str(), "hafleet.v1.Peer", "data_plane", "www.pem"] {
+        assert!(
+            capture.contains(MARKER_HEADER),
+            "nothing was captured at node {number}"
+        );
+        for secret in [
+            key_fragment.as_str(),
+            "hafleet.v1.Peer",
+            "data_plane",
+            "www.pem",
+        ] {
             assert!(
                 !capture.contains(secret),
                 "{secret} is on the wire of node {number}"
@@ -187,7 +214,8 @@ fn private_key_reaches_every_node_without_leaking() {
     }
     drop(captures);
     let pid = fleet.node(1).agent_process().pid;
-    let limits = fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
+    let limits =
+        fs::read_to_string(format!("/proc/{pid}/limits")).expect("the process limits are readable");
     let line = limits.lines().find(|line| line.contains("core file size"));
     let soft_limit = line.and_then(|line| line.split_whitespace().nth(4));
     assert_eq!(soft_limit, Some("0"), "{limits}");
@@ -201,7 +229,8 @@ fn private_key_reaches_every_node_without_leaking() {
         fleet.node(3).haproxy_processes().is_empty()
     });
     let memory = fleet.node(3).settings().home.join("memory");
-    fs::remove_dir_all(memory.join("certificates")).expect("the in-memory certificates are removed");
+    fs::remove_dir_all(memory.join("certificates"))
+        .expect("the in-memory certificates are removed");
     fleet.node(3).start_agent();
     wait_presented(&fleet, 3, "one.example.com");
     assert_leaves_no_core(&fleet, 3);
@@ -228,8 +257,10 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
 /// Replicates a plaintext secrets document to node `number`, as a leader from before encryption did. Returns a fragment
 /// of the private key.
 fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
-    let certificate = TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
-    let read = |file: &str| fs::read_to_string(certificate.path(file)).expect("the PEM file is readable");
+    let certificate =
+        TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
+    let read =
+        |file: &str| fs::read_to_string(certificate.path(file)).expect("the PEM file is readable");
     let pem = [read("cert.pem"), read("chain.pem"), read("key.pem")].concat();
     let body = serde_json::json!({ "version": 1, "certificates": { "www.pem": { "pem": pem } } });
     let body = body.to_string();
@@ -237,13 +268,22 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
     // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
-    let revision_id = [varint_field(1, term), varint_field(2, 1), bytes_field(3, digest.as_bytes())].concat();
+    let revision_id = [
+        varint_field(1, term),
+        varint_field(2, 1),
+        bytes_field(3, digest.as_bytes()),
+    ]
+    .concat();
     let header = [
         bytes_field(1, b"secrets"),
         bytes_field(2, &revision_id),
         bytes_field(4, b"ada (admin)"),
     ];
-    let document = [bytes_field(1, &header.concat()), bytes_field(2, body.as_bytes())].concat();
+    let document = [
+        bytes_field(1, &header.concat()),
+        bytes_field(2, body.as_bytes()),
+    ]
+    .concat();
     let request = [varint_field(1, term), bytes_field(2, &document)].concat();
     let peer = RawPeer::new(fleet.node(2), &fleet.node(2).settings().identity_dir);
     let path = "/hafleet.v1.Peer/StoreDocument";
@@ -299,8 +339,11 @@ fn rotation_and_replacement_leak_no_keys() {
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
     let before = key_counts(&fleet);
     let follower = fleet.follower();
-    let rotated: v1::WriteCertificateResponse =
-        fleet.client_for(follower).run(&rotate).expect_code(0).json();
+    let rotated: v1::WriteCertificateResponse = fleet
+        .client_for(follower)
+        .run(&rotate)
+        .expect_code(0)
+        .json();
     assert!(rotated.committed, "{rotated:?}");
     wait_until("all nodes have the new fleet key", FLEET_TIMEOUT, || {
         key_counts(&fleet)
@@ -336,9 +379,15 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         key_counts(&fleet).iter().all(|count| *count == 1)
     });
     let number = fleet.follower();
-    let others = fleet.node_numbers().into_iter().filter(|other| *other != number);
+    let others = fleet
+        .node_numbers()
+        .into_iter()
+        .filter(|other| *other != number);
     let others: Vec<_> = others.collect();
-    let revoked_node = RawPeer::new(fleet.node(number), &fleet.node(number).settings().identity_dir);
+    let revoked_node = RawPeer::new(
+        fleet.node(number),
+        &fleet.node(number).settings().identity_dir,
+    );
 
     // The key is rotated immediately after the revocation, as an operator or a script would do it.
     let revoked_id = format!("n{number}");
@@ -360,7 +409,10 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     assert!(rotated.committed, "{rotated:?}");
 
     for other in others.clone() {
-        let peer = RawPeer::new(fleet.node(other), &fleet.node(other).settings().identity_dir);
+        let peer = RawPeer::new(
+            fleet.node(other),
+            &fleet.node(other).settings().identity_dir,
+        );
         let path = "/hafleet.v1.Peer/FetchDocument";
         let document = peer.call(fleet.node(other), path, vec![bytes_field(1, b"secrets")]);
         let document = document.expect("the encrypted secrets document");
@@ -371,7 +423,10 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         let path = "/hafleet.v1.Peer/ShareKey";
         let rejected = revoked_node.call(fleet.node(other), path, vec![Vec::new()]);
         let rejected = rejected.expect_err("a revoked node gets no key");
-        assert!(rejected.message().contains("has been revoked"), "{rejected}");
+        assert!(
+            rejected.message().contains("has been revoked"),
+            "{rejected}"
+        );
     }
     assert_eq!(key_counts(&fleet)[number - 1], 1);
 
@@ -384,7 +439,11 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     let id = format!("n{}", others[1]);
     let revoke = revoke.map(|arg| if arg == revoked_id { &*id } else { arg });
     client.run(&revoke).expect_code(0);
-    wait_until("the security check reports the exposed key", FLEET_TIMEOUT, is_reported);
+    wait_until(
+        "the security check reports the exposed key",
+        FLEET_TIMEOUT,
+        is_reported,
+    );
 }
 
 /// Returns the number of fleet keys that each node stores.

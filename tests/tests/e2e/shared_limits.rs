@@ -11,11 +11,15 @@ fn wait_share(fleet: &Fleet, numbers: &[usize], maxconn: u32) {
         numbers.len()
     );
     let client = fleet.client_as("ada", numbers);
-    wait_for("each node applies its share of the limit", FLEET_TIMEOUT, || {
-        let result = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
-        let is_applied = result.code == Some(0);
-        is_applied.then_some(()).ok_or_else(|| result.to_string())
-    });
+    wait_for(
+        "each node applies its share of the limit",
+        FLEET_TIMEOUT,
+        || {
+            let result = client.run(&["query", &expression, "--exit-code", "--allow-missing", "1"]);
+            let is_applied = result.code == Some(0);
+            is_applied.then_some(()).ok_or_else(|| result.to_string())
+        },
+    );
 }
 
 #[test]
@@ -41,12 +45,18 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
 
     let stopped = fleet.follower();
     let remaining = fleet.all_except(&[stopped]);
-    let before: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
+    let before: Vec<_> = remaining
+        .iter()
+        .map(|number| fleet.node(*number).haproxy())
+        .collect();
     fleet.node(stopped).terminate_agent();
     wait_share(&fleet, &remaining, 15);
     fleet.node(stopped).start_agent();
     wait_share(&fleet, &fleet.node_numbers(), 10);
-    let after: Vec<_> = remaining.iter().map(|number| fleet.node(*number).haproxy()).collect();
+    let after: Vec<_> = remaining
+        .iter()
+        .map(|number| fleet.node(*number).haproxy())
+        .collect();
     assert_eq!(before, after, "changing the share needs no reload");
 
     let small = fleet.client().apply(&spec(2), &[]).expect_code(0);

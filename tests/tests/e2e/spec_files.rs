@@ -36,9 +36,7 @@ impl<'f> SpecDir<'f> {
 
     fn path(&self, name: &str) -> String {
         let path = self.directory.join(name);
-        path.to_str()
-            .expect("a UTF-8 path")
-            .to_owned()
+        path.to_str().expect("a UTF-8 path").to_owned()
     }
 
     fn apply(&self, marker: &str) -> String {
@@ -61,7 +59,9 @@ fn files_are_versioned_with_the_spec() {
     let client = fleet.client();
     let first = spec_dir.apply("first");
 
-    let plan = client.run(&["plan", &spec_dir.set_marker("second")]).expect_code(0);
+    let plan = client
+        .run(&["plan", &spec_dir.set_marker("second")])
+        .expect_code(0);
     for line in ["-site first", "+site second"] {
         assert!(plan.stdout.contains(line), "{plan}");
     }
@@ -93,7 +93,8 @@ fn files_are_versioned_with_the_spec() {
     let map = other.client().run(&["file", "get", "marker.map"]);
     assert!(map.expect_code(0).stdout.contains("site second"));
 
-    let rolled_back = committed_revision(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
+    let rolled_back =
+        committed_revision(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
     fleet.wait_converged(&rolled_back);
     fleet.wait_served("first");
 }
@@ -166,7 +167,9 @@ fn file_commands_need_no_local_spec() {
     fleet.ca().issue_user("eve", "viewer");
     let viewer = fleet.client_as("eve", &fleet.node_numbers());
     viewer.run(&["file", "get", "marker.map"]).expect_code(0);
-    viewer.run(&["plan", &spec_dir.set_marker("seen")]).expect_code(0);
+    viewer
+        .run(&["plan", &spec_dir.set_marker("seen")])
+        .expect_code(0);
     let rejected = viewer.run(&["file", "put", "marker.map", &map]);
     rejected.expect_failure(3, &["admin"]);
 }

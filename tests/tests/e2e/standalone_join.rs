@@ -45,25 +45,39 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     }
     let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
     let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
-    assert!(term(&standalone_revision) > term(&newest), "{standalone_revision} and {newest}");
+    assert!(
+        term(&standalone_revision) > term(&newest),
+        "{standalone_revision} and {newest}"
+    );
 
     joining.kill_agent();
     joining.set_seeds_enabled(true);
     joining.start_agent();
     for number in fleet.node_numbers() {
-        let status = wait_for("the node has the fleet's spec and lists the conflict", FLEET_TIMEOUT, || {
-            let status = fleet.status_of(number)?;
-            let has_converged = revision(status.spec.as_ref()) == newest
-                && status.nodes.len() == STANDALONE
-                && status.conflicts.iter().any(|conflict| conflict.revision == standalone_revision);
-            has_converged
-                .then_some(status.clone())
-                .ok_or(format!("{status:#?}"))
-        });
+        let status = wait_for(
+            "the node has the fleet's spec and lists the conflict",
+            FLEET_TIMEOUT,
+            || {
+                let status = fleet.status_of(number)?;
+                let has_converged = revision(status.spec.as_ref()) == newest
+                    && status.nodes.len() == STANDALONE
+                    && status
+                        .conflicts
+                        .iter()
+                        .any(|conflict| conflict.revision == standalone_revision);
+                has_converged
+                    .then_some(status.clone())
+                    .ok_or(format!("{status:#?}"))
+            },
+        );
         let fleet_origin = status.spec.as_ref().map(|spec| spec.origin.clone());
-        let conflict_origins = status.conflicts.iter().map(|conflict_origins| &conflict_origins.origin);
+        let conflict_origins = status
+            .conflicts
+            .iter()
+            .map(|conflict_origins| &conflict_origins.origin);
         assert!(
-            conflict_origins.clone()
+            conflict_origins
+                .clone()
                 .all(|origin| Some(origin) != fleet_origin.as_ref() && !origin.is_empty())
         );
         assert_eq!(status.conflicts.len(), conflict_origins.count());
@@ -73,14 +87,21 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     for args in [["status"].as_slice(), &["spec", "history"]] {
         let output = fleet.client_for(1).run(args).expect_code(0);
         assert!(
-            output.stdout.contains("from another fleet") && output.stdout.contains(&standalone_revision),
+            output.stdout.contains("from another fleet")
+                && output.stdout.contains(&standalone_revision),
             "{output}"
         );
     }
 
     // An operator can still restore the standalone spec explicitly.
     let client = fleet.client_for(2);
-    let restored = client.run(&["spec", "rollback", &standalone_revision, "-m", "it was right"]);
+    let restored = client.run(&[
+        "spec",
+        "rollback",
+        &standalone_revision,
+        "-m",
+        "it was right",
+    ]);
     restored.expect_code(0);
     fleet.wait_served("tried-alone");
 }

@@ -37,12 +37,14 @@ fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> boo
 
 #[track_caller]
 fn wait_healthy(fleet: &Fleet) {
-    wait_for("status has no problems", FLEET_TIMEOUT, || {
-        match problems_seen_by(fleet, "ada")? {
+    wait_for(
+        "status has no problems",
+        FLEET_TIMEOUT,
+        || match problems_seen_by(fleet, "ada")? {
             none if none.is_empty() => Ok(()),
             problems => Err(format!("{problems:#?}")),
-        }
-    });
+        },
+    );
 }
 
 /// Returns a spec with one server per port (`s1`, `s2`, …) and fast health checks.
@@ -87,7 +89,9 @@ fn reports_invalid_managed_and_node_local_certificates() {
             fs::write(home.join("certificates/own.pem"), pem).expect("the certificate is written");
         }
     };
-    write_on_nodes(&(read(&expired) + &read(&local.path("chain.pem")) + &read(&local.path("key.pem"))));
+    write_on_nodes(
+        &(read(&expired) + &read(&local.path("chain.pem")) + &read(&local.path("key.pem"))),
+    );
     let client = fleet.client();
     let put = |file: &str, extra_args: &[&str]| {
         let (key, chain) = (managed.path("key.pem"), managed.path("chain.pem"));
@@ -125,11 +129,17 @@ fn reports_invalid_managed_and_node_local_certificates() {
 
     // An expiring client certificate is reported only to its holder.
     issue_short_lived_user(&fleet);
-    wait_for("tom's certificate is reported as expiring", FLEET_TIMEOUT, || {
-        let problems = problems_seen_by(&fleet, "tom")?;
-        let is_reported = problems.iter().any(|problem| problem.id == "your-certificate-ends");
-        is_reported.then_some(()).ok_or(format!("{problems:?}"))
-    });
+    wait_for(
+        "tom's certificate is reported as expiring",
+        FLEET_TIMEOUT,
+        || {
+            let problems = problems_seen_by(&fleet, "tom")?;
+            let is_reported = problems
+                .iter()
+                .any(|problem| problem.id == "your-certificate-ends");
+            is_reported.then_some(()).ok_or(format!("{problems:?}"))
+        },
+    );
     wait_healthy(&fleet);
 }
 
@@ -187,7 +197,10 @@ fn copy_of_haproxy(home: &Path) -> PathBuf {
 
 /// Replaces `binary` with a copy that reports another version, as a package upgrade does.
 fn upgrade(binary: &Path) {
-    let output = Command::new(binary).arg("-v").output().expect("the process runs");
+    let output = Command::new(binary)
+        .arg("-v")
+        .output()
+        .expect("the process runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = output.split_whitespace().nth(2).expect("a version");
     let mut next_version = version.as_bytes().to_vec();
@@ -205,7 +218,8 @@ fn upgrade(binary: &Path) {
     }
     let temporary = binary.with_extension("new");
     fs::write(&temporary, bytes).expect("a file");
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755)).expect("the binary is accessible");
+    fs::set_permissions(&temporary, fs::Permissions::from_mode(0o755))
+        .expect("the binary is accessible");
     fs::rename(&temporary, binary).expect("the binary is replaced");
 }
 
@@ -246,8 +260,11 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
         last_pid = wait_for("a new HAProxy process is up", FLEET_TIMEOUT, || {
             let status = fleet.status_of(1)?;
             let haproxy = status.nodes.first().and_then(|node| node.haproxy.as_ref());
-            let serving = haproxy.filter(|haproxy| haproxy.health() == Health::Up && haproxy.pid != last_pid);
-            serving.map(|haproxy| haproxy.pid).ok_or(format!("{haproxy:?}"))
+            let serving =
+                haproxy.filter(|haproxy| haproxy.health() == Health::Up && haproxy.pid != last_pid);
+            serving
+                .map(|haproxy| haproxy.pid)
+                .ok_or(format!("{haproxy:?}"))
         });
         let process = Process::find(last_pid);
         process.expect("HAProxy is running").signal(Signal::SEGV);

@@ -22,7 +22,9 @@ fn unpack(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
         .arg("-C")
         .arg(&directory);
     fleet.client().run_command(tar).expect_code(0);
-    let files = fs::read_dir(&directory).expect("the directory is readable").flatten();
+    let files = fs::read_dir(&directory)
+        .expect("the directory is readable")
+        .flatten();
     let contents = files.map(|file| {
         let text = fs::read_to_string(file.path()).expect("a UTF-8 file");
         (file.file_name().to_string_lossy().into_owned(), text)

@@ -50,10 +50,12 @@ fn install_files(fleet: &Fleet, directory: &Path) {
     for file in ["ca.pem", "cert.pem", "key.pem"] {
         let target = config_dir.join("identity").join(file);
         fs::copy(settings.identity_dir.join(file), &target).expect("the identity file is copied");
-        fs::set_permissions(&target, fs::Permissions::from_mode(0o640)).expect("the permissions are set");
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o640))
+            .expect("the permissions are set");
         chown(&target, Some(0), Some(UID)).expect("chown succeeds as root");
     }
-    fs::write(config_dir.join("agent.toml"), agent_config(fleet, "auto")).expect("the agent configuration is written");
+    fs::write(config_dir.join("agent.toml"), agent_config(fleet, "auto"))
+        .expect("the agent configuration is written");
 }
 
 /// Returns the agent configuration with the given handover strategy.
@@ -70,7 +72,9 @@ fn agent_config(fleet: &Fleet, handover: &str) -> String {
 fn wait_agent_process(fleet: &Fleet) -> Process {
     wait_for("systemd runs the agent", FLEET_TIMEOUT, || {
         let processes = fleet.node(NODE).namespace().processes();
-        let mut agents = processes.iter().filter(|process| process.program == "hafleet");
+        let mut agents = processes
+            .iter()
+            .filter(|process| process.program == "hafleet");
         match (agents.next(), agents.next()) {
             (Some(agent), None) => Ok(agent.clone()),
             _ => Err(format!("{processes:?}")),
@@ -80,16 +84,22 @@ fn wait_agent_process(fleet: &Fleet) -> Process {
 
 /// Returns a field of `/proc/PID/status`.
 fn status_field(process: &Process, name: &str) -> String {
-    let status = fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("the process runs");
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("the process runs");
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     let value = line.and_then(|line| line.split_whitespace().next());
     value.expect("a field").to_owned()
 }
 
 fn assert_confined(process: &Process) {
-    assert_eq!(status_field(process, "Uid:"), UID.to_string(), "{process:?}");
+    assert_eq!(
+        status_field(process, "Uid:"),
+        UID.to_string(),
+        "{process:?}"
+    );
     for set in ["CapEff:", "CapPrm:", "CapBnd:"] {
-        let capabilities = u64::from_str_radix(&status_field(process, set), 16).expect("a hexadecimal capability mask");
+        let capabilities = u64::from_str_radix(&status_field(process, set), 16)
+            .expect("a hexadecimal capability mask");
         assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
     }
     assert_eq!(status_field(process, "NoNewPrivs:"), "1", "{process:?}");
@@ -132,17 +142,20 @@ fn liveness(fleet: &Fleet) -> Result<Liveness, String> {
         .nodes
         .iter()
         .find(|node| node.id == fleet.node(NODE).id());
-    node_status.map(v1::NodeStatus::liveness)
+    node_status
+        .map(v1::NodeStatus::liveness)
         .ok_or_else(|| format!("{status:#?}"))
 }
 
 fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
-    wait_for("the node has the expected liveness", timeout, || {
-        match liveness(fleet)? {
+    wait_for(
+        "the node has the expected liveness",
+        timeout,
+        || match liveness(fleet)? {
             actual if actual == expected => Ok(()),
             other => Err(format!("{other:?}")),
-        }
-    });
+        },
+    );
 }
 
 /// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent runs and holds its
@@ -208,7 +221,11 @@ fn unit_runs_confines_and_restarts_the_agent() {
         systemd.systemctl_checked(&["restart", UNIT]);
         wait_liveness(&fleet, Liveness::Live, FLEET_TIMEOUT);
         fleet.wait_formed();
-        assert_eq!(fleet.node(NODE).haproxy(), before, "HAProxy survives the agent restart");
+        assert_eq!(
+            fleet.node(NODE).haproxy(),
+            before,
+            "HAProxy survives the agent restart"
+        );
         let handover = reload(&fleet, &format!("by-{strategy}"));
         assert!(handover.starts_with(strategy), "{strategy}: {handover}");
     }
@@ -271,7 +288,9 @@ fn panicking_agent_is_restarted_until_it_recovers() {
     assert!(log.contains("the task members panicked"), "{log}");
     fs::remove_file(systemd.host_path(&fault)).expect("the drop-in is removed");
     systemd.systemctl_checked(&["daemon-reload"]);
-    wait_for("the agent recovers", FLEET_TIMEOUT, || fleet.status_of(NODE));
+    wait_for("the agent recovers", FLEET_TIMEOUT, || {
+        fleet.status_of(NODE)
+    });
 
     // An agent that cannot start writes the reason to the unit's log.
     systemd.write(AGENT_CONFIG, "node_id = 7\n");
@@ -351,12 +370,15 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     fs::copy(packaged, units.join(drop_in)).expect("the drop-in is copied");
     // The test machine has no log socket.
     let without_log = "[Service]\nBindReadOnlyPaths=\n";
-    fs::write(units.join("haproxy.service.d/log.conf"), without_log).expect("the drop-in is written");
+    fs::write(units.join("haproxy.service.d/log.conf"), without_log)
+        .expect("the drop-in is written");
     let systemd_settings = "process = \"systemd\"\nconfig_file = \"/etc/haproxy/haproxy.cfg\"\n\
                master_socket = \"/run/haproxy-master.sock\"\nruntime_dir = \"/run/hafleet\"\n\
                secrets_dir = \"/run/hafleet\"\n";
-    let config = agent_config(&fleet, "auto").replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
-    fs::write(directory.join("files/etc/hafleet/agent.toml"), config).expect("the agent configuration is written");
+    let config = agent_config(&fleet, "auto")
+        .replace("[haproxy]\n", &format!("[haproxy]\n{systemd_settings}"));
+    fs::write(directory.join("files/etc/hafleet/agent.toml"), config)
+        .expect("the agent configuration is written");
     let Some(systemd) = Systemd::boot(fleet.node(NODE).namespace(), &directory) else {
         return;
     };
@@ -372,8 +394,11 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     // Simulate a reboot: /run is empty, and both units start concurrently.
     let both_units = [UNIT, "haproxy.service"];
     // Stop the agent first, because it would restart HAProxy.
-    both_units.iter().for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
-    fs::remove_dir_all(systemd.host_path("/run/hafleet")).expect("the runtime directory is removed");
+    both_units
+        .iter()
+        .for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
+    fs::remove_dir_all(systemd.host_path("/run/hafleet"))
+        .expect("the runtime directory is removed");
     let started = std::time::Instant::now();
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());
     fleet.wait_served_by(&[NODE], "first");
@@ -387,8 +412,11 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
 
     // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason. Again, the agent
     // is stopped first.
-    both_units.iter().for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
-    fs::remove_dir_all(systemd.host_path("/run/hafleet")).expect("the runtime directory is removed");
+    both_units
+        .iter()
+        .for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
+    fs::remove_dir_all(systemd.host_path("/run/hafleet"))
+        .expect("the runtime directory is removed");
     let certificate = systemd.host_path("/etc/hafleet/identity/cert.pem");
     fs::rename(&certificate, certificate.with_extension("aside")).expect("a certificate");
     systemd.systemctl_checked(&[&["start"], &both_units[..]].concat());

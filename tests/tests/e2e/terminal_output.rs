@@ -25,8 +25,11 @@ fn output_fits_80_columns_without_truncation() {
     wait_for("status reports the down server", FLEET_TIMEOUT, || {
         let servers = fleet.client().run(&["servers"]).stdout;
         let status = fleet.client().run(&["status"]).stdout;
-        let is_reported = servers.contains(check_result) && status.contains("broken-since-yesterday");
-        is_reported.then_some(()).ok_or(format!("{servers}\n{status}"))
+        let is_reported =
+            servers.contains(check_result) && status.contains("broken-since-yesterday");
+        is_reported
+            .then_some(())
+            .ok_or(format!("{servers}\n{status}"))
     });
     for command in [
         &["status"][..],
@@ -46,13 +49,11 @@ fn output_fits_80_columns_without_truncation() {
         assert!(lines.len() > 2, "{command:?}:\n{text}");
     }
     let nodes = output_lines(&fleet, "xterm-256color", &["nodes"]).join("\n");
-    for expected in [
-        "10.77.0.11:7440",
-        "leader",
-        revision.as_str(),
-        "EXPIRY",
-    ] {
-        assert!(nodes.contains(expected), "{expected:?} is missing in\n{nodes}");
+    for expected in ["10.77.0.11:7440", "leader", revision.as_str(), "EXPIRY"] {
+        assert!(
+            nodes.contains(expected),
+            "{expected:?} is missing in\n{nodes}"
+        );
     }
 }
 
@@ -71,7 +72,11 @@ fn dumb_terminal_gets_no_escape_sequences() {
         let mut terminal = Terminal::start_with_term("dumb", &client, 80, args);
         assert!(terminal.wait_exit().success(), "{:?}", terminal.lines());
         let raw_output = terminal.raw_output();
-        assert!(!raw_output.contains(&0x1b), "{}", String::from_utf8_lossy(&raw_output));
+        assert!(
+            !raw_output.contains(&0x1b),
+            "{}",
+            String::from_utf8_lossy(&raw_output)
+        );
     }
     let mut top = Terminal::start_with_term("dumb", &client, 80, &["top"]);
     assert_eq!(top.wait_exit().code(), Some(2));

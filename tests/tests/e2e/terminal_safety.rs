@@ -32,14 +32,20 @@ fn fleet_with_hostile_server() -> (Fleet, BackendServer) {
     let fleet = Fleet::builder().nodes(1).start();
     let response = format!("HTTP/1.1 500 {CONTROL_SEQUENCES}\r\nContent-Length: 0\r\n\r\n");
     let address = ([10, 77, 0, 1], 8103).into();
-    let server = BackendServer::start_with_response(fleet.outside(), address, response, Duration::ZERO);
+    let server =
+        BackendServer::start_with_response(fleet.outside(), address, response, Duration::ZERO);
     let spec = format!(
         "{}      - {{ name: s2, address: 10.77.0.1, port: 8103 }}\n    \
          health_check: {{ type: http, path: /, interval: 200ms, fall: 1 }}\n",
         fleet.spec("first")
     );
     let file = fleet.scratch().file("spec.yaml", &spec);
-    let args = ["apply", &file.display().to_string(), "-m", CONTROL_SEQUENCES];
+    let args = [
+        "apply",
+        &file.display().to_string(),
+        "-m",
+        CONTROL_SEQUENCES,
+    ];
     fleet.client().run(&args).expect_code(0);
     wait_for("the health check fails", FLEET_TIMEOUT, || {
         let servers = fleet.client().run(&["servers"]).expect_code(0);
@@ -89,13 +95,19 @@ fn untrusted_text_is_escaped() {
     ] {
         let output = client.run(args);
         assert_no_control_characters(&output);
-        assert!(!is_shown || output.stdout.contains(ESCAPED_SEQUENCES), "{output}");
+        assert!(
+            !is_shown || output.stdout.contains(ESCAPED_SEQUENCES),
+            "{output}"
+        );
         assert_no_control_characters(&client.run(&[args, &["--output", "json"]].concat()));
     }
     let list = client.run(&["overrides", "--output", "json"]);
     let list: v1::ListOverridesResponse = list.expect_code(0).json();
     let comment = list.nodes[0].provenance.clone().unwrap_or_default().comment;
-    assert_eq!(comment, CONTROL_SEQUENCES, "JSON preserves the original text");
+    assert_eq!(
+        comment, CONTROL_SEQUENCES,
+        "JSON preserves the original text"
+    );
 
     let mut screen = Terminal::start(&client, 160, &["top", "--interval", "200ms"]);
     screen.wait_for_text("app/s2");
@@ -125,18 +137,26 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     let empty = empty.display().to_string();
     let apply = ["apply", empty.as_str()];
     let port_warning = "clients lose port 8080, the servers of app";
-    let answer_prompt =
-        |args: &[&str], warning: &str, keys: &str| Terminal::run_with_confirmation(&client, args, warning, keys);
+    let answer_prompt = |args: &[&str], warning: &str, keys: &str| {
+        Terminal::run_with_confirmation(&client, args, warning, keys)
+    };
     for refusal in ["n\n", "\n", CTRL_D] {
-        assert_eq!(answer_prompt(&apply, port_warning, refusal), Some(3), "{refusal:?}");
+        assert_eq!(
+            answer_prompt(&apply, port_warning, refusal),
+            Some(3),
+            "{refusal:?}"
+        );
     }
     // Without an argument, the node that receives the request would leave.
     let leave = ["node", "leave"];
     assert_eq!(answer_prompt(&leave, "n1 leaves the fleet", "n\n"), Some(3));
 
     // Taking out one of two servers needs no confirmation, but taking out the last one does.
-    let runs_without_prompt = |args: &[&str]| Terminal::start(&client, 200, args).wait_exit().success();
-    assert!(runs_without_prompt(&["server", "maint", "app/s0", "--wait"]));
+    let runs_without_prompt =
+        |args: &[&str]| Terminal::start(&client, 200, args).wait_exit().success();
+    assert!(runs_without_prompt(&[
+        "server", "maint", "app/s0", "--wait"
+    ]));
     let last_server_warning = "clients lose the last server of app that serves";
     for args in [
         &["server", "drain", "app/s1"][..],
@@ -144,9 +164,15 @@ fn destructive_commands_prompt_only_on_a_terminal() {
         &["server", "set", "app/s1", "weight=0"],
         &["server", "remove", "app/s1"],
     ] {
-        assert_eq!(answer_prompt(args, last_server_warning, "n\n"), Some(3), "{args:?}");
+        assert_eq!(
+            answer_prompt(args, last_server_warning, "n\n"),
+            Some(3),
+            "{args:?}"
+        );
     }
-    assert!(runs_without_prompt(&["server", "ready", "app/s0", "--wait"]));
+    assert!(runs_without_prompt(&[
+        "server", "ready", "app/s0", "--wait"
+    ]));
     assert_eq!(fleet.spec_revision(1), first);
     assert!(runs_without_prompt(&["server", "remove", "app/s0"]));
 
@@ -156,7 +182,9 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     client.run(&rollback).expect_code(0);
     assert!(runs_without_prompt(&[&apply[..], &["--yes"]].concat()));
     client.run(&rollback).expect_code(0);
-    assert!(runs_without_prompt(&[&apply[..], &["--output", "json"]].concat()));
+    assert!(runs_without_prompt(
+        &[&apply[..], &["--output", "json"]].concat()
+    ));
     client.run(&rollback).expect_code(0);
     let script = client.run(&apply).expect_code(0);
     script.expect_stderr(&["warning: clients lose port 8080", "--yes"]);

@@ -21,7 +21,9 @@ fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
 /// Starts a steady stream of requests for `/` to all nodes.
 fn load(fleet: &Fleet) -> Load {
     let targets = fleet.node_numbers().into_iter();
-    let targets = targets.map(|number| fleet.node(number).traffic_address()).collect();
+    let targets = targets
+        .map(|number| fleet.node(number).traffic_address())
+        .collect();
     Load::start(fleet.outside(), LoadPlan { targets, rate: 60 })
 }
 
@@ -110,7 +112,10 @@ fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
     let started = Instant::now();
     let reported = wait_problem(&fleet, "lb-worse", true).expect("a problem");
     let elapsed = started.elapsed();
-    assert!(elapsed < Duration::from_secs(60), "reported after {elapsed:?}");
+    assert!(
+        elapsed < Duration::from_secs(60),
+        "reported after {elapsed:?}"
+    );
     assert_eq!(reported.node_ids, ["n3"], "{reported:?}");
     assert_eq!(reported.next_step, "hafleet node drain n3");
 

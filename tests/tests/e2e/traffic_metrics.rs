@@ -9,7 +9,7 @@ use std::time::Duration;
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::request::{RequestError, KeepAliveConnection};
+use hafleet_tests::request::{KeepAliveConnection, RequestError};
 use hafleet_tests::statsd::Statsd;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
@@ -35,7 +35,12 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
 }
 
 /// Requests `path` from node `number` and returns the open connection.
-fn connect_and_request(fleet: &Fleet, number: usize, port: u16, path: &str) -> Result<KeepAliveConnection, RequestError> {
+fn connect_and_request(
+    fleet: &Fleet,
+    number: usize,
+    port: u16,
+    path: &str,
+) -> Result<KeepAliveConnection, RequestError> {
     let target = (fleet.node(number).address(), port).into();
     let mut connection = KeepAliveConnection::open(fleet.outside(), target)?;
     connection.get(path)?;
@@ -137,11 +142,17 @@ fn all_interfaces_agree_across_a_reload() {
     let vic = fleet.ca().issue_user("vic", "viewer");
     let _server = fleet.start_servers([8101]);
     let slow_address: SocketAddr = (fleet.outside_address(), 8102).into();
-    let _slow_server = BackendServer::start_with_delay(fleet.outside(), slow_address, "late", Duration::from_secs(600));
+    let _slow_server = BackendServer::start_with_delay(
+        fleet.outside(),
+        slow_address,
+        "late",
+        Duration::from_secs(600),
+    );
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
     let [web, plain] = PORTS;
-    let request = |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
+    let request =
+        |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
     let old_connections: Vec<_> = (0..3).map(|_| request(1, plain, "/")).collect();
     for _ in 0..30 {
         request(1, web, "/app");
@@ -159,7 +170,9 @@ fn all_interfaces_agree_across_a_reload() {
             .outside()
             .run(|| TcpStream::connect(target))
             .expect("HAProxy listens");
-        stream.set_read_timeout(Some(FLEET_TIMEOUT)).expect("a valid timeout");
+        stream
+            .set_read_timeout(Some(FLEET_TIMEOUT))
+            .expect("a valid timeout");
         stream
             .write_all(b"GET /never HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
             .expect("the request is sent");
@@ -189,7 +202,8 @@ fn all_interfaces_agree_across_a_reload() {
                     .clone()
                     .all(|(value, expected)| value.is_none_or(|value| value == expected))
         };
-        readings.iter()
+        readings
+            .iter()
             .all(is_correct)
             .then_some(())
             .ok_or(format!("{readings:?}"))
@@ -227,7 +241,10 @@ fn dashboard_totals_match_its_rows() {
             }
         }
         let page = fetch_page(&fleet, &vic, "fleet");
-        let rows: Option<Vec<_>> = ["n1", "n2", "n3"].iter().map(|id| dashboard_row(&page, id)).collect();
+        let rows: Option<Vec<_>> = ["n1", "n2", "n3"]
+            .iter()
+            .map(|id| dashboard_row(&page, id))
+            .collect();
         let rows = rows.filter(|rows| rows.iter().all(|[_, _, errors]| *errors > 0.0));
         let Some(rows) = rows else {
             return Err("some nodes have not reported yet");
@@ -237,7 +254,10 @@ fn dashboard_totals_match_its_rows() {
             let total = number_after(&page, &format!("{name} <b>")).expect("a total");
             // Values of 10 and above are shown without decimals.
             let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };
-            assert!((sum - total).abs() < tolerance, "{name}: total {total} does not match {rows:?}");
+            assert!(
+                (sum - total).abs() < tolerance,
+                "{name}: total {total} does not match {rows:?}"
+            );
             assert!(rows.iter().all(|row| row[1] >= row[2]), "{rows:?}");
         }
         Ok(())

@@ -81,7 +81,10 @@ fn assert_client_certificate_is_required(fleet: &Fleet) {
         response
     });
     // The response is at most a TLS alert (RFC 8446 section 6), never an HTTP/2 frame.
-    assert!(plaintext_response.is_empty() || plaintext_response[0] == 21, "{plaintext_response:?}");
+    assert!(
+        plaintext_response.is_empty() || plaintext_response[0] == 21,
+        "{plaintext_response:?}"
+    );
     fleet
         .client()
         .status()
@@ -202,7 +205,10 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
         "/hafleet.v1.Admin/ApplySpec",
     ] {
         let response = raw_client.call(target, path, vec![noise(200)]);
-        assert!(response.is_err(), "{path} accepted random bytes: {response:?}");
+        assert!(
+            response.is_err(),
+            "{path} accepted random bytes: {response:?}"
+        );
     }
     let response = raw_client.call(target, "/hafleet.v1.Peer/Nothing", vec![vec![]]);
     assert_eq!(

@@ -89,11 +89,7 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
         .collect();
     let large = format!("version: 1\nbackends:\n  - name: large\n    servers:\n{servers}");
     let large = fleet.scratch().file("large.yaml", &large);
-    let path = |file: &Path| {
-        file.to_str()
-            .expect("a UTF-8 path")
-            .to_owned()
-    };
+    let path = |file: &Path| file.to_str().expect("a UTF-8 path").to_owned();
     let large = path(&large);
     let viewers = ["vic", "wim", "zoe", "ann", "bob"];
     for viewer in viewers {
@@ -111,7 +107,10 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
         });
         fleet.apply_and_wait(number, &fleet.spec("meanwhile"));
         wait_until("all checks finish", FLEET_TIMEOUT, || {
-            assert!(running_checks(fleet, number) <= 1, "viewers' checks run concurrently");
+            assert!(
+                running_checks(fleet, number) <= 1,
+                "viewers' checks run concurrently"
+            );
             handles.iter().all(ScopedJoinHandle::is_finished)
         });
         let is_acceptable = |output: &CommandOutput| {

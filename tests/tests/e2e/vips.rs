@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::site::is_installed;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
-use hafleet_tests::vip::FREE_ADDRESSES;
 use hafleet_tests::request::http_get_from;
+use hafleet_tests::site::is_installed;
 use hafleet_tests::spec::TRAFFIC_PORT;
-use hafleet_tests::{Fleet, wait_for, repeat_for};
+use hafleet_tests::vip::FREE_ADDRESSES;
+use hafleet_tests::{Fleet, repeat_for, wait_for};
 
 const IPV6_VIP: &str = "fd77::50";
 
@@ -45,7 +45,11 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
 }
 
 /// Returns the holder of `address` and the cause of the last failover, as reported by node `number`.
-fn reported_holder(fleet: &Fleet, number: usize, address: IpAddr) -> Result<(String, String), String> {
+fn reported_holder(
+    fleet: &Fleet,
+    number: usize,
+    address: IpAddr,
+) -> Result<(String, String), String> {
     let status = fleet.status_of(number)?;
     let mut addresses = status.addresses.into_iter();
     let vip = addresses.find(|vip| vip.address == address.to_string());
@@ -61,7 +65,9 @@ fn wait_for_problem(fleet: &Fleet, id: &str, should_exist: bool) {
         let problems = fleet.status_of(1)?.problems;
         let ids: Vec<_> = problems.into_iter().map(|problem| problem.id).collect();
         let is_expected = ids.iter().any(|reported| reported == id) == should_exist;
-        is_expected.then_some(()).ok_or_else(|| format!("{id}: {ids:?}"))
+        is_expected
+            .then_some(())
+            .ok_or_else(|| format!("{id}: {ids:?}"))
     });
 }
 
@@ -112,12 +118,18 @@ fn vip_fails_over_to_a_healthy_node() {
     wait_for_problem(&fleet, "address-twice", true);
     fleet.network().set_vrrp_allowed(true);
     wait_for_problem(&fleet, "address-twice", false);
-    let (ipv4_vip, ipv6_vip) = (IpAddr::from(FREE_ADDRESSES[0]), IPV6_VIP.parse().expect("an address"));
+    let (ipv4_vip, ipv6_vip) = (
+        IpAddr::from(FREE_ADDRESSES[0]),
+        IPV6_VIP.parse().expect("an address"),
+    );
     let all = fleet.node_numbers();
     // Once every node is eligible, the VIPs are spread over two nodes and no further failover is pending.
     wait_for("the VIPs are on different nodes", FLEET_TIMEOUT, || {
-        let [ipv4_holder, ipv6_holder] = [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all));
-        (ipv4_holder != ipv6_holder).then_some(()).ok_or("one node holds both")
+        let [ipv4_holder, ipv6_holder] =
+            [ipv4_vip, ipv6_vip].map(|address| wait_for_holder(&fleet, address, &all));
+        (ipv4_holder != ipv6_holder)
+            .then_some(())
+            .ok_or("one node holds both")
     });
     let first = wait_for_holder(&fleet, ipv4_vip, &all);
     wait_for_problem(&fleet, "address-not-served", false);
@@ -136,18 +148,24 @@ fn vip_fails_over_to_a_healthy_node() {
             fleet.node(second).id().to_owned(),
             format!("{id} is drained"),
         );
-        (reported == expected).then_some(()).ok_or(format!("{reported:?}"))
+        (reported == expected)
+            .then_some(())
+            .ok_or(format!("{reported:?}"))
     });
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
 
     // Partition the agents but not VRRP. No node may take the VIP from the unreachable holder.
     fleet.partition(second);
-    wait_for("the holder is reported as unreachable", FLEET_TIMEOUT, || {
-        let problems = fleet.status_of(first)?.problems;
-        let mut causes = problems.iter().map(|problem| &problem.cause);
-        let is_reported = causes.any(|cause| cause.contains("may have it still"));
-        is_reported.then_some(()).ok_or(format!("{problems:?}"))
-    });
+    wait_for(
+        "the holder is reported as unreachable",
+        FLEET_TIMEOUT,
+        || {
+            let problems = fleet.status_of(first)?.problems;
+            let mut causes = problems.iter().map(|problem| &problem.cause);
+            let is_reported = causes.any(|cause| cause.contains("may have it still"));
+            is_reported.then_some(()).ok_or(format!("{problems:?}"))
+        },
+    );
     repeat_for(Instant::now(), Duration::from_secs(2), || {
         assert_eq!(fleet.holders_of(ipv4_vip), [second]);
     });

@@ -8,7 +8,7 @@ use hafleet_tests::demo::Demo;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, hafleet_without_ec2, repository_root};
 use hafleet_tests::scratch::ScratchDir;
-use hafleet_tests::{Fleet, wait_for, repeat_for};
+use hafleet_tests::{Fleet, repeat_for, wait_for};
 
 const SOURCES: &str = "sources=[{ec2: {tags: {role: web}, port: 8080}}]";
 const REMEDY: [&str; 2] = ["without the `ec2` feature", "make build"];

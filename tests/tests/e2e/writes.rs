@@ -111,7 +111,8 @@ fn plan_reports_each_nodes_action_without_applying() {
             .map(|node| (node.node_id.clone(), node.change.clone()))
             .collect::<Vec<_>>()
     };
-    let on_all_nodes = |change: &str| ["n1", "n2", "n3"].map(|id| (id.to_owned(), change.to_owned()));
+    let on_all_nodes =
+        |change: &str| ["n1", "n2", "n3"].map(|id| (id.to_owned(), change.to_owned()));
 
     let same = plan(&fleet.spec("first"));
     assert_eq!(
@@ -146,7 +147,8 @@ fn one_of_many_conditional_writes_wins() {
             .collect()
     });
     let count_with_code = |code| {
-        results.iter()
+        results
+            .iter()
             .filter(move |finished| finished.code == Some(code))
             .count()
     };
@@ -223,7 +225,10 @@ fn rejected_writes_change_nothing() {
 
     let history = revisions(&fleet);
     assert_eq!(
-        history.iter().map(|info| &info.revision).collect::<Vec<_>>(),
+        history
+            .iter()
+            .map(|info| &info.revision)
+            .collect::<Vec<_>>(),
         [&second, &first]
     );
     for (number, process) in fleet.node_numbers().into_iter().zip(processes) {
@@ -270,21 +275,37 @@ fn concurrent_partial_edits_are_all_applied() {
         }
     });
     let repeated = client.run(&["server", "add", "a/n2", "10.9.9.2:80", "--wait", "30s"]);
-    assert!(repeated.expect_code(0).stdout.contains("nothing was written"));
+    assert!(
+        repeated
+            .expect_code(0)
+            .stdout
+            .contains("nothing was written")
+    );
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
     assert_eq!(text.matches("name: n").count(), 20, "{text}");
     assert!(text.starts_with("# Ours.") && text.matches("# stays").count() == 2);
     let servers = client.run(&["servers", "a"]).expect_code(0);
     assert!(servers.stdout.contains("a/n20"), "{servers}");
     let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
-    assert!(conflicting.stderr.contains("is there already"), "{conflicting}");
+    assert!(
+        conflicting.stderr.contains("is there already"),
+        "{conflicting}"
+    );
     let repeated = client.run(&["backend", "add", "a", "balance=roundrobin"]);
-    assert!(repeated.expect_code(0).stdout.contains("nothing was written"));
+    assert!(
+        repeated
+            .expect_code(0)
+            .stdout
+            .contains("nothing was written")
+    );
     client
         .run(&["backend", "add", "a", "balance=leastconn"])
         .expect_failure(2, &["`balance` is roundrobin", "hafleet backend set"]);
     let invalid = client.run(&["server", "set", "a/n2", "port=0"]);
-    assert!(invalid.code == Some(2) && invalid.stderr.contains("port"), "{invalid}");
+    assert!(
+        invalid.code == Some(2) && invalid.stderr.contains("port"),
+        "{invalid}"
+    );
     client.run(&["server", "remove", "a/n2"]).expect_code(0);
     let text = client.run(&["spec", "get"]).expect_code(0).stdout;
     assert!(!text.contains("name: n2,"), "{text}");

@@ -175,7 +175,10 @@ impl Elb for ElbAdapter {
         let has_instance = |spec: &Spec| {
             let mut balancers = spec.load_balancers.iter();
             balancers.any(|load_balancer| {
-                let mut instances = load_balancer.instances.iter().chain(&load_balancer.except_instances);
+                let mut instances = load_balancer
+                    .instances
+                    .iter()
+                    .chain(&load_balancer.except_instances);
                 load_balancer.name == balancer && instances.any(|id| id == instance)
             })
         };
@@ -186,7 +189,9 @@ impl Elb for ElbAdapter {
                 Some(document).filter(|document| document.body().contains(instance))
             });
             let mut specs = earlier.take(MAX_EARLIER_SPECS);
-            specs.any(|document| load(document.body()).is_ok_and(|loaded| has_instance(&loaded.spec)))
+            specs.any(|document| {
+                load(document.body()).is_ok_and(|loaded| has_instance(&loaded.spec))
+            })
         })
     }
 
@@ -225,7 +230,8 @@ impl ElbAdapter {
         let response = response.map_err(|status| Failure::Remote(Box::new(status)))?;
         let revision = response.into_inner().revision.unwrap_or_default().revision;
         if let Ok(revision) = revision.parse() {
-            self.wait_for_revision(DocumentKind::Secrets, revision).await;
+            self.wait_for_revision(DocumentKind::Secrets, revision)
+                .await;
         }
         Ok(())
     }

@@ -9,7 +9,9 @@ use hafleet_api::query::{QueryHandler as _, QueryOptions};
 use hafleet_api::{Failure, Gate, v1};
 use hafleet_cluster::View;
 use hafleet_dataplane::{LocalConfig, LocalConfigError};
-use hafleet_gateways::lb_agent::{AuthConfig, LbAgent, LoopbackIdentity, Scope, PostedConfig, Settings};
+use hafleet_gateways::lb_agent::{
+    AuthConfig, LbAgent, LoopbackIdentity, PostedConfig, Scope, Settings,
+};
 use hafleet_identity::{HttpIncoming, UidLookup};
 use hafleet_model::report::ApplyState;
 use hafleet_model::{Revision, Spec, spec, with_causes};
@@ -73,7 +75,8 @@ fn local_user_resolver(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let users = auth.users;
     let trusts_loopback = auth.local != LoopbackIdentity::Rejected;
     trusts_loopback.then(|| {
-        Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.contains(uid))) as _
+        Arc::new(move |stream: &TcpStream| inspector.local_user(stream, |uid| users.contains(uid)))
+            as _
     })
 }
 
@@ -100,7 +103,11 @@ impl LbAgent for LbAgentAdapter {
     async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts {
         let request = hafleet_gateways::lb_agent::stats_request([backend.to_owned()].into());
         if scope == Scope::Fleet {
-            return self.api.queries.gather(&request, QueryOptions::default()).await;
+            return self
+                .api
+                .queries
+                .gather(&request, QueryOptions::default())
+                .await;
         }
         match self.api.queries.part(request).await {
             Ok(part) => GatheredParts {

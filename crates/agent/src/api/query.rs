@@ -19,8 +19,8 @@ use hafleet_kit::block_in_place;
 use hafleet_model::report::ApplyState;
 use hafleet_model::{DocumentKind, NodeId, with_causes};
 use hafleet_query::{
-    Answer, GatheredParts, Check, Evaluation, Expression, Missing, Part, Problem, ProcessInfo, NodeReading,
-    Statistics, PartRequest,
+    Answer, Check, Evaluation, Expression, GatheredParts, Missing, NodeReading, Part, PartRequest,
+    Problem, ProcessInfo, Statistics,
 };
 use hafleet_rollout::Baseline;
 use hafleet_state::{Fleet, PartError, Peer, Permits};
@@ -54,7 +54,10 @@ impl QueryHandler for QueryApi {
             // Gossip already carries each node's applied revisions, so no peer is queried.
             Check::Converged(_) => self.gather_from_gossip(),
             Check::Health(_) => self.gather_health(caller),
-            _ => self.gather(&check.part_request(Timestamp::now()), options).await,
+            _ => {
+                self.gather(&check.part_request(Timestamp::now()), options)
+                    .await
+            }
         };
         check.answer(&gathered, options.allow_missing)
     }
@@ -96,7 +99,8 @@ impl NodeStatistics for QueryApi {
     ) -> Result<Part, PartError> {
         let view = self.fleet.view();
         let member = view.member(node);
-        let member = member.ok_or_else(|| PartError::no_response("the node is no longer a member".to_owned()))?;
+        let member = member
+            .ok_or_else(|| PartError::no_response("the node is no longer a member".to_owned()))?;
         self.fetch_part(member, request, timeout).await
     }
 
@@ -107,7 +111,11 @@ impl NodeStatistics for QueryApi {
 
 impl QueryApi {
     /// Requests a part from every known node concurrently, including this node.
-    pub(crate) async fn gather(&self, request: &PartRequest, options: QueryOptions) -> GatheredParts {
+    pub(crate) async fn gather(
+        &self,
+        request: &PartRequest,
+        options: QueryOptions,
+    ) -> GatheredParts {
         let view = self.fleet.view();
         let members = || queried_members(&view, request.problems);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
@@ -115,7 +123,9 @@ impl QueryApi {
         for (member, part) in members().zip(join_all(parts).await) {
             match part {
                 Ok(part) => gathered.parts.push(part),
-                Err(error) => gathered.missing.push(missing(&member.report.id, error.message)),
+                Err(error) => gathered
+                    .missing
+                    .push(missing(&member.report.id, error.message)),
             }
         }
         gathered.no_older_than(options.max_age)
@@ -141,7 +151,9 @@ impl QueryApi {
         for member in queried_members(&view, false) {
             match &member.liveness {
                 Liveness::Dead { reason } => {
-                    gathered.missing.push(missing(&member.report.id, dead_reason(reason)));
+                    gathered
+                        .missing
+                        .push(missing(&member.report.id, dead_reason(reason)));
                 }
                 Liveness::Live | Liveness::Suspect { .. } => gathered.parts.push(Part {
                     message: part_from_report(&view, member),
@@ -252,10 +264,19 @@ impl QueryApi {
             let page = Statistics::parse(EMPTY_STATS_PAGE).map_err(parse_error)?;
             return Ok((page, ProcessInfo::default()));
         }
-        let output = self.local.renderer.inspector.raw_stats(mask, needs_info).await;
+        let output = self
+            .local
+            .renderer
+            .inspector
+            .raw_stats(mask, needs_info)
+            .await;
         let output = output.map_err(|error| with_causes(&error))?;
         let output = output.ok_or("HAProxy is not running")?;
-        let page = if mask == 0 { EMPTY_STATS_PAGE } else { &output.stat };
+        let page = if mask == 0 {
+            EMPTY_STATS_PAGE
+        } else {
+            &output.stat
+        };
         let page = Statistics::parse(page).map_err(parse_error)?;
         Ok((page, ProcessInfo::parse(&output.info)))
     }
@@ -281,7 +302,10 @@ impl QueryApi {
         // The node renews its certificate until the intermediate CA expires, so report the CA's validity. The
         // certificate's own expiry matters only if renewal is overdue.
         let is_renewal_on_schedule = Timestamp::now() < own.renewable_from();
-        let ca = self.status.intermediate_ca().filter(|_| is_renewal_on_schedule);
+        let ca = self
+            .status
+            .intermediate_ca()
+            .filter(|_| is_renewal_on_schedule);
         let (not_before, not_after) = ca.map_or((own.not_before, own.not_after), |ca| {
             (ca.not_before, ca.not_after)
         });
@@ -347,8 +371,13 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
     };
     let held = report.held.get(&DocumentKind::Spec);
     let apply_error = match (&report.own_configuration, &report.apply) {
-        (Some(local_config), _) if report.tries.is_some() => local_config.error.clone().unwrap_or_default(),
-        (Some(local_config), _) => format!("running a node-local configuration set by {}", local_config.author),
+        (Some(local_config), _) if report.tries.is_some() => {
+            local_config.error.clone().unwrap_or_default()
+        }
+        (Some(local_config), _) => format!(
+            "running a node-local configuration set by {}",
+            local_config.author
+        ),
         (
             None,
             ApplyState::Failed {

@@ -34,7 +34,9 @@ fn load(text: &str) -> Result<Config, String> {
 fn released_configs_still_load() {
     let base_dir = tempfile::tempdir().unwrap();
     fs::write(base_dir.path().join("update.secret"), "c2VjcmV0").unwrap();
-    let releases = fs::read_dir(tests_dir().join("released")).unwrap().flatten();
+    let releases = fs::read_dir(tests_dir().join("released"))
+        .unwrap()
+        .flatten();
     let folders = releases.map(|release| release.path().join("agent-files"));
     let mut count = 0;
     for folder in folders.filter(|folder| folder.is_dir()) {
@@ -59,7 +61,10 @@ fn fixtures_cover_every_key() {
             covered.insert(key);
         }
     }
-    let sections: Vec<_> = covered.iter().filter_map(|key| key.split_once('.')).collect();
+    let sections: Vec<_> = covered
+        .iter()
+        .filter_map(|key| key.split_once('.'))
+        .collect();
     let sections: BTreeSet<_> = sections.into_iter().map(|(section, _)| section).collect();
     // The keys of `dns_keys` are user-defined.
     let sections = sections.into_iter().filter(|name| *name != "dns_keys");

@@ -154,7 +154,10 @@ fn published_addresses_default_to_haproxy_address() {
     use NodeAddress::{Ipv6, Private, Public};
     let default = Given("192.0.2.1".parse().unwrap());
     let config = load(VALID_CONFIG).unwrap();
-    assert_eq!(config.addresses(), [(Public, default), (Private, default)].into());
+    assert_eq!(
+        config.addresses(),
+        [(Public, default), (Private, default)].into()
+    );
     assert_eq!(config.weight, 100);
 
     let section = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
@@ -207,8 +210,14 @@ fn tsig_keys_are_loaded_and_redacted() {
 #[test]
 fn syntax_errors_from_copying_name_their_cause() {
     for (text, cause) in [
-        (VALID_CONFIG.replacen(" = ", " =\u{a0}", 1), "no-break space"),
-        (format!("```toml\n{VALID_CONFIG}```\n"), "Markdown code fence"),
+        (
+            VALID_CONFIG.replacen(" = ", " =\u{a0}", 1),
+            "no-break space",
+        ),
+        (
+            format!("```toml\n{VALID_CONFIG}```\n"),
+            "Markdown code fence",
+        ),
         (VALID_CONFIG.replace('\n', "\r"), "carriage return"),
     ] {
         let error = load(&text).unwrap_err();
@@ -265,7 +274,10 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         (Scope::ThisNode, LoopbackIdentity::Node)
     );
     let fleet = load_with("certificate = \"/ada.pem\"").unwrap();
-    assert_eq!(fleet.auth_config().local, LoopbackIdentity::User("/ada.pem".into()));
+    assert_eq!(
+        fleet.auth_config().local,
+        LoopbackIdentity::User("/ada.pem".into())
+    );
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
     let (users, unknown) = with_users.local_users();
     assert!(users.contains(0) && users.contains(1001));
@@ -318,8 +330,15 @@ fn detects_plaintext_elb_listener_outside_loopback() {
         ("tls = false", None),
     ] {
         let config = load(&format!("{VALID_CONFIG}\n[elb]\n{section}\n")).unwrap();
-        let plaintext = config.elb.as_ref().and_then(elb::Settings::plaintext_address);
-        assert_eq!(plaintext, expected.map(|expected| expected.parse().unwrap()), "{section}");
+        let plaintext = config
+            .elb
+            .as_ref()
+            .and_then(elb::Settings::plaintext_address);
+        assert_eq!(
+            plaintext,
+            expected.map(|expected| expected.parse().unwrap()),
+            "{section}"
+        );
     }
 }
 

@@ -48,7 +48,8 @@ impl DockerConfig {
             }
             Some(("tcp" | "http", address)) => {
                 let address = address.parse().ok();
-                let address = address.filter(|address: &std::net::SocketAddr| address.ip().is_loopback());
+                let address =
+                    address.filter(|address: &std::net::SocketAddr| address.ip().is_loopback());
                 address.map(DockerEngine::Loopback)
             }
             Some(("https", address)) => {
@@ -71,7 +72,9 @@ impl DockerConfig {
                 "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !configured.is_empty() => Err(format!("{configured}: applies only to an https endpoint")),
+            Some(_) if !configured.is_empty() => {
+                Err(format!("{configured}: applies only to an https endpoint"))
+            }
             engine => Ok(engine),
         }
     }

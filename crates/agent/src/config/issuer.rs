@@ -57,8 +57,7 @@ impl IssuerConfig {
             ));
         }
         if self.certificate.is_some() != self.key.is_some() {
-            let message =
-                "issuer: set both certificate and key, or neither to use the fleet's intermediate CA";
+            let message = "issuer: set both certificate and key, or neither to use the fleet's intermediate CA";
             errors.push(message.to_owned());
         }
     }

@@ -53,10 +53,15 @@ impl LimitsConfig {
     /// Returns the connection and handshake limits, with defaults applied.
     pub fn connections(&self) -> ConnectionLimits {
         let default = ConnectionLimits::default();
-        let or_default = |configured: Option<NonZeroUsize>, default| configured.map_or(default, NonZeroUsize::get);
+        let or_default = |configured: Option<NonZeroUsize>, default| {
+            configured.map_or(default, NonZeroUsize::get)
+        };
         ConnectionLimits {
             handshakes: or_default(self.handshakes, default.handshakes),
-            handshakes_per_address: or_default(self.handshakes_per_address, default.handshakes_per_address),
+            handshakes_per_address: or_default(
+                self.handshakes_per_address,
+                default.handshakes_per_address,
+            ),
             handshakes_per_second: self
                 .handshakes_per_second
                 .unwrap_or(default.handshakes_per_second),

@@ -71,6 +71,8 @@ pub struct Config {
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
+    /// How long the node is drained before the agent exits on a signal. Set where HAProxy stops with the agent.
+    pub drain_on_stop: Option<TimeSpan>,
     member_retention: Option<TimeSpan>,
     /// The node's EC2 instance.
     pub instance: Option<ValueSource<InstanceName>>,
@@ -276,9 +278,7 @@ impl Config {
         ]
         .into_iter();
         if let Some((key, address)) = advertised.find(|(_, address)| address.is_unspecified()) {
-            errors.push(format!(
-                "{key}: {address} is not a routable address"
-            ));
+            errors.push(format!("{key}: {address} is not a routable address"));
         }
         let interval = self.gossip_interval;
         if interval < MIN_GOSSIP_INTERVAL || interval > MAX_GOSSIP_INTERVAL {

@@ -128,7 +128,8 @@ impl StatsdConfig {
     pub(super) fn check(&self, errors: &mut Vec<String>) {
         if self.receivers.is_empty() {
             errors.push(
-                "statsd.receivers: must not be empty; add a receiver such as \"127.0.0.1:8125\"".into(),
+                "statsd.receivers: must not be empty; add a receiver such as \"127.0.0.1:8125\""
+                    .into(),
             );
         }
         let interval = self.interval;

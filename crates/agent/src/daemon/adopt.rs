@@ -8,7 +8,9 @@ use std::io;
 
 use hafleet_dataplane::LocalConfig;
 use hafleet_haproxy::runtime::AdminState;
-use hafleet_haproxy::{ApplyError, CheckError, Inspector, OpenError, Proxy, RenderError, RenderedConfig};
+use hafleet_haproxy::{
+    ApplyError, CheckError, Inspector, OpenError, Proxy, RenderError, RenderedConfig,
+};
 use hafleet_kit::file;
 use hafleet_model::spec::{self, Diagnostics};
 use hafleet_model::{Revision, Spec, with_causes};
@@ -82,8 +84,14 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
     proxy.check(&rendered).await?;
     let display = |path: &std::path::Path| path.display().to_string();
     let preview = proxy.inspector().preview(&rendered);
-    let preview = preview.replace(&display(&settings.config_dir), &display(&configured.config_dir));
-    Ok(preview.replace(&display(&settings.runtime_dir), &display(&configured.runtime_dir)))
+    let preview = preview.replace(
+        &display(&settings.config_dir),
+        &display(&configured.config_dir),
+    );
+    Ok(preview.replace(
+        &display(&settings.runtime_dir),
+        &display(&configured.runtime_dir),
+    ))
 }
 
 /// Reloads the service's HAProxy with the haproxy.cfg `text`, and saves that as the node's local configuration by
@@ -115,7 +123,10 @@ pub async fn adopt_haproxy(
 }
 
 /// Converts a haproxy.cfg to a spec, and renders that spec for this node.
-fn render_haproxy_cfg(inspector: &Inspector, text: &str) -> Result<(String, RenderedConfig), AdoptError> {
+fn render_haproxy_cfg(
+    inspector: &Inspector,
+    text: &str,
+) -> Result<(String, RenderedConfig), AdoptError> {
     let spec = spec::wrap_haproxy_cfg(text, &Spec::default());
     let loaded = spec::load(&spec).map_err(AdoptError::Invalid)?;
     let rendered = inspector.render(loaded.spec)?;

@@ -9,7 +9,7 @@ use hafleet_model::with_causes;
 
 use super::error::AgentError;
 use super::log;
-use super::settings::{create_directories, listen, haproxy_settings};
+use super::settings::{create_directories, haproxy_settings, listen};
 use crate::config::Config;
 use crate::trust::{joins, node_certificate};
 
@@ -27,8 +27,9 @@ pub async fn check(config: &Config) -> Vec<String> {
         let all = unreadable.into_iter().chain(invalid);
         all.for_each(|problem| report(Some(format!("lb_agent: {problem}"))));
         for name in lb_agent.local_users().1 {
-            let message =
-                format!("lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user");
+            let message = format!(
+                "lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user"
+            );
             report(Some(message));
         }
         report(bind_error(config, lb_agent.listen));
@@ -51,7 +52,11 @@ pub async fn check(config: &Config) -> Vec<String> {
         let read_error = std::fs::read(file).err();
         report(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
-    report(create_directories(config).err().map(|error| error.to_string()));
+    report(
+        create_directories(config)
+            .err()
+            .map(|error| error.to_string()),
+    );
     if !config.witness {
         let settings = haproxy_settings(config).validate();
         report(settings.err().map(|error| with_causes(&error)));

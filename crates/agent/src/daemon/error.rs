@@ -13,7 +13,6 @@ use crate::trust::node_certificate::NodeCertificateError;
 
 /// An error that prevents the agent from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum AgentError {
     #[error("{0}")]
     Log(String),

@@ -55,16 +55,28 @@ pub(super) fn spawn_leader_tasks(
         budget,
     );
     let leases = dns_controller.leases_held();
-    tasks.reconcile(LeaderLoop::new(fleet, dns_controller), dns::controller::SCHEDULE);
+    tasks.reconcile(
+        LeaderLoop::new(fleet, dns_controller),
+        dns::controller::SCHEDULE,
+    );
     let elastic_ips = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, leases);
-    tasks.reconcile(LeaderLoop::new(fleet, elastic_ips), elastic::controller::SCHEDULE);
+    tasks.reconcile(
+        LeaderLoop::new(fleet, elastic_ips),
+        elastic::controller::SCHEDULE,
+    );
     let (writer, handle) = (api.certificates.clone(), api.acme.clone());
     let acme_controller = AcmeController::new(writer, handle, &api.credentials, Arc::clone(&zones));
-    tasks.reconcile(LeaderLoop::new(fleet, acme_controller), acme::controller::SCHEDULE);
+    tasks.reconcile(
+        LeaderLoop::new(fleet, acme_controller),
+        acme::controller::SCHEDULE,
+    );
     let expiry = ExpiryController::new(fleet);
     tasks.reconcile(LeaderLoop::new(fleet, expiry), expiry::SCHEDULE);
     let members = MembersController::new(fleet, config.member_retention(), ec2);
-    tasks.reconcile(LeaderLoop::new(fleet, members), members::controller::SCHEDULE);
+    tasks.reconcile(
+        LeaderLoop::new(fleet, members),
+        members::controller::SCHEDULE,
+    );
     let machine = HostCheck {
         pending_check: None,
         data_dir: config.data_dir.clone(),

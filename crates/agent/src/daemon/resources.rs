@@ -52,7 +52,8 @@ impl AgentResources {
         let credentials = Arc::new(load_or_renew_credentials(config)?);
         let revocations = open_revocations(config, &credentials)?;
         let address_file = config.data_dir.join("address");
-        let duplicate = find_duplicate_node(&credentials, config.address(), &config.seeds, &address_file).await;
+        let duplicate =
+            find_duplicate_node(&credentials, config.address(), &config.seeds, &address_file).await;
         if let Some(address) = duplicate {
             return Err(AgentError::DuplicateNode {
                 node: config.node_id.clone(),
@@ -129,7 +130,8 @@ fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError>
         if expired.identity.as_ref() != Some(&identity) {
             return Err("the certificate belongs to another node".to_owned());
         }
-        let mut reason = "the fleet had no intermediate CA when this node was last connected".to_owned();
+        let mut reason =
+            "the fleet had no intermediate CA when this node was last connected".to_owned();
         for issuer in intermediate_ca::candidates(config, &stored_secrets(config)?) {
             intermediate_ca::renew_node_certificate(config, &issuer, &expired)?;
             match node_certificate::load(config) {

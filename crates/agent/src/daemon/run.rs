@@ -71,6 +71,16 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         failure = panics.first() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
+    if let (Ok(None), Some(delay)) = (&result, config.drain_on_stop) {
+        tracing::info!(%delay, "draining this node before the agent stops");
+        cluster.update_report(|report| report.is_stopping = true);
+        // A second signal cuts the wait short.
+        tokio::select! {
+            () = tokio::time::sleep(delay.duration()) => {}
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    }
     match &result {
         Ok(None) => tracing::info!("agent stopping; HAProxy keeps running"),
         Ok(Some(_)) => tracing::info!("this node has left the fleet; agent stopping"),
@@ -85,7 +95,10 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         // Let a reload in progress finish.
         tasks.wait_for(DATA_PLANE).await;
     };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown).await.is_err() {
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, shutdown)
+        .await
+        .is_err()
+    {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
@@ -100,7 +113,10 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
 /// # Errors
 /// Fails if HAProxy's directory is unusable.
 pub async fn stop_haproxy(config: &Config, grace: Duration) -> Result<(), AgentError> {
-    Proxy::open(haproxy_settings(config)).await?.stop(grace).await;
+    Proxy::open(haproxy_settings(config))
+        .await?
+        .stop(grace)
+        .await;
     Ok(())
 }
 

@@ -91,7 +91,12 @@ fn secret_files(config: &Config) -> Vec<PathBuf> {
     files.extend(config.dns_secret_files());
     let tokens = config.lb_agent.iter().flat_map(|section| &section.tokens);
     files.extend(tokens.map(|token| token.file.clone()));
-    files.extend(config.http.iter().flat_map(|section| section.tokens.clone()));
+    files.extend(
+        config
+            .http
+            .iter()
+            .flat_map(|section| section.tokens.clone()),
+    );
     files
 }
 

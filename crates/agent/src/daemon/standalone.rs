@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_dataplane::{write_certificates, log_restart};
+use hafleet_dataplane::{log_restart, write_certificates};
 use hafleet_haproxy::{Inspector, Proxy};
 use hafleet_model::{DocumentKind, with_causes};
 use tokio_util::sync::CancellationToken;
@@ -91,7 +91,9 @@ impl Standalone {
             let error = match opened {
                 Ok(resources) => {
                     if marker.is_some() {
-                        tracing::info!("the error that kept this node out of its fleet is resolved");
+                        tracing::info!(
+                            "the error that kept this node out of its fleet is resolved"
+                        );
                     }
                     StandaloneMarker::clear(config);
                     return Ok(Some(resources));
@@ -108,7 +110,8 @@ impl Standalone {
                 let since_ms = marker.as_ref().map(|marker| marker.since_ms);
                 marker = Some(StandaloneMarker::write(config, error, since_ms));
             }
-            let retry_at = Instant::now() + MIN_RETRY_DELAY.max(start.elapsed() * RETRY_DELAY_FACTOR);
+            let retry_at =
+                Instant::now() + MIN_RETRY_DELAY.max(start.elapsed() * RETRY_DELAY_FACTOR);
             while Instant::now() < retry_at && !stop.is_cancelled() {
                 self.poll_haproxy().await;
                 tokio::select! {

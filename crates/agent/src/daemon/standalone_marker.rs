@@ -77,7 +77,11 @@ mod tests {
             ..marker
         };
         fs::write(marker_path(&config), serde_json::to_string(&stale).unwrap()).unwrap();
-        assert_eq!(StandaloneMarker::read(&config), None, "a stale marker must be ignored");
+        assert_eq!(
+            StandaloneMarker::read(&config),
+            None,
+            "a stale marker must be ignored"
+        );
         StandaloneMarker::clear(&config);
         assert!(!marker_path(&config).exists());
     }

@@ -10,7 +10,7 @@ use hafleet_api::query::QueryService;
 use hafleet_api::{Gate, Relay};
 use hafleet_changes::{Changes, RolloutController, rollout};
 use hafleet_cluster::{Cluster, PeerServer};
-use hafleet_controllers::blocklist::controller::{BlocklistHandle, BlocklistController};
+use hafleet_controllers::blocklist::controller::{BlocklistController, BlocklistHandle};
 use hafleet_controllers::certificates::served::{self, CertificateMonitor};
 use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_controllers::members::leave::LeaveSignal;
@@ -19,7 +19,8 @@ use hafleet_controllers::virtual_ip::vrrp;
 use hafleet_controllers::virtual_ip::vrrp::controller::{UnsupervisedVips, VrrpController};
 use hafleet_controllers::{blocklist, rate_limits};
 use hafleet_dataplane::{
-    DataPlaneLoop, LocalNode, ReloadLog, ReloadLimiter, Renderer, ResolverLoop, control_loop, resolver,
+    DataPlaneLoop, LocalNode, ReloadLimiter, ReloadLog, Renderer, ResolverLoop, control_loop,
+    resolver,
 };
 use hafleet_gateways::elb::AccessLogs;
 use hafleet_haproxy::{Blocker, Proxy};
@@ -358,7 +359,10 @@ fn spawn_node(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) 
 fn spawn_trust(tasks: &mut Tasks, trust: &TrustApi) {
     let cluster = trust.fleet.cluster.clone();
     tasks.reconcile(SealingLoop::new(trust.fleet.clone()), sealing::SCHEDULE);
-    let renewal = RenewalLoop::new(trust.enrollment.ca_provider.clone(), trust.certificates.clone());
+    let renewal = RenewalLoop::new(
+        trust.enrollment.ca_provider.clone(),
+        trust.certificates.clone(),
+    );
     tasks.reconcile(renewal, renewal::SCHEDULE);
     let admissions = AdmissionsLoop::new(trust.enrollment.admissions.clone(), cluster.clone());
     tasks.reconcile(admissions, admissions::SCHEDULE);

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::panic::PanicHookInfo;
 
-use hafleet_state::{Schedule, Reconcile, reconcile};
+use hafleet_state::{Reconcile, Schedule, reconcile};
 use tokio::sync::watch;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
@@ -185,10 +185,7 @@ fn failure_from_panic(panic: &PanicHookInfo<'_>) -> TaskFailure {
         task: NAME
             .try_with(|name| (*name).to_owned())
             .unwrap_or_else(|_| format!("at {location}")),
-        description: format!(
-            "panicked: {} ({location})",
-            text.unwrap_or("no message")
-        ),
+        description: format!("panicked: {} ({location})", text.unwrap_or("no message")),
     }
 }
 
@@ -205,7 +202,10 @@ mod tests {
         assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
         tasks.spawn("clumsy", async { panic!("over the edge") });
         let failure = tasks.next_failure().await;
-        assert_eq!(failure.to_string(), "the task clumsy panicked: over the edge");
+        assert_eq!(
+            failure.to_string(),
+            "the task clumsy panicked: over the edge"
+        );
     }
 
     #[tokio::test]

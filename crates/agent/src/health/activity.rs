@@ -11,7 +11,7 @@ use hafleet_api::v1;
 use hafleet_haproxy::Inspector;
 use hafleet_query::statistics::TrafficTotals;
 use hafleet_query::{RowKind, Statistics};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -63,7 +63,9 @@ impl ActivityHistory {
         let last = state.last_counters.replace((now, counters));
         let times = state.timings.clone();
         let times_before = std::mem::replace(&mut state.previous_timings, times);
-        let Some((last_at, before)) = last else { return };
+        let Some((last_at, before)) = last else {
+            return;
+        };
         let seconds = (now - last_at).as_secs_f64().max(1.0);
         let rate = |now: u64, before: u64| saturating_f64(now.saturating_sub(before)) / seconds;
         let sample = v1::Activity {

@@ -13,7 +13,7 @@ use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::{DegradedBackend, DegradedBackends};
 use hafleet_query::{Row, RowKind, ServerState, Statistics};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -113,10 +113,12 @@ impl BackendMonitor {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let statistics = self.fetch_stats(mask).await?;
         self.activity.record_timings(&statistics);
-        self.traffic.observe(&statistics, self.running.0, self.running.2);
+        self.traffic
+            .observe(&statistics, self.running.0, self.running.2);
         self.poll_count = self.poll_count.wrapping_add(1);
         let backends = || statistics.rows_of_kind(RowKind::Backend);
-        let (healthy, degraded): (Vec<_>, Vec<_>) = backends().partition(|row| self.is_at_full_capacity(*row));
+        let (healthy, degraded): (Vec<_>, Vec<_>) =
+            backends().partition(|row| self.is_at_full_capacity(*row));
         for row in healthy {
             let previous = self.backends.remove(row.proxy());
             let snapshot = BackendSnapshot {
@@ -126,13 +128,16 @@ impl BackendMonitor {
             };
             self.backends.insert(row.proxy().to_owned(), snapshot);
         }
-        let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
+        let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES
+            || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
             let snapshot = self.backends.get(row.proxy());
             snapshot.is_none_or(|snapshot| snapshot.fingerprint != backend_fingerprint(*row))
         };
         let to_refresh = degraded.into_iter();
-        let to_refresh: Vec<_> = to_refresh.filter(|row| is_refresh_due || has_changed(row)).collect();
+        let to_refresh: Vec<_> = to_refresh
+            .filter(|row| is_refresh_due || has_changed(row))
+            .collect();
         let all_servers = match to_refresh.len() > MAX_PER_BACKEND_QUERIES {
             true => Some(self.fetch_stats(RowKind::Server.mask()).await?),
             false => None,
@@ -140,7 +145,12 @@ impl BackendMonitor {
         let mut pages = Vec::from_iter(all_servers);
         if pages.is_empty() {
             for row in &to_refresh {
-                pages.push(self.inspector.server_stats(row.number("iid")?).await.ok()??);
+                pages.push(
+                    self.inspector
+                        .server_stats(row.number("iid")?)
+                        .await
+                        .ok()??,
+                );
             }
         }
         let servers = group_by_backend(&pages);
@@ -149,11 +159,16 @@ impl BackendMonitor {
             self.record_backend(row, backend_servers);
         }
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
-        self.backends.retain(|name, _| existing.contains(name.as_str()));
+        self.backends
+            .retain(|name, _| existing.contains(name.as_str()));
         // A new process shows servers as UP until it has checked them, so start times are kept during fast polling.
         if Instant::now() >= self.fast_poll_until {
             let snapshot = &self.backends;
-            let is_failing = |name: &str| snapshot.get(name).is_some_and(|snapshot| snapshot.failure.is_some());
+            let is_failing = |name: &str| {
+                snapshot
+                    .get(name)
+                    .is_some_and(|snapshot| snapshot.failure.is_some())
+            };
             self.failure_starts.retain(is_failing);
         }
         Some(())
@@ -198,7 +213,8 @@ impl BackendMonitor {
             worst,
             more: u32::try_from(more).unwrap_or(u32::MAX),
         };
-        self.cluster.update_report(|report| report.backends = backends);
+        self.cluster
+            .update_report(|report| report.backends = backends);
     }
 }
 
@@ -217,7 +233,10 @@ fn serving_count(backend: Row<'_>) -> u64 {
 /// Groups server rows by backend in one pass, because an outage can affect thousands of backends.
 fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
     let mut servers = BTreeMap::<_, Vec<_>>::new();
-    for row in pages.iter().flat_map(|page| page.rows_of_kind(RowKind::Server)) {
+    for row in pages
+        .iter()
+        .flat_map(|page| page.rows_of_kind(RowKind::Server))
+    {
         servers.entry(row.proxy()).or_default().push(row);
     }
     servers
@@ -225,7 +244,9 @@ fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
 
 /// Returns the backend's server count if all of `servers` are serving.
 fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
-    let is_all = servers.iter().all(|row| is_serving(ServerState::from_row(*row)));
+    let is_all = servers
+        .iter()
+        .all(|row| is_serving(ServerState::from_row(*row)));
     is_all.then(|| serving_count(backend))
 }
 
@@ -251,9 +272,14 @@ fn backend_failure(
     needs_servers: bool,
     now_ms: i64,
 ) -> Option<DegradedBackend> {
-    let servers = servers.iter().map(|row| (*row, ServerState::from_row(*row)));
+    let servers = servers
+        .iter()
+        .map(|row| (*row, ServerState::from_row(*row)));
     let servers: Vec<_> = servers.collect();
-    let serving = servers.iter().filter(|(_, state)| is_serving(*state)).count();
+    let serving = servers
+        .iter()
+        .filter(|(_, state)| is_serving(*state))
+        .count();
     let down: Vec<_> = servers
         .iter()
         .filter(|(_, state)| is_down(*state))
@@ -398,7 +424,11 @@ mod tests {
         assert_eq!(record("site", &["s1", "s3"], 9_000), 5_000);
         assert_eq!(record("site", &["s4"], 9_500), 9_500, "another server");
         assert_eq!(record("dead", &["s1"], 7_000), 7_000);
-        assert_eq!(record("dead", &["s2"], 9_000), 7_000, "the backend is still down");
+        assert_eq!(
+            record("dead", &["s2"], 9_000),
+            7_000,
+            "the backend is still down"
+        );
         starts.retain(|name| name == "dead");
         assert_eq!(starts.0.len(), 1);
     }

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use hafleet_cluster::Member;
-use hafleet_model::report::{DegradedBackend, DataPlaneHealth};
+use hafleet_model::report::{DataPlaneHealth, DegradedBackend};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem, format_duration_ms};
+use super::problems::{
+    HealthSnapshot, format_duration_ms, format_names, node_ids, problem, timestamp_from_ms,
+};
 
 /// A failure that starts within this time after a spec change is attributed to that change.
 pub(super) const ATTRIBUTION_WINDOW_MS: i64 = 120_000;
@@ -32,9 +34,11 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
             reports.push((member, failure));
         }
     }
-    let states = backends
-        .into_iter()
-        .map(|(name, reports)| BackendState { name, balancer_count, reports });
+    let states = backends.into_iter().map(|(name, reports)| BackendState {
+        name,
+        balancer_count,
+        reports,
+    });
     states.map(|state| state.to_problem(snapshot)).collect()
 }
 
@@ -81,7 +85,10 @@ impl BackendState<'_> {
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
         let (id, location) = match (is_everywhere, is_minority) {
             (true, _) => ("server-down", "all load balancers".to_owned()),
-            (false, true) => ("lb-differs", format!("{} only", format_names(&node_ids(&nodes)))),
+            (false, true) => (
+                "lb-differs",
+                format!("{} only", format_names(&node_ids(&nodes))),
+            ),
             (false, false) => ("server-down", format_names(&node_ids(&nodes))),
         };
         let worst = failures().map(|failure| (failure.up, failure.wanted)).min();
@@ -90,7 +97,8 @@ impl BackendState<'_> {
             Some(2..) => "are",
             _ => "is",
         };
-        let sentence = format!("{servers} of {name} {verb} DOWN on {location} ({up} of {expected} up)");
+        let sentence =
+            format!("{servers} of {name} {verb} DOWN on {location} ({up} of {expected} up)");
         let base = Problem {
             nodes: node_ids(&nodes),
             next: format!("hafleet server list {name}"),
@@ -118,7 +126,9 @@ impl BackendState<'_> {
             let spec = (snapshot.find_change)(self.name, since)?;
             Some((since.saturating_sub(spec.written_at_ms), spec))
         });
-        if let Some((delay_ms, spec)) = change.filter(|(delay_ms, _)| *delay_ms < ATTRIBUTION_WINDOW_MS) {
+        if let Some((delay_ms, spec)) =
+            change.filter(|(delay_ms, _)| *delay_ms < ATTRIBUTION_WINDOW_MS)
+        {
             cause = format!(
                 "{cause}. Started {} after spec {}",
                 format_duration_ms(delay_ms),

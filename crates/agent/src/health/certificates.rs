@@ -7,7 +7,10 @@ use hafleet_model::expiry::{MAX_USER_EXPIRY_WARNING, expiry_warning_period};
 use hafleet_query::{Level, Problem};
 use jiff::Timestamp;
 
-use super::problems::{HOUR_MS, HealthSnapshot, timestamp_from_ms, format_names, problem, truncate_text, format_duration_ms};
+use super::problems::{
+    HOUR_MS, HealthSnapshot, format_duration_ms, format_names, problem, timestamp_from_ms,
+    truncate_text,
+};
 
 /// How long before a node certificate expires a missing intermediate CA is reported.
 const MISSING_CA_NOTICE_MS: i64 = 90 * 24 * HOUR_MS;
@@ -29,7 +32,8 @@ impl HealthSnapshot<'_> {
             let served = &member.report.served;
             for certificate in &served.ending {
                 let management = (certificate.is_fleets, certificate.is_renewed);
-                let nodes = expiring.entry((&certificate.name, management, certificate.not_after_ms));
+                let nodes =
+                    expiring.entry((&certificate.name, management, certificate.not_after_ms));
                 nodes.or_default().push(member.report.id.to_string());
             }
             for gap in &served.nameless {
@@ -77,8 +81,7 @@ impl HealthSnapshot<'_> {
             .into_iter()
             .map(|((frontend, hosts), nodes)| Problem {
                 subject: frontend.clone(),
-                cause: "TLS clients get a certificate for another name and reject it"
-                    .to_owned(),
+                cause: "TLS clients get a certificate for another name and reject it".to_owned(),
                 next: "hafleet certificate list".to_owned(),
                 nodes,
                 ..problem(
@@ -100,7 +103,10 @@ impl HealthSnapshot<'_> {
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
             let sentence = match (&certificate.error, certificate.is_expiring(self.now_ms)) {
                 (Some(_), _) => format!("The node certificate of {id} has an error"),
-                (None, true) => format!("The node certificate of {id} expires in {}", format_duration_ms(remaining_ms)),
+                (None, true) => format!(
+                    "The node certificate of {id} expires in {}",
+                    format_duration_ms(remaining_ms)
+                ),
                 (None, false) => continue,
             };
             let cause = certificate.error.as_deref().map_or_else(
@@ -130,10 +136,16 @@ impl HealthSnapshot<'_> {
             let remaining_ms = certificate.not_after_ms.saturating_sub(self.now_ms);
             (!certificate.is_expiring(self.now_ms)).then_some(remaining_ms)
         });
-        let remaining_ms = remaining.min().filter(|remaining_ms| *remaining_ms < MISSING_CA_NOTICE_MS)?;
+        let remaining_ms = remaining
+            .min()
+            .filter(|remaining_ms| *remaining_ms < MISSING_CA_NOTICE_MS)?;
         (!self.has_intermediate_ca).then(|| Problem {
-            cause: format!("The first certificate expires in {}; its node will then drop out of the fleet", format_duration_ms(remaining_ms)),
-            next: "hafleet pki intermediate --authority DIR, once all agents are upgraded".to_owned(),
+            cause: format!(
+                "The first certificate expires in {}; its node will then drop out of the fleet",
+                format_duration_ms(remaining_ms)
+            ),
+            next: "hafleet pki intermediate --authority DIR, once all agents are upgraded"
+                .to_owned(),
             ..problem(
                 "no-issuer",
                 Level::Information,
@@ -151,7 +163,8 @@ impl HealthSnapshot<'_> {
         };
         let now = Timestamp::from_millisecond(self.now_ms).ok()?;
         let remaining = caller.not_after.duration_since(now);
-        let expires_soon = caller.not_after <= now + expiry_warning_period(caller.lifetime(), MAX_USER_EXPIRY_WARNING);
+        let expires_soon = caller.not_after
+            <= now + expiry_warning_period(caller.lifetime(), MAX_USER_EXPIRY_WARNING);
         expires_soon.then(|| Problem {
             cause: format!("Agents will then reject requests from {name}"),
             next: format!("hafleet pki issue --person {name} --role {role} --out DIR"),

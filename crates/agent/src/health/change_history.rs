@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hafleet_cluster::Cluster;
 use hafleet_haproxy::text::words_affecting_proxy;
 use hafleet_model::spec::LoadBalancer;
-use hafleet_model::{Document, DocumentKind, Header, Spec, RevisionId};
+use hafleet_model::{Document, DocumentKind, Header, RevisionId, Spec};
 use hafleet_state::SpecCache;
 use parking_lot::Mutex;
 
@@ -103,7 +103,9 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
     };
     let is_same_text = |before: &Option<String>, after: &Option<String>| {
         let about = |text: &'_ Option<String>| {
-            let tokens = text.as_deref().map(|text| words_affecting_proxy(text, backend));
+            let tokens = text
+                .as_deref()
+                .map(|text| words_affecting_proxy(text, backend));
             tokens.unwrap_or_default().join(" ")
         };
         before == after || about(before) == about(after)

@@ -110,7 +110,9 @@ fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<Strin
                     nodes.join(" ")
                 ),
                 false => {
-                    format!("if the new list is correct: hafleet file put {file} FILE --allow-shorter")
+                    format!(
+                        "if the new list is correct: hafleet file put {file} FILE --allow-shorter"
+                    )
                 }
             },
         ),
@@ -164,7 +166,8 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                 NodeCondition::Keepalived => (
                     "address-not-served",
                     format!("{id} cannot take over VIP {}", truncate_text(detail)),
-                    "`hafleet agent vrrp` is not running on the node, so neither is keepalived".to_owned(),
+                    "`hafleet agent vrrp` is not running on the node, so neither is keepalived"
+                        .to_owned(),
                     "`apt install keepalived`, then `systemctl restart hafleet-vrrp` on the node",
                 ),
                 NodeCondition::Users => (
@@ -173,7 +176,8 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                         "lb_agent.users on {id} lists an invalid user: {}",
                         truncate_text(detail)
                     ),
-                    "The user does not exist on the node, or is a shared account such as `nobody`".to_owned(),
+                    "The user does not exist on the node, or is a shared account such as `nobody`"
+                        .to_owned(),
                     "correct the name in agent.toml or create the user, then restart the agent",
                 ),
                 NodeCondition::Clear => (
@@ -236,17 +240,27 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
         }
     }
     let lists = lists.into_iter();
-    problems.extend(lists.map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)));
+    problems.extend(
+        lists.map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)),
+    );
     for (peer, reporters) in unreachable {
         // `address-lost` already explains why this peer is unreachable.
-        if lost_addresses.iter().any(|lost_addresses| peer.starts_with(lost_addresses)) {
+        if lost_addresses
+            .iter()
+            .any(|lost_addresses| peer.starts_with(lost_addresses))
+        {
             continue;
         }
         let verb = if reporters.len() == 1 { "is" } else { "are" };
-        let sentence = format!("{} {verb} unable to reach {}", format_names(&reporters), truncate_text(peer));
+        let sentence = format!(
+            "{} {verb} unable to reach {}",
+            format_names(&reporters),
+            truncate_text(peer)
+        );
         problems.push(Problem {
             cause: "Agent port unreachable; using another path".to_owned(),
-            next: "allow the agent port in firewalls and security groups, and check routes".to_owned(),
+            next: "allow the agent port in firewalls and security groups, and check routes"
+                .to_owned(),
             nodes: reporters,
             ..problem("path-cut", Level::Warning, sentence)
         });

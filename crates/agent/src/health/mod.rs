@@ -4,7 +4,6 @@
 //! Any agent can then derive [`problems`] from the reports of all nodes without contacting them.
 
 pub(crate) mod activity;
-mod vips;
 pub(crate) mod backend_monitor;
 mod backends;
 mod certificates;
@@ -16,6 +15,7 @@ mod processes;
 pub(crate) mod route_monitor;
 pub(crate) mod status;
 pub(crate) mod traffic;
+mod vips;
 
 pub(crate) use conditions::condition_problems;
 pub(crate) use problems::{HealthSnapshot, detect_problems};

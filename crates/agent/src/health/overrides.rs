@@ -6,7 +6,10 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::{AdminState, Provenance};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{HOUR_MS, HealthSnapshot, timestamp_from_ms, format_names, problem, truncate_text, format_duration_ms};
+use super::problems::{
+    HOUR_MS, HealthSnapshot, format_duration_ms, format_names, problem, timestamp_from_ms,
+    truncate_text,
+};
 
 /// The age at which an override without an expiry is assumed to be forgotten.
 pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
@@ -45,7 +48,9 @@ impl HealthSnapshot<'_> {
             let paused_ms = self.now_ms.saturating_sub(since_ms);
             (paused_ms, since_ms, reason)
         });
-        if let Some((paused_ms, since_ms, reason)) = paused.filter(|(paused_ms, ..)| *paused_ms > HOUR_MS) {
+        if let Some((paused_ms, since_ms, reason)) =
+            paused.filter(|(paused_ms, ..)| *paused_ms > HOUR_MS)
+        {
             let sentence = format!(
                 "The rollout on {} has been paused for {} and needs manual action",
                 format_names(&nodes),
@@ -68,7 +73,10 @@ impl HealthSnapshot<'_> {
                 plan.wave + 1,
                 plan.rules.waves.len()
             ),
-            None => format!("{names} {verb} a canary spec, which expires in {}", format_duration_ms(remaining_ms)),
+            None => format!(
+                "{names} {verb} a canary spec, which expires in {}",
+                format_duration_ms(remaining_ms)
+            ),
         };
         Some(Problem {
             nodes,
@@ -81,7 +89,11 @@ impl HealthSnapshot<'_> {
 
     /// Reports an automatic rollback for a day, or until the next spec or rollout.
     fn rollback_problem(&self) -> Option<Problem> {
-        let rollback = self.overrides.tried.as_ref().filter(|rollback| rollback.does_harm)?;
+        let rollback = self
+            .overrides
+            .tried
+            .as_ref()
+            .filter(|rollback| rollback.does_harm)?;
         let is_old = self.now_ms.saturating_sub(rollback.at_ms) > STALE_OVERRIDE_MS;
         let is_superseded =
             self.spec?.written_at_ms > rollback.at_ms || self.overrides.rollout.is_some();
@@ -116,7 +128,9 @@ impl HealthSnapshot<'_> {
             }
         }
         let problems = backends.into_iter().filter_map(|(backend, servers)| {
-            let (_, oldest) = servers.iter().min_by_key(|(_, provenance)| provenance.since_ms)?;
+            let (_, oldest) = servers
+                .iter()
+                .min_by_key(|(_, provenance)| provenance.since_ms)?;
             let names: Vec<_> = servers.iter().map(|(name, _)| (*name).to_owned()).collect();
             let (verb, next) = match names.as_slice() {
                 [name] => ("has", format!("hafleet server ready {backend}/{name}")),
@@ -144,7 +158,10 @@ impl HealthSnapshot<'_> {
             None if age > STALE_OVERRIDE_MS => (
                 "drain-forgotten",
                 Level::Warning,
-                format!("{node} has been drained for {}, with no expiry", format_duration_ms(age)),
+                format!(
+                    "{node} has been drained for {}, with no expiry",
+                    format_duration_ms(age)
+                ),
                 format!("hafleet node undrain {node}"),
             ),
             Some(until)

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use hafleet_cluster::{LinkState, Liveness, Member, ConnectionSide, View};
+use hafleet_cluster::{ConnectionSide, LinkState, Liveness, Member, View};
 use hafleet_identity::CertificateDetails;
-use hafleet_kit::{abridged, display as figures};
+use hafleet_kit::{abridged, display};
 use hafleet_model::overrides::Overrides;
 use hafleet_model::report::NodeReport;
 use hafleet_model::{Header, NodeId};
@@ -100,7 +100,7 @@ pub(super) fn timestamp_from_ms(ms: i64) -> Option<Timestamp> {
 
 /// Formats a duration such as "2 min". Negative values count as zero.
 pub(super) fn format_duration_ms(ms: i64) -> String {
-    figures::format_seconds(ms.max(0).unsigned_abs() / 1_000)
+    display::format_seconds(ms.max(0).unsigned_abs() / 1_000)
 }
 
 impl<'a> HealthSnapshot<'a> {
@@ -158,9 +158,13 @@ impl<'a> HealthSnapshot<'a> {
                 ..problem("no-majority", Level::Warning, sentence)
             }];
         }
-        let mut problems: Vec<_> = dead.into_iter().map(|member| self.unreachable_node(member)).collect();
+        let mut problems: Vec<_> = dead
+            .into_iter()
+            .map(|member| self.unreachable_node(member))
+            .collect();
         if self.view.leadership.leader.is_none() {
-            let sentence = "No leader: spec changes, discovery and DNS updates are paused".to_owned();
+            let sentence =
+                "No leader: spec changes, discovery and DNS updates are paused".to_owned();
             problems.push(Problem {
                 cause: describe_role(&self.view.leadership.role),
                 next: "hafleet status --watch".to_owned(),
@@ -231,7 +235,8 @@ impl<'a> HealthSnapshot<'a> {
             );
             problems.push(Problem {
                 nodes: vec![id.to_string()],
-                cause: "AWS and DNS servers reject requests if the clock skew reaches minutes".to_owned(),
+                cause: "AWS and DNS servers reject requests if the clock skew reaches minutes"
+                    .to_owned(),
                 next: "`timedatectl` on the node; enable chrony or systemd-timesyncd".to_owned(),
                 ..problem(
                     "clock-apart",
@@ -280,7 +285,11 @@ impl<'a> HealthSnapshot<'a> {
         let reason = ineligible.first()?.report.unfit.as_deref()?;
         (live.len() > 2 && eligible <= 1).then(|| Problem {
             nodes: node_ids(&ineligible),
-            cause: format!("{}: {}", format_names(&node_ids(&ineligible)), truncate_text(reason)),
+            cause: format!(
+                "{}: {}",
+                format_names(&node_ids(&ineligible)),
+                truncate_text(reason)
+            ),
             next: "hafleet node list".to_owned(),
             ..problem(
                 "cannot-lead",
@@ -325,7 +334,9 @@ impl<'a> HealthSnapshot<'a> {
             ..problem(
                 "conflict",
                 Level::Warning,
-                format!("Spec {revision} was superseded by a conflicting spec after a network partition"),
+                format!(
+                    "Spec {revision} was superseded by a conflicting spec after a network partition"
+                ),
             )
         })
     }

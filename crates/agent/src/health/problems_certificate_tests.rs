@@ -33,10 +33,16 @@ fn unrenewed_node_certificates_are_reported() {
     };
     let expiring = "identity-ends".to_owned();
     assert_eq!(problems_at(10, true), []);
-    assert_eq!(problems_at(7, true), [(expiring.clone(), Level::Warning, false)]);
+    assert_eq!(
+        problems_at(7, true),
+        [(expiring.clone(), Level::Warning, false)]
+    );
     assert_eq!(problems_at(7, false), [(expiring, Level::Warning, true)]);
     let missing_ca = "no-issuer".to_owned();
-    assert_eq!(problems_at(10, false), [(missing_ca, Level::Information, true)]);
+    assert_eq!(
+        problems_at(10, false),
+        [(missing_ca, Level::Information, true)]
+    );
 }
 
 #[test]
@@ -135,5 +141,8 @@ fn caller_is_warned_of_own_certificate_expiry() {
     };
     assert_eq!(problems_at(40), []);
     let expected = "Your certificate expires in 20 days".to_owned();
-    assert_eq!(problems_at(20), [(Problem::CALLER_CERTIFICATE_ID.to_owned(), expected)]);
+    assert_eq!(
+        problems_at(20),
+        [(Problem::CALLER_CERTIFICATE_ID.to_owned(), expected)]
+    );
 }

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Role, LeadershipStatus};
+use hafleet_cluster::{LeadershipStatus, Role};
 use hafleet_identity::certificate::Serial;
-use hafleet_identity::{ConnectError, Identity, UserName, Principal, TlsRejection};
+use hafleet_identity::{ConnectError, Identity, Principal, TlsRejection, UserName};
 use hafleet_model::overrides::{AdminState, NodeDrain, Provenance, ServerOverride};
 use hafleet_model::report::{
-    ApplyState, DegradedBackend, CertificateState, ApplyMethod, DataPlane, DataPlaneHealth,
-    ExpiringCertificate, NodeCondition, UncoveredHosts, CrashLoop, StallReason,
-    DegradedBackends,
+    ApplyMethod, ApplyState, CertificateState, CrashLoop, DataPlane, DataPlaneHealth,
+    DegradedBackend, DegradedBackends, ExpiringCertificate, NodeCondition, StallReason,
+    UncoveredHosts,
 };
-use hafleet_model::rollout::{self, RolloutPlan, Rollout, RollbackRecord};
+use hafleet_model::rollout::{self, RollbackRecord, Rollout, RolloutPlan};
 use hafleet_model::spec::RolloutRules;
 use hafleet_model::{Digest, DocumentKind, FleetName, Revision, RevisionId, Term};
 
@@ -191,10 +191,21 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
         "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
     );
     assert_eq!(ids_and_sentences(&view, &spec), [alone]);
-    report_failure(&mut view, &[0, 1], &backend_failure("site", false, &["s1"], 0));
+    report_failure(
+        &mut view,
+        &[0, 1],
+        &backend_failure("site", false, &["s1"], 0),
+    );
     let all = "s1 of site is DOWN on all load balancers (1 of 2 up)";
-    assert_eq!(ids_and_sentences(&view, &spec), [("server-down".into(), all.into())]);
-    report_failure(&mut view, &[2], &backend_failure("site", true, &["s1", "s2"], 0));
+    assert_eq!(
+        ids_and_sentences(&view, &spec),
+        [("server-down".into(), all.into())]
+    );
+    report_failure(
+        &mut view,
+        &[2],
+        &backend_failure("site", true, &["s1", "s2"], 0),
+    );
     let first = ids_and_sentences(&view, &spec).swap_remove(0);
     assert_eq!(
         first,
@@ -213,7 +224,10 @@ fn dead_node_and_lost_quorum_are_one_problem_each() {
         reason: "nothing listens on its port".into(),
     };
     let expected = "lb3 is unreachable: nothing listens on its port";
-    assert_eq!(ids_and_sentences(&view, &spec), [("node-silent".into(), expected.into())]);
+    assert_eq!(
+        ids_and_sentences(&view, &spec),
+        [("node-silent".into(), expected.into())]
+    );
     view.leadership.leader = None;
     let problems = ids_and_sentences(&view, &spec);
     assert!(problems.iter().any(|(id, _)| id == "no-leader"));
@@ -337,9 +351,15 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
     };
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
-    assert_eq!(summary(&spec, rollback(NOW - 9, true)).as_deref(), Some(expected));
+    assert_eq!(
+        summary(&spec, rollback(NOW - 9, true)).as_deref(),
+        Some(expected)
+    );
     assert_eq!(summary(&spec, rollback(NOW - 9, false)), None);
-    assert_eq!(summary(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)), None);
+    assert_eq!(
+        summary(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)),
+        None
+    );
     spec.written_at_ms = NOW - 1;
     assert_eq!(summary(&spec, rollback(NOW - 9, true)), None);
 }
@@ -499,9 +519,15 @@ fn remedy_matches_haproxy_failure() {
     };
     let expected = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
     let remedies = next(&mut view, down(StallReason::Stopped));
-    assert_eq!(remedies, expected("haproxy-down", "`kill -CONT 812` on the node"));
+    assert_eq!(
+        remedies,
+        expected("haproxy-down", "`kill -CONT 812` on the node")
+    );
     let remedies = next(&mut view, down(StallReason::Silent));
-    assert_eq!(remedies, expected("haproxy-down", "`kill -KILL 812` on the node"));
+    assert_eq!(
+        remedies,
+        expected("haproxy-down", "`kill -KILL 812` on the node")
+    );
     let up = DataPlane {
         health: DataPlaneHealth::Up,
         version: Some("2.6.12-1+deb12u4".into()),
@@ -509,7 +535,10 @@ fn remedy_matches_haproxy_failure() {
         ..DataPlane::default()
     };
     let remedies = next(&mut view, up.clone());
-    assert_eq!(remedies, expected("haproxy-outdated", "hafleet node reload lb2"));
+    assert_eq!(
+        remedies,
+        expected("haproxy-outdated", "hafleet node reload lb2")
+    );
     let exits = CrashLoop {
         count: 4,
         since_ms: NOW - HOUR_MS,
@@ -544,7 +573,9 @@ fn stale_server_overrides_are_grouped_by_backend() {
                 until_ms,
             },
         };
-        overrides.servers.insert(server.parse().unwrap(), server_override);
+        overrides
+            .servers
+            .insert(server.parse().unwrap(), server_override);
     };
     set_maintenance("site/s1", 72, None);
     set_maintenance("site/s2", 30, None);

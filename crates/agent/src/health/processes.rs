@@ -4,7 +4,10 @@ use hafleet_cluster::Member;
 use hafleet_model::report::{ApplyState, DataPlane, DataPlaneHealth, NodeReport, StallReason};
 use hafleet_query::{Level, Problem};
 
-use super::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem, truncate_text, format_duration_ms};
+use super::problems::{
+    HealthSnapshot, format_duration_ms, format_names, node_ids, problem, timestamp_from_ms,
+    truncate_text,
+};
 
 /// The time that a node has to apply a new spec before it is reported as lagging.
 const MAX_APPLY_LAG_MS: i64 = 60_000;
@@ -70,7 +73,9 @@ fn repeated_exits_problem(report: &NodeReport, level: Level) -> Option<Problem> 
 }
 
 /// Reports the nodes that still run the old HAProxy binary after a package upgrade.
-pub(crate) fn outdated_haproxy_problem<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Problem> {
+pub(crate) fn outdated_haproxy_problem<'a>(
+    reports: impl Iterator<Item = &'a NodeReport>,
+) -> Option<Problem> {
     let old = reports.filter_map(|report| {
         let DataPlane {
             version, installed, ..
@@ -81,7 +86,10 @@ pub(crate) fn outdated_haproxy_problem<'a>(reports: impl Iterator<Item = &'a Nod
     let (_, running, installed) = old.first()?;
     let nodes: Vec<_> = old.iter().map(|(old, ..)| old.id.to_string()).collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
-    let sentence = format!("{} {verb} an older HAProxy than the installed version", format_names(&nodes));
+    let sentence = format!(
+        "{} {verb} an older HAProxy than the installed version",
+        format_names(&nodes)
+    );
     Some(Problem {
         cause: format!("{running} is running, but {installed} is installed"),
         next: format!("hafleet node reload {}", nodes.join(" ")),
@@ -98,9 +106,16 @@ impl HealthSnapshot<'_> {
             self.is_drained(&member.report)
                 || member.report.data_plane.health == DataPlaneHealth::Down
         };
-        let is_any_drained = balancers.iter().any(|member| self.is_drained(&member.report));
-        if !balancers.is_empty() && is_any_drained && balancers.iter().filter(is_out_of_service).count() == balancers.len() {
-            let node = balancers.iter().find(|member| self.is_drained(&member.report));
+        let is_any_drained = balancers
+            .iter()
+            .any(|member| self.is_drained(&member.report));
+        if !balancers.is_empty()
+            && is_any_drained
+            && balancers.iter().filter(is_out_of_service).count() == balancers.len()
+        {
+            let node = balancers
+                .iter()
+                .find(|member| self.is_drained(&member.report));
             let node = node.map(|member| member.report.id.to_string());
             let sentence = "All load balancers are drained or down".to_owned();
             problems.push(Problem {
@@ -142,7 +157,9 @@ impl HealthSnapshot<'_> {
                 }));
             }
         }
-        problems.extend(outdated_haproxy_problem(balancers.iter().map(|member| &*member.report)));
+        problems.extend(outdated_haproxy_problem(
+            balancers.iter().map(|member| &*member.report),
+        ));
         Problem::merge(problems)
     }
 

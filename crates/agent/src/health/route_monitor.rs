@@ -10,7 +10,7 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_dataplane::{Renderer, SpecOrigin};
 use hafleet_model::report::NodeCondition;
 use hafleet_model::{Document, DocumentKind, RevisionId};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -66,7 +66,10 @@ impl RouteMonitor {
             .run_tests(&self.renderer.inspector)
             .await
             .map_err(|error| error.to_string())?;
-        Ok(diagnostics.into_iter().next().map(|diagnostic| diagnostic.message))
+        Ok(diagnostics
+            .into_iter()
+            .next()
+            .map(|diagnostic| diagnostic.message))
     }
 }
 

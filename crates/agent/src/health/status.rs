@@ -89,7 +89,11 @@ pub(crate) async fn node(
 /// Lists the old processes with their current connection counts, oldest first. Includes processes that were replaced
 /// after `observed` was recorded.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
-    let current_connections = |pid: u32| counters.and_then(|counters| counters.old.get(&pid)).copied();
+    let current_connections = |pid: u32| {
+        counters
+            .and_then(|counters| counters.old.get(&pid))
+            .copied()
+    };
     let to_message = |pid, age, connections| v1::OldProcess {
         pid,
         age: Some(duration(age)),
@@ -126,7 +130,11 @@ impl CriticalProblems for StatusSource {
 
 impl StatusSource {
     /// Returns the fleet's problems, most severe first, including any problem with the caller's certificate.
-    pub(crate) fn problems(&self, view: &View, caller: Option<&CertificateDetails>) -> Vec<Problem> {
+    pub(crate) fn problems(
+        &self,
+        view: &View,
+        caller: Option<&CertificateDetails>,
+    ) -> Vec<Problem> {
         let spec = self
             .fleet
             .cluster
@@ -174,7 +182,9 @@ impl StatusSource {
         let nodes = view.members.iter().map(|member| {
             let id = &member.report.id;
             let drain = overrides.nodes.get(id);
-            let is_canary = rollout.as_ref().is_some_and(|rollout| rollout.nodes.contains(id));
+            let is_canary = rollout
+                .as_ref()
+                .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.tries.is_some() && !is_canary {
                 // The node is about to revert to the fleet's spec, so clients that wait for convergence must include
@@ -199,7 +209,9 @@ impl StatusSource {
         let conflicts = self.fleet.open_conflicts(DocumentKind::Spec).into_iter();
         let blocked = self.fleet.blocks.unexpired().networks.len();
         let majority = quorum_size(view.known_count());
-        let issuer = self.intermediate_ca().map(|issuer| issuer.serial.to_string());
+        let issuer = self
+            .intermediate_ca()
+            .map(|issuer| issuer.serial.to_string());
         v1::FleetStatus {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),
@@ -227,13 +239,13 @@ pub(crate) fn caller_certificate(caller: &Caller) -> Option<CertificateDetails> 
 }
 
 fn leadership(view: &View) -> v1::Leadership {
-    use v1::leadership::Role as Told;
+    use v1::leadership::Role as ApiRole;
     let leadership = &view.leadership;
     let (role, reason) = match &leadership.role {
-        Role::Leader(_) => (Told::Leader, ""),
-        Role::Follower(..) => (Told::Follower, ""),
-        Role::Settling { reason } => (Told::Settling, *reason),
-        Role::Unfit { reason } => (Told::Unfit, reason.as_str()),
+        Role::Leader(_) => (ApiRole::Leader, ""),
+        Role::Follower(..) => (ApiRole::Follower, ""),
+        Role::Settling { reason } => (ApiRole::Settling, *reason),
+        Role::Unfit { reason } => (ApiRole::Unfit, reason.as_str()),
     };
     v1::Leadership {
         role: role.into(),
@@ -245,13 +257,20 @@ fn leadership(view: &View) -> v1::Leadership {
 
 /// Converts a member's report and liveness to the API message.
 fn node_status(member: &Member) -> v1::NodeStatus {
-    use v1::node_status::Liveness as Told;
+    use v1::node_status::Liveness as ApiLiveness;
     let report = member.report.as_ref().clone();
-    let held = |kind| string_or_empty(report.held.get(&kind).map(|stamp: &RevisionId| stamp.revision));
+    let held = |kind| {
+        string_or_empty(
+            report
+                .held
+                .get(&kind)
+                .map(|stamp: &RevisionId| stamp.revision),
+        )
+    };
     let address = |kind| string_or_empty(report.addresses.get(&kind).map(IpAddr::to_string));
     let (liveness, reason) = match &member.liveness {
-        Liveness::Live | Liveness::Suspect { .. } => (Told::Live, ""),
-        Liveness::Dead { reason } => (Told::Dead, reason.as_str()),
+        Liveness::Live | Liveness::Suspect { .. } => (ApiLiveness::Live, ""),
+        Liveness::Dead { reason } => (ApiLiveness::Dead, reason.as_str()),
     };
     v1::NodeStatus {
         held_revision: held(DocumentKind::Spec),

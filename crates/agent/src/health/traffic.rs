@@ -11,8 +11,10 @@ use std::time::Duration;
 
 use hafleet_changes::scope;
 use hafleet_cluster::{Cluster, View};
-use hafleet_kit::{file, block_in_place};
-use hafleet_model::report::{TrafficFailures, ApplyState, BackendPerformance, ChangeReport, NodeReport};
+use hafleet_kit::{block_in_place, file};
+use hafleet_model::report::{
+    ApplyState, BackendPerformance, ChangeReport, NodeReport, TrafficFailures,
+};
 use hafleet_model::spec::LoadedSpec;
 use hafleet_model::{Digest, DocumentKind, Revision};
 use hafleet_query::Statistics;
@@ -90,7 +92,9 @@ impl TrafficTracker {
         process: Option<u32>,
     ) {
         let view = self.cluster.view().borrow().clone();
-        let Some(own) = view.local_member() else { return };
+        let Some(own) = view.local_member() else {
+            return;
+        };
         let report = &own.report;
         // During a change it is unknown which spec the counters belong to.
         let is_changing = matches!(report.apply, ApplyState::Applying { .. });
@@ -100,14 +104,15 @@ impl TrafficTracker {
         if let Some(revision) = revision {
             self.track_revision(revision, report);
         }
-        let sample = block_in_place(|| Sample::parse(statistics, process.unwrap_or_default().into()));
+        let sample =
+            block_in_place(|| Sample::parse(statistics, process.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save();
         self.publish_report(&view);
     }
 
-    /// Starts the analysis if HAProxy has begun to run another revision.
+    /// Starts the analysis if HAProxy now runs another revision.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         if let Some(rollout) = report.tries.filter(|rollout| rollout.runs) {
             self.canary = Some(rollout.spec);
@@ -123,9 +128,12 @@ impl TrafficTracker {
         {
             return;
         }
-        let document = block_in_place(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
-        let spec = (document.as_ref()).and_then(|document| block_in_place(|| self.specs.read(document).ok()));
-        let is_promoted = document.is_some_and(|document| Some(document.revision_id().digest) == canary);
+        let document =
+            block_in_place(|| self.cluster.revision(DocumentKind::Spec, revision).ok()?);
+        let spec = (document.as_ref())
+            .and_then(|document| block_in_place(|| self.specs.read(document).ok()));
+        let is_promoted =
+            document.is_some_and(|document| Some(document.revision_id().digest) == canary);
         let previous = self.running.replace((revision, spec.clone()));
         let scope = previous.filter(|_| !is_promoted).map(|(_, before)| {
             let specs = before.zip(spec.as_ref());

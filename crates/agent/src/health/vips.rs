@@ -7,7 +7,7 @@ use hafleet_controllers::virtual_ip::status::holders_of;
 use hafleet_model::report::NodeCondition;
 use hafleet_query::{Level, Problem};
 
-use super::problems::{HealthSnapshot, timestamp_from_ms, format_names, problem};
+use super::problems::{HealthSnapshot, format_names, problem, timestamp_from_ms};
 
 /// How long two nodes may appear to hold a VIP. Holders overlap briefly during a failover, and gossip can lag.
 const MAX_OVERLAP_MS: i64 = 5_000;
@@ -68,9 +68,10 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
                 check_service,
             )
         }
-        None if snapshot.live_balancers().any(is_candidate) => {
-            ("keepalived has not assigned it to any node".to_owned(), check_service)
-        }
+        None if snapshot.live_balancers().any(is_candidate) => (
+            "keepalived has not assigned it to any node".to_owned(),
+            check_service,
+        ),
         None => (
             "No load balancer reports an interface in its subnet".to_owned(),
             "compare `addresses` in the spec with `ip route` on the load balancers",

@@ -17,7 +17,7 @@ use hafleet_gateways::lb_agent::read_token;
 use hafleet_haproxy::Inspector;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::NodeCondition;
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, SpecCache};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, SpecCache};
 
 use crate::config::Config;
 use crate::ports::Ports;
@@ -49,10 +49,16 @@ pub(crate) struct HostMonitor {
 }
 
 impl HostMonitor {
-    pub(crate) fn new(config: &Config, ports: Ports, renderer: &Renderer, unserved_vips: UnsupervisedVips) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        ports: Ports,
+        renderer: &Renderer,
+        unserved_vips: UnsupervisedVips,
+    ) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
         // An address behind NAT is never local, so it is not monitored.
-        let addresses = addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
+        let addresses =
+            addresses.filter(|address| !address.is_unspecified() && is_local_address(*address));
         Self {
             cluster: renderer.fleet.cluster.clone(),
             data_dir: config.data_dir.clone(),
@@ -76,9 +82,14 @@ impl HostMonitor {
     /// Describes the ports that the agent or HAProxy cannot bind, and the processes that use them.
     fn missing_ports(&self) -> Option<String> {
         let unbound = self.inspector.omitted();
-        let unbound =
-            (!unbound.is_empty()).then(|| format!("HAProxy is running without {}", unbound.join(", ")));
-        let missing: Vec<_> = self.ports.bind_errors().into_iter().chain(unbound).collect();
+        let unbound = (!unbound.is_empty())
+            .then(|| format!("HAProxy is running without {}", unbound.join(", ")));
+        let missing: Vec<_> = self
+            .ports
+            .bind_errors()
+            .into_iter()
+            .chain(unbound)
+            .collect();
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
@@ -89,7 +100,9 @@ impl HostMonitor {
         let current = peers
             .filter_map(|member| source_for(member.report.address))
             .find(|current| current != lost);
-        let suffix = current.map_or_else(String::new, |current| format!("; its address is now {current}"));
+        let suffix = current.map_or_else(String::new, |current| {
+            format!("; its address is now {current}")
+        });
         Some(format!(
             "{lost} is no longer assigned to this machine{suffix}"
         ))
@@ -103,10 +116,16 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
         .map(|settings| settings.local_users().1)
         .unwrap_or_default();
     let users = (!unknown.is_empty()).then(|| unknown.join(", "));
-    let plaintext_address = config.elb.as_ref().and_then(elb::Settings::plaintext_address);
+    let plaintext_address = config
+        .elb
+        .as_ref()
+        .and_then(elb::Settings::plaintext_address);
     let conditions = [
         (NodeCondition::Users, users),
-        (NodeCondition::Clear, plaintext_address.map(|address| address.to_string())),
+        (
+            NodeCondition::Clear,
+            plaintext_address.map(|address| address.to_string()),
+        ),
     ];
     let conditions = conditions.into_iter();
     conditions
@@ -122,7 +141,8 @@ fn full_disk(data_dir: &Path) -> Option<String> {
         false => disk.f_bavail,
     };
     // File systems without a size report zero total and zero free blocks.
-    let is_full = disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_BYTES as u64;
+    let is_full =
+        disk.f_blocks > 0 && free.saturating_mul(disk.f_frsize) < MIN_FREE_DISK_BYTES as u64;
     is_full.then(|| format!("No space left on the disk of {}", data_dir.display()))
 }
 
@@ -150,18 +170,24 @@ impl Reconcile for HostMonitor {
         let addresses = machine_addresses();
         if addresses != self.host_addresses {
             self.host_addresses.clone_from(&addresses);
-            self.cluster.update_report(|report| report.machine = addresses);
+            self.cluster
+                .update_report(|report| report.machine = addresses);
         }
         let disk = self.cluster.storage_error();
         let conditions = [
-            (NodeCondition::Disk, disk.or_else(|| full_disk(&self.data_dir))),
+            (
+                NodeCondition::Disk,
+                disk.or_else(|| full_disk(&self.data_dir)),
+            ),
             (NodeCondition::Address, self.lost_address(&view)),
             (NodeCondition::Path, unreachable_peers(&view)),
             (NodeCondition::Port, self.missing_ports()),
             (NodeCondition::Keepalived, self.unserved_vips.lock().clone()),
             (
                 NodeCondition::Tokens,
-                self.token_files.iter().find_map(|file| read_token(file).err()),
+                self.token_files
+                    .iter()
+                    .find_map(|file| read_token(file).err()),
             ),
             (
                 NodeCondition::Twin,
@@ -175,7 +201,10 @@ impl Reconcile for HostMonitor {
         let spec = spec.as_ref().map(|newest| &newest.spec);
         let lists = block_in_place(|| self.lists.conditions(spec)).into_iter();
         let lists = lists.filter_map(|(kind, detail)| Some((kind, detail?)));
-        let conditions: BTreeMap<_, _> = conditions.chain(lists).chain(self.config_conditions.clone()).collect();
+        let conditions: BTreeMap<_, _> = conditions
+            .chain(lists)
+            .chain(self.config_conditions.clone())
+            .collect();
         if conditions == self.reported {
             return Outcome::Done;
         }
@@ -211,7 +240,11 @@ impl Reconcile for HostMonitor {
                 _ => tracing::warn!("{detail}"),
             }
         }
-        for kind in self.reported.keys().filter(|kind| !conditions.contains_key(*kind)) {
+        for kind in self
+            .reported
+            .keys()
+            .filter(|kind| !conditions.contains_key(*kind))
+        {
             tracing::info!(?kind, "host condition cleared");
         }
         self.reported.clone_from(&conditions);

@@ -11,15 +11,17 @@ use hafleet_cluster::Cluster;
 use hafleet_model::ParseValueError;
 use hafleet_model::report::InstanceName;
 use hafleet_model::spec::NodeAddress;
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use tokio::time::timeout;
 
 use crate::config::ValueSource;
 
 /// IMDS is link-local and its responses rarely change.
-pub(crate) const ADDRESSES_SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
+pub(crate) const ADDRESSES_SCHEDULE: Schedule =
+    Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
 /// The instance ID never changes, so this only matters for retries.
-pub(crate) const INSTANCE_SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
+pub(crate) const INSTANCE_SCHEDULE: Schedule =
+    Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
 /// How long startup waits for IMDS. A node is not published in DNS until its address is known.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -51,14 +53,19 @@ pub(crate) async fn addresses_at_start(
 }
 
 /// Returns the configured instance, or queries IMDS within the startup timeout.
-pub(crate) async fn instance_at_start(source: Option<&ValueSource<InstanceName>>) -> Option<InstanceName> {
+pub(crate) async fn instance_at_start(
+    source: Option<&ValueSource<InstanceName>>,
+) -> Option<InstanceName> {
     match source? {
         ValueSource::Given(name) => Some(name.clone()),
         ValueSource::Metadata => with_startup_timeout("its instance", fetch_instance()).await,
     }
 }
 
-async fn with_startup_timeout<T>(subject: &str, query: impl Future<Output = Result<T, String>>) -> Option<T> {
+async fn with_startup_timeout<T>(
+    subject: &str,
+    query: impl Future<Output = Result<T, String>>,
+) -> Option<T> {
     let error = match timeout(STARTUP_TIMEOUT, query).await {
         Ok(Ok(value)) => return Some(value),
         Ok(Err(error)) => error,
@@ -115,7 +122,8 @@ impl Reconcile for AddressesLoop {
         if known != self.known {
             tracing::info!(?known, "node addresses changed");
             self.known.clone_from(&known);
-            self.cluster.update_report(|report| report.addresses = known);
+            self.cluster
+                .update_report(|report| report.addresses = known);
         }
         result.map_or_else(Outcome::Failed, |()| Outcome::Done)
     }
@@ -132,7 +140,8 @@ impl Reconcile for InstanceLoop {
             Ok(name) => {
                 tracing::info!(%name, "identified the EC2 instance");
                 self.known = Some(name.clone());
-                self.cluster.update_report(|report| report.instance = Some(name));
+                self.cluster
+                    .update_report(|report| report.instance = Some(name));
                 Outcome::Done
             }
             Err(error) => Outcome::Failed(error),

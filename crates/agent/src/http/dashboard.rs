@@ -12,7 +12,8 @@ use hafleet_api::call::{RpcResult, caller};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, Gated, Relayed, v1};
 use hafleet_dashboard::{
-    Cache, Connector, Connection, Authenticator, SessionProvider, DashboardUser, Session, connection, login_path, new_secret,
+    Authenticator, Cache, Connection, Connector, DashboardUser, Session, SessionProvider,
+    connection, login_path, new_secret,
 };
 use hafleet_identity::{Caller, Credentials, HttpPeer};
 use hafleet_model::Digest;
@@ -208,10 +209,15 @@ impl Connector for UserConnector {
         if verified_at.is_some_and(|at| at.elapsed() < VERIFICATION_TTL) {
             return None;
         }
-        let identity = self.credentials.verify_user_certificate(&self.caller.certificate);
+        let identity = self
+            .credentials
+            .verify_user_certificate(&self.caller.certificate);
         *verified_at = identity.is_ok().then(Instant::now);
         let rejection = identity.err()?;
-        Some(format!("your certificate: {rejection}; {}", rejection.remedy()))
+        Some(format!(
+            "your certificate: {rejection}; {}",
+            rejection.remedy()
+        ))
     }
 }
 
@@ -238,7 +244,7 @@ pub(crate) async fn log_in(
 
 #[cfg(test)]
 mod tests {
-    use hafleet_identity::{Identity, UserName, Principal, Role};
+    use hafleet_identity::{Identity, Principal, Role, UserName};
 
     use super::*;
     use crate::ports::Ports;

@@ -6,6 +6,8 @@ use std::fmt::{Display, Write as _};
 
 use http::{HeaderMap, header};
 
+use super::catalog::Metric;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
     Text,
@@ -80,6 +82,8 @@ pub(crate) struct Exposition {
     chunks: Vec<String>,
     text: String,
     family: String,
+    /// The documented label names of the current family, if it is in the catalog.
+    label_names: Option<&'static [&'static str]>,
     selection: FamilyFilter,
     /// Whether the current family passes the filter.
     is_included: bool,
@@ -102,6 +106,7 @@ impl Exposition {
             chunks: Vec::new(),
             text: String::with_capacity(CHUNK_SIZE),
             family: String::new(),
+            label_names: None,
             selection: FamilyFilter::default(),
             is_included: true,
         }
@@ -112,13 +117,24 @@ impl Exposition {
         self.selection = selection;
     }
 
+    /// Starts the family of one of the agent's own metrics.
+    pub(crate) fn metric(&mut self, metric: &Metric) -> &mut Self {
+        self.family(metric.name, metric.kind, metric.help);
+        self.label_names = Some(metric.labels);
+        self
+    }
+
+    /// Starts a family. All its samples must be written before the next family starts.
     pub(crate) fn family(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Self {
+        self.label_names = None;
         self.is_included = self.selection.includes(name);
         if !self.is_included {
             return self;
         }
         let family_name = match (self.format, kind) {
-            (Format::OpenMetrics, MetricType::Counter) => name.strip_suffix("_total").unwrap_or(name),
+            (Format::OpenMetrics, MetricType::Counter) => {
+                name.strip_suffix("_total").unwrap_or(name)
+            }
             _ => name,
         };
         let kind = match kind {
@@ -128,7 +144,10 @@ impl Exposition {
             MetricType::Unknown => "untyped",
         };
         // Writing to a `String` cannot fail.
-        let _ = writeln!(self.text, "# HELP {family_name} {help}\n# TYPE {family_name} {kind}");
+        let _ = writeln!(
+            self.text,
+            "# HELP {family_name} {help}\n# TYPE {family_name} {kind}"
+        );
         name.clone_into(&mut self.family);
         self
     }
@@ -144,6 +163,8 @@ impl Exposition {
 
     /// Writes a sample of the current family.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
+        let names = labels.iter().map(|(name, _)| name);
+        debug_assert!(self.label_names.is_none_or(|expected| names.eq(expected)));
         let labels = self.labels(labels);
         self.sample_with(&labels, &[], &value.to_string())
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hafleet_haproxy::Inspector;
 use hafleet_query::{ProcessInfo, Row, RowKind, Statistics};
 
-use super::exposition::{Exposition, MetricType, Labels};
+use super::exposition::{Exposition, Labels, MetricType};
 use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STATES};
 use super::selection::{Scope, ScrapeFilter};
 use MetricType::{Counter, Gauge};
@@ -29,14 +29,21 @@ fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
 }
 
 /// Writes the metrics that `filter` selects. Writes nothing if HAProxy is down or unresponsive.
-pub(super) async fn write_metrics(inspector: &Inspector, filter: &ScrapeFilter, exposition: &mut Exposition) {
+pub(super) async fn write_metrics(
+    inspector: &Inspector,
+    filter: &ScrapeFilter,
+    exposition: &mut Exposition,
+) {
     exposition.set_filter(filter.selection.clone());
     let is_needed = |kind: &RowKind| {
         filter.has_scope(Scope::Rows(*kind)) || (*kind == RowKind::Server && has_aggregates(filter))
     };
     let kinds = KINDS.into_iter().filter(is_needed);
     let mask = kinds.map(RowKind::mask).sum();
-    let output = match inspector.raw_stats(mask, filter.has_scope(Scope::Global)).await {
+    let output = match inspector
+        .raw_stats(mask, filter.has_scope(Scope::Global))
+        .await
+    {
         Ok(Some(output)) => output,
         Ok(None) => return,
         Err(error) => {
@@ -66,13 +73,23 @@ fn has_aggregates(filter: &ScrapeFilter) -> bool {
 fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
     for (name, metric, kind) in PROCESS {
         if let Some(value) = info.number(name) {
-            exposition.family(metric, *kind, &format!("The {name} field of HAProxy's `show info`."))
+            exposition
+                .family(
+                    metric,
+                    *kind,
+                    &format!("The {name} field of HAProxy's `show info`."),
+                )
                 .sample(&[], value);
         }
     }
     // HAProxy's own node name is omitted, because every sample has a `node` label.
     if let Some((_, version)) = info.fields().find(|(field, _)| *field == "Build info") {
-        exposition.family("haproxy_process_build_info", Gauge, "Always 1. The label gives the HAProxy version.")
+        exposition
+            .family(
+                "haproxy_process_build_info",
+                Gauge,
+                "Always 1. The label gives the HAProxy version.",
+            )
             .sample(&[("version", version)], 1);
     }
 }
@@ -105,7 +122,8 @@ fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
         exposition.family(metric, Gauge, help);
         for header in &headers {
             let value = |key| {
-                header.iter()
+                header
+                    .iter()
                     .find(|(name, _)| *name == key)
                     .map(|(_, value)| *value)
             };
@@ -141,7 +159,12 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
 }
 
 /// Writes the metrics of `rows`, which are all of kind `KINDS[index]`.
-fn write_row_kind(exposition: &mut Exposition, statistics: &Statistics, index: usize, rows: &[LabeledRow<'_>]) {
+fn write_row_kind(
+    exposition: &mut Exposition,
+    statistics: &Statistics,
+    index: usize,
+    rows: &[LabeledRow<'_>],
+) {
     let kind = KINDS[index];
     write_status(exposition, kind, rows);
     if rows.is_empty() {
@@ -149,7 +172,7 @@ fn write_row_kind(exposition: &mut Exposition, statistics: &Statistics, index: u
     }
     for column in COLUMNS {
         let position = statistics.column(column.name);
-        let (Some(metric), Some(position)) = (column.figures[index], position) else {
+        let (Some(metric), Some(position)) = (column.metrics[index], position) else {
             continue;
         };
         let help = format!("The {} column of HAProxy's `show stat`.", column.name);
@@ -200,7 +223,11 @@ fn write_extra_counters(
         }
         let module = name.split('_').next().unwrap_or_default();
         let help = format!("The {name} column of HAProxy's `show stat`.");
-        exposition.family(&format!("haproxy_{kind}_{name}"), MetricType::Unknown, &help);
+        exposition.family(
+            &format!("haproxy_{kind}_{name}"),
+            MetricType::Unknown,
+            &help,
+        );
         for (row, labels) in rows {
             if let Some(value) = number(*row, position) {
                 exposition.sample_with(labels, &[("mod", module)], value);
@@ -241,7 +268,11 @@ fn state<'s>(row: Row<'s>) -> &'s str {
 /// Writes one sample per state: 1 for the current state and 0 for the others.
 fn write_status(exposition: &mut Exposition, kind: RowKind, rows: &[LabeledRow<'_>]) {
     let (metric, states) = states(kind);
-    exposition.family(metric, Gauge, "1 for the current state, 0 for the other states.");
+    exposition.family(
+        metric,
+        Gauge,
+        "1 for the current state, 0 for the other states.",
+    );
     for (row, labels) in rows {
         let current = state(*row);
         for state in states {
@@ -253,11 +284,17 @@ fn write_status(exposition: &mut Exposition, kind: RowKind, rows: &[LabeledRow<'
 
 /// Returns a server's last check result, without the `*` that marks a check in progress.
 fn check_result<'s>(row: Row<'s>, position: Option<usize>) -> &'s str {
-    let result = position.and_then(|position| row.field_at(position)).unwrap_or_default();
+    let result = position
+        .and_then(|position| row.field_at(position))
+        .unwrap_or_default();
     result.trim_start_matches("* ")
 }
 
-fn write_check_status(exposition: &mut Exposition, statistics: &Statistics, servers: &[LabeledRow<'_>]) {
+fn write_check_status(
+    exposition: &mut Exposition,
+    statistics: &Statistics,
+    servers: &[LabeledRow<'_>],
+) {
     let position = statistics.column("check_status");
     let help = "1 for the result of the server's last health check. Other results are omitted.";
     exposition.family("haproxy_server_check_status", Gauge, help);
@@ -298,7 +335,12 @@ fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     count(AGGREGATES[1], help, &CHECK_STATES, 1);
 }
 
-fn write_responses(exposition: &mut Exposition, kind: RowKind, statistics: &Statistics, rows: &[LabeledRow<'_>]) {
+fn write_responses(
+    exposition: &mut Exposition,
+    kind: RowKind,
+    statistics: &Statistics,
+    rows: &[LabeledRow<'_>],
+) {
     let metric = match kind {
         RowKind::Frontend => "haproxy_frontend_http_responses_total",
         RowKind::Backend => "haproxy_backend_http_responses_total",
@@ -360,7 +402,8 @@ mod tests {
 
     #[test]
     fn query_parameters_filter_metrics() {
-        let [server_metric, backend_metric] = ["haproxy_server_", "haproxy_backend_sessions_total{"];
+        let [server_metric, backend_metric] =
+            ["haproxy_server_", "haproxy_backend_sessions_total{"];
         let in_maintenance = "haproxy_backend_agg_server_status{proxy=\"app\",state=\"MAINT\"} 1";
         for (query, line, is_exported) in [
             ("scope=backend", server_metric, false),
@@ -379,7 +422,11 @@ mod tests {
                 "haproxy_server_status{proxy=\"app\",server=\"s3\"",
                 false,
             ),
-            ("metrics=-haproxy_backend_sessions_total", backend_metric, false),
+            (
+                "metrics=-haproxy_backend_sessions_total",
+                backend_metric,
+                false,
+            ),
             ("", "haproxy_frontend_h2", false),
             (
                 "extra-counters",

@@ -4,6 +4,7 @@
 //! exporter, filtered by [`selection`]. [`exposition`] encodes both. [`statsd`] pushes metrics instead, and
 //! [`dashboard`] handles user sessions.
 
+mod catalog;
 pub(crate) mod dashboard;
 pub(crate) mod exposition;
 mod fleet;
@@ -33,7 +34,7 @@ use hafleet_controllers::discovery::requests::DiscoveryHandle;
 use hafleet_controllers::dns::requests::DnsHandle;
 use hafleet_dataplane::LocalNode;
 use hafleet_gateways::lb_agent::read_token;
-use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpPeer, HttpIncoming};
+use hafleet_identity::{ConnectionLimits, Credentials, HandshakeCounts, HttpIncoming, HttpPeer};
 use hafleet_model::report::DataPlaneHealth;
 use hafleet_model::{Digest, with_causes};
 use hafleet_state::Fleet;
@@ -268,7 +269,8 @@ mod tests {
             ..open.clone()
         };
         assert!(
-            public.rejection_reason(&client("192.0.2.9:40000"), &HeaderMap::new())
+            public
+                .rejection_reason(&client("192.0.2.9:40000"), &HeaderMap::new())
                 .is_some()
         );
 
@@ -283,7 +285,10 @@ mod tests {
         };
         let bearer = |token: &str| single_header(header::AUTHORIZATION, &format!("Bearer {token}"));
         let known = bearer("0123456789abcdef0123456789abcdef");
-        assert_eq!(guarded.rejection_reason(&client("192.0.2.9:40000"), &known), None);
+        assert_eq!(
+            guarded.rejection_reason(&client("192.0.2.9:40000"), &known),
+            None
+        );
         let bare = single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
         assert_eq!(guarded.rejection_reason(&local, &bare), None);
         assert!(
@@ -291,7 +296,11 @@ mod tests {
                 .rejection_reason(&local, &bearer("another token of the same length"))
                 .is_some()
         );
-        assert!(guarded.rejection_reason(&local, &HeaderMap::new()).is_some());
+        assert!(
+            guarded
+                .rejection_reason(&local, &HeaderMap::new())
+                .is_some()
+        );
 
         let world_readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
         std::fs::set_permissions(&guarded.tokens[0], world_readable).unwrap();

@@ -9,7 +9,7 @@ use MetricType::{Counter, Gauge};
 pub(super) struct Column {
     pub(super) name: &'static str,
     /// The metric name for each of [`KINDS`], or `None` if the column does not apply.
-    pub(super) figures: [Option<&'static str>; KINDS.len()],
+    pub(super) metrics: [Option<&'static str>; KINDS.len()],
     pub(super) kind: MetricType,
     /// Whether the value must be converted from milliseconds to seconds.
     pub(super) is_ms: bool,
@@ -18,22 +18,22 @@ pub(super) struct Column {
 /// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a number, `ms` for a time),
 /// the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric name.
 macro_rules! columns {
-    ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $figure:literal;)*) => {
+    ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $suffix:literal;)*) => {
         &[$(Column {
             name: $name,
             kind: $kind,
             is_ms: stringify!($unit).len() == 2,
-            figures: {
-                let mut figures = [None; KINDS.len()];
-                $(columns!(@$row figures $figure);)*
-                figures
+            metrics: {
+                let mut metrics = [None; KINDS.len()];
+                $(columns!(@$row metrics $suffix);)*
+                metrics
             },
         }),*]
     };
-    (@F $figures:ident $figure:literal) => { $figures[0] = Some(concat!("haproxy_frontend_", $figure)) };
-    (@B $figures:ident $figure:literal) => { $figures[1] = Some(concat!("haproxy_backend_", $figure)) };
-    (@S $figures:ident $figure:literal) => { $figures[2] = Some(concat!("haproxy_server_", $figure)) };
-    (@L $figures:ident $figure:literal) => { $figures[3] = Some(concat!("haproxy_listener_", $figure)) };
+    (@F $metrics:ident $suffix:literal) => { $metrics[0] = Some(concat!("haproxy_frontend_", $suffix)) };
+    (@B $metrics:ident $suffix:literal) => { $metrics[1] = Some(concat!("haproxy_backend_", $suffix)) };
+    (@S $metrics:ident $suffix:literal) => { $metrics[2] = Some(concat!("haproxy_server_", $suffix)) };
+    (@L $metrics:ident $suffix:literal) => { $metrics[3] = Some(concat!("haproxy_listener_", $suffix)) };
 }
 
 pub(super) const COLUMNS: &[Column] = columns! {
@@ -123,8 +123,8 @@ pub(super) const RESPONSES: [(&str, &str); 6] = [
 
 /// Builds the table of `show info` fields. Each metric name is prefixed with `haproxy_process_`.
 macro_rules! process {
-    ($($name:literal $kind:ident $figure:literal;)*) => {
-        &[$(($name, concat!("haproxy_process_", $figure), $kind)),*]
+    ($($name:literal $kind:ident $suffix:literal;)*) => {
+        &[$(($name, concat!("haproxy_process_", $suffix), $kind)),*]
     };
 }
 

@@ -110,13 +110,22 @@ mod tests {
         assert_eq!(scopes("scope=&scope=%73erver"), ["server"]);
         let error = ScrapeFilter::parse("scope=servers").unwrap_err();
         assert!(error.contains("\"servers\"") && error.contains("sticktable"));
-        assert!(!ScrapeFilter::parse("no-maint").unwrap().includes_maintenance);
-        assert!(ScrapeFilter::parse("extra-counters").unwrap().includes_extra_counters);
+        assert!(
+            !ScrapeFilter::parse("no-maint")
+                .unwrap()
+                .includes_maintenance
+        );
+        assert!(
+            ScrapeFilter::parse("extra-counters")
+                .unwrap()
+                .includes_extra_counters
+        );
     }
 
     #[test]
     fn metrics_parameter_includes_and_excludes_families() {
-        let has = |query: &str, name: &str| ScrapeFilter::parse(query).unwrap().selection.includes(name);
+        let has =
+            |query: &str, name: &str| ScrapeFilter::parse(query).unwrap().selection.includes(name);
         assert!(has("metrics=-b", "a") && !has("metrics=-b", "b"));
         assert!(has("metrics=a,c", "a") && !has("metrics=a&metrics=c", "b"));
         assert!(has("metrics=a&metrics=c", "c"));

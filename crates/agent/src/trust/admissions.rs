@@ -15,7 +15,7 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_identity::{CertificateDetails, Holder, Principal};
 use hafleet_kit::file;
 use hafleet_model::{Digest, NodeId};
-use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -124,7 +124,8 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     // so it keeps the latest start and the latest end: the entry may overstate access, but never understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
     for admission in admissions {
-        if Holder::from_path(&admission.holder).is_none() || Holder::from_path(&admission.admitted_by).is_none()
+        if Holder::from_path(&admission.holder).is_none()
+            || Holder::from_path(&admission.admitted_by).is_none()
         {
             continue;
         }

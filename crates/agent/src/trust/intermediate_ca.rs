@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hafleet_identity::intermediate_ca::{INTERMEDIATE_CA_FILE, INTERMEDIATE_CA_KEY_FILE};
-use hafleet_identity::{CertificateDetails, Credentials, IssueRequest, IntermediateCa, SigningRequest};
+use hafleet_identity::{
+    CertificateDetails, Credentials, IntermediateCa, IssueRequest, SigningRequest,
+};
 use hafleet_kit::file;
 use hafleet_model::{Secrets, with_causes};
 use hafleet_state::SecretStore;
@@ -60,11 +62,15 @@ impl IntermediateCaProvider {
 
 /// Returns the paths of the pending CA's certificate and key.
 pub(crate) fn pending_files(config: &Config) -> [PathBuf; 2] {
-    [INTERMEDIATE_CA_FILE, INTERMEDIATE_CA_KEY_FILE].map(|name| config.identity_directory().join(name))
+    [INTERMEDIATE_CA_FILE, INTERMEDIATE_CA_KEY_FILE]
+        .map(|name| config.identity_directory().join(name))
 }
 
 /// Returns the CA in `secrets`, followed by the pending CA. Neither is verified against a root CA.
-pub(crate) fn candidates(config: &Config, secrets: &Secrets) -> impl Iterator<Item = IntermediateCa> {
+pub(crate) fn candidates(
+    config: &Config,
+    secrets: &Secrets,
+) -> impl Iterator<Item = IntermediateCa> {
     let stored = secrets.intermediate_ca();
     let stored = stored.and_then(|secret| IntermediateCa::from_secret(&config.fleet, secret).ok());
     stored.into_iter().chain(load_pending(config))
@@ -98,8 +104,7 @@ pub(crate) fn renew_node_certificate(
         let certificate = ca.sign_csr(key.csr(), &request, SystemTime::now())?;
         Ok(key.with_certificate(certificate))
     };
-    let issued =
-        issue().map_err(|error: hafleet_identity::CaError| with_causes(&error))?;
+    let issued = issue().map_err(|error: hafleet_identity::CaError| with_causes(&error))?;
     let directory = config.identity_directory();
     file::create_dir_all_with_mode(&directory, 0o700)
         .map_err(|error| format!("{}: {error}", directory.display()))?;

@@ -16,7 +16,7 @@ use hafleet_api::{Failure, v1};
 use hafleet_cluster::Cluster;
 use hafleet_identity::root_ca::CERTIFICATE_VALIDITY;
 use hafleet_identity::{
-    CaError, Caller, Credentials, Holder, IssueRequest, IntermediateCa, JoinToken, JoinPeer,
+    CaError, Caller, Credentials, Holder, IntermediateCa, IssueRequest, JoinPeer, JoinToken,
     Principal, SourceKey, certificate,
 };
 use hafleet_kit::KeyedRateLimiter;
@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 use super::admissions::Admissions;
 use super::intermediate_ca::IntermediateCaProvider;
 use super::join_listener::JoinListener;
-use super::tokens::{StoredToken, JoinTokenError, TokenStore};
+use super::tokens::{JoinTokenError, StoredToken, TokenStore};
 use crate::audit::AuditLog;
 use crate::config::Config;
 
@@ -88,10 +88,16 @@ impl Enrollment {
     /// # Errors
     /// Returns a message if there is no usable CA.
     pub(crate) fn signing_ca(&self) -> Result<IntermediateCa, String> {
-        match (self.ca_provider.current(), self.config().issuer.local_ca_files()) {
+        match (
+            self.ca_provider.current(),
+            self.config().issuer.local_ca_files(),
+        ) {
             (Some(ca), _) => Ok(ca),
             (None, Some(paths)) => load_node_ca(&self.config().fleet, paths, &self.credentials),
-            (None, None) => Err(format!("node {} has no intermediate CA", self.config().node_id)),
+            (None, None) => Err(format!(
+                "node {} has no intermediate CA",
+                self.config().node_id
+            )),
         }
     }
 
@@ -114,7 +120,9 @@ impl Enrollment {
         let expires_at = token_expiry(request.lasting.as_ref(), now)?;
         let root_ca_digest = self.credentials.root_ca_digest();
         let root_ca_digest = root_ca_digest.ok_or_else(|| {
-            Failure::Internal("this node's certificate is not signed by a trusted root CA".to_owned())
+            Failure::Internal(
+                "this node's certificate is not signed by a trusted root CA".to_owned(),
+            )
         })?;
         let secret = JoinToken::generate_secret();
         let (id, secret) = secret.map_err(|error| Failure::Internal(error.to_string()))?;
@@ -132,8 +140,7 @@ impl Enrollment {
         };
         let info = self.token_info(&stored);
         let added = self.tokens.add(stored, now);
-        added
-            .map_err(|error| Failure::Internal(format!("cannot store the token: {error}")))?;
+        added.map_err(|error| Failure::Internal(format!("cannot store the token: {error}")))?;
         if let Err(reason) = self.listener.open().await {
             self.remove_token(&id)?;
             return Err(Failure::Internal(reason));
@@ -162,8 +169,7 @@ impl Enrollment {
     /// Removes a valid token. Returns whether this node had it.
     pub(crate) fn remove_token(&self, id: &str) -> Result<bool, Failure> {
         let removed = self.tokens.remove(id, Timestamp::now());
-        removed
-            .map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
+        removed.map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
     }
 
     /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and records the attempt in the
@@ -257,8 +263,8 @@ impl Enrollment {
         if request.fleet != self.config().fleet.as_str() {
             return Err(JoinError::WrongFleet(self.config().fleet.clone()));
         }
-        let requested_id =
-            parse_node_id(&request.node_id).map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
+        let requested_id = parse_node_id(&request.node_id)
+            .map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
         let (id, secret) = (&request.token_id, &request.secret);
         let token = self.tokens.check(id, secret, requested_id.as_ref(), now)?;
         let revocations = self.credentials.revocations();
@@ -300,12 +306,18 @@ impl Enrollment {
     }
 
     /// Returns the ID of the joining node. Only a token that names a node can reuse an existing ID.
-    fn resolve_node_id(&self, token: &StoredToken, requested_id: Option<NodeId>) -> Result<NodeId, JoinError> {
+    fn resolve_node_id(
+        &self,
+        token: &StoredToken,
+        requested_id: Option<NodeId>,
+    ) -> Result<NodeId, JoinError> {
         if let Some(token_node) = &token.node {
             return Ok(token_node.clone());
         }
         let node = requested_id.ok_or_else(|| {
-            JoinError::InvalidRequest("the token does not name a node; specify one with --node".to_owned())
+            JoinError::InvalidRequest(
+                "the token does not name a node; specify one with --node".to_owned(),
+            )
         })?;
         let is_known = self.cluster.view().borrow().member(&node).is_some();
         if is_known || self.tokens.was_redeemed_by(&node) {
@@ -324,7 +336,11 @@ impl Enrollment {
         let truncate = |text: &str| text.chars().take(80).collect::<String>();
         let (outcome, subject, message) = match result {
             Ok((node, _)) => (Outcome::Done, node.to_string(), String::new()),
-            Err(error) => (Outcome::Denied, truncate(&request.node_id), error.to_string()),
+            Err(error) => (
+                Outcome::Denied,
+                truncate(&request.node_id),
+                error.to_string(),
+            ),
         };
         let certificate = result.as_ref().map(|(_, certificate)| certificate.as_str());
         let record = timestamped(v1::AuditRecord {
@@ -421,7 +437,8 @@ fn granted_addresses(
     requested: &[String],
     remote: IpAddr,
 ) -> Result<Vec<IpAddr>, JoinError> {
-    let requested = parse_addresses(requested).map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
+    let requested =
+        parse_addresses(requested).map_err(|error| JoinError::InvalidRequest(error.to_string()))?;
     let granted = if token.addresses.is_empty() {
         vec![remote]
     } else {
@@ -458,10 +475,11 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<IpAddr>, Failure> {
     Ok(addresses?.into_iter().collect())
 }
 
-fn token_expiry(ttl: Option<&pbjson_types::Duration>, now: Timestamp) -> Result<Timestamp, Failure> {
-    let seconds = ttl.map_or(DEFAULT_TOKEN_TTL.as_secs().cast_signed(), |ttl| {
-        ttl.seconds
-    });
+fn token_expiry(
+    ttl: Option<&pbjson_types::Duration>,
+    now: Timestamp,
+) -> Result<Timestamp, Failure> {
+    let seconds = ttl.map_or(DEFAULT_TOKEN_TTL.as_secs().cast_signed(), |ttl| ttl.seconds);
     let max_seconds = MAX_TOKEN_TTL.as_secs().cast_signed();
     if !(1..=max_seconds).contains(&seconds) {
         return Err(Failure::invalid(

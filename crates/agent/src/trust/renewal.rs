@@ -23,7 +23,7 @@ use hafleet_kit::file;
 use hafleet_model::overrides::RemovalReason;
 use hafleet_model::report::CertificateState;
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile, now_ms};
+use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule, now_ms};
 use jiff::{SignedDuration, Timestamp};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -77,7 +77,12 @@ impl RenewalLoop {
         let files = &config.tls;
         let mut directories: Vec<&Path> = Vec::new();
         let mut watches = Vec::new();
-        for file in [&files.ca, &files.certificate, &files.key, &renewed_files.certificate] {
+        for file in [
+            &files.ca,
+            &files.certificate,
+            &files.key,
+            &renewed_files.certificate,
+        ] {
             let directory = file.parent().unwrap_or(file);
             if !directories.contains(&directory) {
                 directories.push(directory);
@@ -170,7 +175,8 @@ impl RenewalLoop {
             return Ok(true);
         };
         if current_ca.is_some_and(|ca| self.ca_provider.is_stored(ca)) {
-            let removed = intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
+            let removed =
+                intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
             let removed: Result<Vec<()>, _> = removed.into_iter().collect();
             return removed.map(|_| true).map_err(|error| error.to_string());
         }
@@ -225,7 +231,9 @@ impl RenewalLoop {
             Some(ca) if is_last_third || !self.credentials.is_signed_by(ca) => {
                 intermediate_ca::renew_node_certificate(&self.config, ca, &details)?;
             }
-            None if is_last_third && self.credentials.is_issued_by_intermediate_ca() => self.renew_via_peer().await?,
+            None if is_last_third && self.credentials.is_issued_by_intermediate_ca() => {
+                self.renew_via_peer().await?
+            }
             _ => return Ok(()),
         }
         self.last_renewal = Some((now, ca_serial));
@@ -300,9 +308,9 @@ impl Reconcile for RenewalLoop {
             (Err(error), _) => {
                 Outcome::Failed(format!("{error}; keeping the previous certificate"))
             }
-            (Ok(()), Err(error)) => {
-                Outcome::Failed(format!("the fleet's intermediate CA is not stored yet: {error}"))
-            }
+            (Ok(()), Err(error)) => Outcome::Failed(format!(
+                "the fleet's intermediate CA is not stored yet: {error}"
+            )),
             (Ok(()), Ok(true)) => Outcome::Done,
             (Ok(()), Ok(false)) => Outcome::defer(
                 NO_LEADER_RETRY_DELAY,

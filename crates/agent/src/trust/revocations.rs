@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use hafleet_cluster::{Cluster, RevocationQuery, LinkState, View};
+use hafleet_cluster::{Cluster, LinkState, RevocationQuery, View};
 use hafleet_identity::revocation::{self, CaId, RevocationList};
 use hafleet_identity::{Credentials, RevocationError, Revocations};
 use hafleet_kit::file;
 use hafleet_model::{Digest, DocumentKind, NodeId};
-use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -139,11 +139,7 @@ impl RevocationStore {
     ///
     /// The newest CRL goes to the path that released versions read, and is written last. By then the CRL that it
     /// overwrites either has its own file or is covered by the others.
-    fn persist(
-        &self,
-        authority: &CaId,
-        lists: &[Arc<RevocationList>],
-    ) -> Result<(), AddCrlError> {
+    fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
         let path = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
         for (index, list) in lists.iter().enumerate().rev() {
@@ -189,7 +185,9 @@ impl RevocationStore {
     pub(crate) async fn wait_for_propagation(&self, cluster: &Cluster) {
         let mut view = cluster.view();
         let propagated = view.wait_for(|view| self.out_of_sync_peers(view).next().is_none());
-        let in_time = tokio::time::timeout(PROPAGATION_TIMEOUT, propagated).await.is_ok();
+        let in_time = tokio::time::timeout(PROPAGATION_TIMEOUT, propagated)
+            .await
+            .is_ok();
         if !in_time {
             let view = Arc::clone(&cluster.view().borrow());
             let nodes: Vec<_> = self.out_of_sync_peers(&view).map(NodeId::as_str).collect();
@@ -292,9 +290,7 @@ impl RevocationLoop {
         if !remaining.is_zero() {
             return Some(remaining);
         }
-        tracing::info!(
-            "revocation check finished; accepting documents from peers"
-        );
+        tracing::info!("revocation check finished; accepting documents from peers");
         self.cluster.revocation_check().finish();
         None
     }
@@ -312,7 +308,12 @@ impl RevocationLoop {
                     }
                     self.merged.extend(source.digest);
                 }
-                Err(error) => result = Err(format!("cannot fetch the revocation list from {}: {error}", source.node)),
+                Err(error) => {
+                    result = Err(format!(
+                        "cannot fetch the revocation list from {}: {error}",
+                        source.node
+                    ))
+                }
             }
         }
         result
@@ -332,7 +333,11 @@ pub(crate) struct CrlSource {
 
 /// Returns the peers that have a newer CRL than `local`, or the same number with a different digest that is not in
 /// `merged`. An empty result means that this node is up to date.
-pub(crate) fn crl_sources(view: &View, local: &Revocations, merged: &BTreeSet<Digest>) -> Vec<CrlSource> {
+pub(crate) fn crl_sources(
+    view: &View,
+    local: &Revocations,
+    merged: &BTreeSet<Digest>,
+) -> Vec<CrlSource> {
     let (numbers, digests) = (local.numbers(), local.digests());
     let mut sources = Vec::new();
     for peer in view.live_peers() {
@@ -373,10 +378,9 @@ impl Reconcile for RevocationLoop {
         self.store.announce(&self.cluster);
         match (result, remaining) {
             (Err(failure), _) => Outcome::Failed(failure),
-            (Ok(()), Some(remaining)) => Outcome::defer(
-                remaining,
-                "waiting for revocation lists from the seeds",
-            ),
+            (Ok(()), Some(remaining)) => {
+                Outcome::defer(remaining, "waiting for revocation lists from the seeds")
+            }
             (Ok(()), None) => Outcome::Done,
         }
     }

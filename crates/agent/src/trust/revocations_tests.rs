@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use hafleet_cluster::leadership::Role;
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{LinkState, Liveness, Member, LeadershipStatus};
-use hafleet_identity::{RootCa, Holder, IdentityFiles, IssueRequest, Principal, RevokeRequest};
+use hafleet_cluster::{LeadershipStatus, LinkState, Liveness, Member};
+use hafleet_identity::{Holder, IdentityFiles, IssueRequest, Principal, RevokeRequest, RootCa};
 use hafleet_model::FleetName;
 
 use super::*;
@@ -25,7 +25,12 @@ fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
 
 fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore {
     let missing_bundle = directory.join("nowhere.pem");
-    RevocationStore::open(Arc::clone(credentials), directory.to_owned(), &missing_bundle).unwrap()
+    RevocationStore::open(
+        Arc::clone(credentials),
+        directory.to_owned(),
+        &missing_bundle,
+    )
+    .unwrap()
 }
 
 /// Returns a CRL that revokes the node `holder` and builds on no earlier CRL.
@@ -49,7 +54,9 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
     let (store, original) = open();
     let certificate = original.certificate_details().revocation_key();
     let empty_request = RevokeRequest::default();
-    let first = root_ca.revoke(None, &empty_request, SystemTime::now()).unwrap();
+    let first = root_ca
+        .revoke(None, &empty_request, SystemTime::now())
+        .unwrap();
     let (parsed, is_newer) = store.add(first.as_bytes()).unwrap();
     assert!(is_newer);
     let second = root_ca
@@ -81,13 +88,21 @@ fn crl_is_not_applied_if_the_write_fails() {
     let store = open_in(&node_credentials, &store_directory);
     std::fs::remove_dir(&store_directory).unwrap();
     let list = root_ca
-        .revoke(None, &vec![node_credentials.certificate_details().serial].into(), SystemTime::now())
+        .revoke(
+            None,
+            &vec![node_credentials.certificate_details().serial].into(),
+            SystemTime::now(),
+        )
         .unwrap();
     assert!(matches!(
         store.add(list.as_bytes()),
         Err(AddCrlError::Write { .. })
     ));
-    assert!(!node_credentials.revocations().is_revoked(&node_credentials.certificate_details().revocation_key()));
+    assert!(
+        !node_credentials
+            .revocations()
+            .is_revoked(&node_credentials.certificate_details().revocation_key())
+    );
 }
 
 #[test]
@@ -125,7 +140,9 @@ fn independent_crls_are_kept_until_one_covers_them_all() {
     let both: Vec<_> = reloaded.revocations().lists().cloned().collect();
     let both = both.iter().map(|list| &**list);
     let empty_request = RevokeRequest::default();
-    let combined = root_ca.revoke(both, &empty_request, SystemTime::now()).unwrap();
+    let combined = root_ca
+        .revoke(both, &empty_request, SystemTime::now())
+        .unwrap();
     assert!(store.add(combined.as_bytes()).unwrap().1);
     assert_eq!(file_count(), 1);
 }
@@ -139,7 +156,8 @@ fn bundled_crls_apply_at_startup() {
     std::fs::write(&bundle_path, lists.concat()).unwrap();
     let node_credentials = credentials(&root_ca);
     let store_directory = directory.path().join("revocations");
-    let store = RevocationStore::open(Arc::clone(&node_credentials), store_directory, &bundle_path).unwrap();
+    let store = RevocationStore::open(Arc::clone(&node_credentials), store_directory, &bundle_path)
+        .unwrap();
     assert_eq!(node_credentials.revocations().lists().count(), 2);
     assert_eq!(store.numbers().len(), 1);
 }
@@ -182,7 +200,9 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
         let local = credentials(&root_ca);
         for holder in holders {
-            local.add_crl(crl_revoking(&root_ca, holder).as_bytes()).unwrap();
+            local
+                .add_crl(crl_revoking(&root_ca, holder).as_bytes())
+                .unwrap();
         }
         local.revocations()
     });
@@ -200,6 +220,12 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     merged.extend(lb3.digests().into_values());
     assert_eq!(source_count(&both, &lb3, &merged), 0);
     // A peer that reports only numbers is queried only if its number is higher.
-    assert_eq!(crl_sources(&view_with_peer(&lb3, false), &none, &merged).len(), 1);
-    assert_eq!(crl_sources(&view_with_peer(&lb4, false), &lb3, &merged).len(), 0);
+    assert_eq!(
+        crl_sources(&view_with_peer(&lb3, false), &none, &merged).len(),
+        1
+    );
+    assert_eq!(
+        crl_sources(&view_with_peer(&lb4, false), &lb3, &merged).len(),
+        0
+    );
 }

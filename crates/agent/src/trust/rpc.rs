@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hafleet_api::call::{RpcResult, WriteIntent, author, caller, audit_context};
+use hafleet_api::call::{RpcResult, WriteIntent, audit_context, author, caller};
 use hafleet_api::{Failure, v1};
 use hafleet_controllers::certificates::writer::CertificateWriter;
 use hafleet_identity::certificate::{self, CertificateDetails};
@@ -14,7 +14,7 @@ use hafleet_state::{Fleet, Peer};
 use tonic::{Request, Response, Status};
 
 use super::joins::Enrollment;
-use super::revocations::{RevocationStore, AddCrlError};
+use super::revocations::{AddCrlError, RevocationStore};
 
 /// The handles that the certificate, revocation and join RPCs need.
 #[derive(Clone)]
@@ -122,7 +122,10 @@ pub(crate) async fn list_tokens(
                 Err(error) => Err(format!("{node}: {error}")),
             }
         };
-        response.missing = trust.fleet.query_peers(fetch_tokens, &mut response.tokens).await;
+        response.missing = trust
+            .fleet
+            .query_peers(fetch_tokens, &mut response.tokens)
+            .await;
     }
     Ok(Response::new(response))
 }
@@ -199,13 +202,20 @@ pub(crate) async fn renew(
     let caller = caller(&request)?.clone();
     if let Some(node) = &caller.via {
         // The relaying node could substitute a key of its own.
-        let message = format!("the request was relayed by node {node}; renewal requires a direct connection to an agent");
+        let message = format!(
+            "the request was relayed by node {node}; renewal requires a direct connection to an agent"
+        );
         return Err(Status::permission_denied(message));
     }
     trust.confirm_caller(&caller).await?;
-    trust.enrollment.signing_ca().map_err(Failure::NoIntermediateCa)?;
+    trust
+        .enrollment
+        .signing_ca()
+        .map_err(Failure::NoIntermediateCa)?;
     Ok(Response::new(v1::RenewCertificateResponse {
-        certificate_pem: trust.enrollment.renew(&caller, &request.get_ref().request)?,
+        certificate_pem: trust
+            .enrollment
+            .renew(&caller, &request.get_ref().request)?,
         revocations_pem: trust.revocations.credentials().revocations().to_pem(),
     }))
 }
@@ -216,7 +226,10 @@ impl TrustApi {
     ///
     /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This
     /// method waits until the agent has fetched them from the reachable peers.
-    pub(crate) async fn confirm_caller(&self, caller: &Caller) -> Result<CertificateDetails, Status> {
+    pub(crate) async fn confirm_caller(
+        &self,
+        caller: &Caller,
+    ) -> Result<CertificateDetails, Status> {
         // The first node of a new fleet has no peers to wait for.
         if self.fleet.specs.document().is_some() {
             self.fleet.cluster.revocation_check().finished().await;

@@ -45,7 +45,10 @@ pub(crate) struct SecurityChecker {
 
 impl SecurityChecker {
     pub(crate) fn new(config: &Config) -> Self {
-        let users = config.lb_agent.as_ref().map(|lb_agent| lb_agent.local_users().0);
+        let users = config
+            .lb_agent
+            .as_ref()
+            .map(|lb_agent| lb_agent.local_users().0);
         let users = users.iter().flat_map(|users| users.non_root_labels());
         Self {
             node: config.node_id.clone(),
@@ -93,11 +96,12 @@ impl SecurityChecker {
             .into_iter()
             .filter(|problem| STATUS_PROBLEM_IDS.contains(&&*problem.id));
         let own = view.local_member().into_iter();
-        let outdated = outdated_haproxy_problem(own.map(|own| &*own.report)).map(|problem| Problem {
-            sentence: "The running HAProxy is older than the installed version".to_owned(),
-            next: "hafleet node reload NODE".to_owned(),
-            ..problem
-        });
+        let outdated =
+            outdated_haproxy_problem(own.map(|own| &*own.report)).map(|problem| Problem {
+                sentence: "The running HAProxy is older than the installed version".to_owned(),
+                next: "hafleet node reload NODE".to_owned(),
+                ..problem
+            });
         let problems = problems.into_iter().flatten();
         problems.chain(status_problems).chain(outdated).collect()
     }
@@ -123,7 +127,9 @@ impl SecurityChecker {
             let texts = [
                 "The node's key is world-readable".to_owned(),
                 format!("Anyone who has {path} can distribute specs as if they were the leader"),
-                format!("chmod o= {path}, then revoke the certificate if the machine has other users"),
+                format!(
+                    "chmod o= {path}, then revoke the certificate if the machine has other users"
+                ),
             ];
             self.problem("key-readable", Level::Critical, texts)
         })
@@ -135,7 +141,10 @@ impl SecurityChecker {
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
         let texts = [
             "The root CA's key is on a load balancer".to_owned(),
-            format!("Anyone who has {} can impersonate any node or user", key.display()),
+            format!(
+                "Anyone who has {} can impersonate any node or user",
+                key.display()
+            ),
             "move the key to a machine that serves no traffic; agents need only ca.pem".to_owned(),
         ];
         Some(self.problem("authority-key-here", Level::Warning, texts))
@@ -150,7 +159,8 @@ impl SecurityChecker {
                 ),
                 "lb_agent.users lets them send any HAProxy configuration without a token"
                     .to_owned(),
-                "remove the users who do not need access, or use lb_agent.tokens instead".to_owned(),
+                "remove the users who do not need access, or use lb_agent.tokens instead"
+                    .to_owned(),
             ];
             self.problem("lb-agent-open", Level::Information, texts)
         })
@@ -193,9 +203,14 @@ impl SecurityChecker {
         })?;
         let texts = [
             "Other users can modify a binary that root runs".to_owned(),
-            format!("They can write to {}, and so make {} run arbitrary code", writable.display(), binary.display()),
+            format!(
+                "They can write to {}, and so make {} run arbitrary code",
+                writable.display(),
+                binary.display()
+            ),
             "install the binary where only root can write, such as /usr/local/bin, and update its \
-             path in the agent's unit or agent.toml".to_owned(),
+             path in the agent's unit or agent.toml"
+                .to_owned(),
         ];
         Some(self.problem("program-open", Level::Warning, texts))
     }
@@ -205,7 +220,8 @@ impl SecurityChecker {
         let texts = [
             "HAProxy serves traffic as root".to_owned(),
             reason,
-            "set global.user in the spec to an unprivileged user, unless a feature needs root".to_owned(),
+            "set global.user in the spec to an unprivileged user, unless a feature needs root"
+                .to_owned(),
         ];
         Some(self.problem("haproxy-as-root", Level::Warning, texts))
     }
@@ -274,7 +290,8 @@ impl SecurityChecker {
         }
         let texts = [
             "The fleet has no identity, so another fleet's spec could replace its own".to_owned(),
-            "An identity is assigned once all live agents support it and a quorum stores it".to_owned(),
+            "An identity is assigned once all live agents support it and a quorum stores it"
+                .to_owned(),
             "upgrade all agents, and make sure that a quorum is live".to_owned(),
         ];
         Some(self.problem("fleet-nameless", Level::Warning, texts))
@@ -288,7 +305,10 @@ impl SecurityChecker {
         };
         let direction = if skew_s > 0 { "ahead of" } else { "behind" };
         let texts = [
-            format!("The clock is {} s {direction} the other nodes", skew_s.unsigned_abs()),
+            format!(
+                "The clock is {} s {direction} the other nodes",
+                skew_s.unsigned_abs()
+            ),
             "Certificates become valid and expire at the wrong time on this node".to_owned(),
             "synchronise the clock with chrony or systemd-timesyncd".to_owned(),
         ];
@@ -334,7 +354,8 @@ impl SecurityChecker {
         let texts = [
             "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
             format!("The keys are also encrypted for {node}"),
-            "run `hafleet certificate rotate-key`, then reissue the certificates with new keys".to_owned(),
+            "run `hafleet certificate rotate-key`, then reissue the certificates with new keys"
+                .to_owned(),
         ];
         Some(self.problem("secrets-of-revoked", Level::Warning, texts))
     }

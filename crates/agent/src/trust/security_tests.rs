@@ -30,7 +30,11 @@ fn world_readable_key_is_reported() {
     fs::write(&key, "made for this test").unwrap();
     for (mode, is_reported) in [(0o600, false), (0o640, false), (0o644, true)] {
         fs::set_permissions(&key, Permissions::from_mode(mode)).unwrap();
-        assert_eq!(checker.check_key_permissions().is_some(), is_reported, "{mode:o}");
+        assert_eq!(
+            checker.check_key_permissions().is_some(),
+            is_reported,
+            "{mode:o}"
+        );
     }
 }
 
@@ -58,7 +62,11 @@ fn root_equivalent_users_are_reported() {
     assert!(problem.sentence.contains("uid 1001"), "{problem:?}");
     for config in ["", section] {
         let (_dir, root_only) = checker_with(config);
-        assert_eq!(documented_id(root_only.check_local_users()), None, "root itself is not reported");
+        assert_eq!(
+            documented_id(root_only.check_local_users()),
+            None,
+            "root itself is not reported"
+        );
     }
 }
 
@@ -70,7 +78,8 @@ fn world_readable_access_logs_are_reported() {
     checker.access_logs = Some(logs.clone());
     let file = bucket.join("shop.log");
     fs::write(&file, "made for this test").unwrap();
-    let set_mode = |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    let set_mode =
+        |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     for (logs_mode, bucket_mode, file_mode, is_reported) in [
         (0o755, 0o755, 0o644, true),
         (0o755, 0o755, 0o640, false),
@@ -93,7 +102,10 @@ fn world_readable_access_logs_are_reported() {
 fn binary_writable_by_others_is_reported() {
     let (dir, checker) = checker_with("");
     let system = Path::new("/bin/sh");
-    assert_eq!(documented_id(checker.check_binary_permissions([Some(system), None])), None);
+    assert_eq!(
+        documented_id(checker.check_binary_permissions([Some(system), None])),
+        None
+    );
     let writable = dir.path().join("haproxy");
     fs::copy(system, &writable).unwrap();
     fs::set_permissions(&writable, Permissions::from_mode(0o777)).unwrap();

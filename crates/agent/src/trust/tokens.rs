@@ -201,7 +201,11 @@ impl TokenStore {
             .any(|token| token.used_by.as_ref() == Some(node))
     }
 
-    fn persist(&self, tokens: &mut Vec<StoredToken>, updated: Vec<StoredToken>) -> std::io::Result<()> {
+    fn persist(
+        &self,
+        tokens: &mut Vec<StoredToken>,
+        updated: Vec<StoredToken>,
+    ) -> std::io::Result<()> {
         let bytes = serde_json::to_vec(&updated).map_err(std::io::Error::other)?;
         file::write(&self.path, &bytes, file::PRIVATE)?;
         *tokens = updated;
@@ -215,7 +219,9 @@ fn is_valid(token: &StoredToken, now: Timestamp) -> bool {
 
 fn retained(tokens: &[StoredToken], now: Timestamp) -> Vec<StoredToken> {
     let cutoff_ms = now.as_millisecond() - i64::try_from(RETENTION.as_millis()).unwrap_or(i64::MAX);
-    let recent = tokens.iter().filter(|token| token.expires_at_ms > cutoff_ms);
+    let recent = tokens
+        .iter()
+        .filter(|token| token.expires_at_ms > cutoff_ms);
     recent.cloned().collect()
 }
 
@@ -239,7 +245,9 @@ fn find_valid<'a>(
         return Err(JoinTokenError::Expired(expires_at));
     }
     match (&token.node, node) {
-        (Some(token_node), Some(node)) if token_node != node => Err(JoinTokenError::WrongNode(token_node.clone())),
+        (Some(token_node), Some(node)) if token_node != node => {
+            Err(JoinTokenError::WrongNode(token_node.clone()))
+        }
         _ => Ok(token),
     }
 }

@@ -76,7 +76,10 @@ fn rejection_states_the_reason() {
         check("b", "secret", None, at(1)),
         Err(JoinTokenError::Unknown)
     );
-    assert_eq!(check("a", "secre", None, at(1)), Err(JoinTokenError::Unknown));
+    assert_eq!(
+        check("a", "secre", None, at(1)),
+        Err(JoinTokenError::Unknown)
+    );
     assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
     let other = id("lb8");
     assert_eq!(

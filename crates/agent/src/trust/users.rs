@@ -3,10 +3,12 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use hafleet_api::call::{RpcResult, caller, audit_context, required};
+use hafleet_api::call::{RpcResult, audit_context, caller, required};
 use hafleet_api::{Failure, v1};
 use hafleet_identity::root_ca::CERTIFICATE_VALIDITY;
-use hafleet_identity::{Holder, IssueRequest, IntermediateCa, UserName, Principal, RevokeRequest, Role};
+use hafleet_identity::{
+    Holder, IntermediateCa, IssueRequest, Principal, RevokeRequest, Role, UserName,
+};
 use hafleet_model::with_causes;
 use jiff::Timestamp;
 use tonic::{Request, Response};
@@ -44,7 +46,9 @@ pub(crate) async fn certify(
     };
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
-    if caller_certificate.is_temporary && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after) {
+    if caller_certificate.is_temporary
+        && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after)
+    {
         let reason = "can issue only certificates with an earlier --expires-in";
         return Err(Failure::TemporaryCertificate(reason).into());
     }

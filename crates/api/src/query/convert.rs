@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_query::statistics::{Columns, RowKind, Selection};
-use hafleet_query::{Check, Percentage, PartRequest};
+use hafleet_query::{Check, PartRequest, Percentage};
 use jiff::Timestamp;
 
 use super::QueryOptions;
@@ -49,7 +49,10 @@ impl From<QueryOptions> for v1::QuestionTerms {
     }
 }
 
-fn parse_duration(field: &'static str, value: &pbjson_types::Duration) -> Result<Duration, Failure> {
+fn parse_duration(
+    field: &'static str,
+    value: &pbjson_types::Duration,
+) -> Result<Duration, Failure> {
     let seconds = u64::try_from(value.seconds);
     let nanos = u32::try_from(value.nanos);
     match (seconds, nanos) {
@@ -92,7 +95,9 @@ pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
         Check::RestartImpact(check) if check.servers.is_empty() => {
             return Err(invalid("restart_impact.servers", "must not be empty"));
         }
-        Check::RestartImpact(check) => validate_server_count("restart_impact.servers", &check.servers)?,
+        Check::RestartImpact(check) => {
+            validate_server_count("restart_impact.servers", &check.servers)?
+        }
         Check::Up(check) => {
             require_name("up.backend", &check.backend)?;
             validate_threshold("up.warn_below", check.warn_below)?;
@@ -215,7 +220,10 @@ mod tests {
             info: Columns::All,
             ..PartRequest::default()
         };
-        assert_eq!(super::parse_part_request(request.clone().into()).unwrap(), request);
+        assert_eq!(
+            super::parse_part_request(request.clone().into()).unwrap(),
+            request
+        );
     }
 
     #[test]
@@ -226,7 +234,9 @@ mod tests {
             backend: "app".into(),
             ..v1::RollingRestartCheck::default()
         };
-        assert!(error_for(Some(Check::RollingRestart(check))).contains("at_a_time: must be at least 1"));
+        assert!(
+            error_for(Some(Check::RollingRestart(check))).contains("at_a_time: must be at least 1")
+        );
         let check = v1::RollingRestartCheck {
             backend: "app".into(),
             at_a_time: 1,

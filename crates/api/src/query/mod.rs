@@ -17,7 +17,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
 use crate::call::caller;
-use crate::service::{RequiresGate, MAX_MESSAGE_BYTES, GateInterceptor, require_gate};
+use crate::service::{GateInterceptor, MAX_MESSAGE_BYTES, RequiresGate, require_gate};
 use crate::v1::query_client::QueryClient;
 use crate::v1::query_server::{Query, QueryServer};
 use crate::{Failure, v1};
@@ -96,7 +96,9 @@ impl QueryService {
     clippy::disallowed_methods,
     reason = "the sizes of the expression and of the result are bounded"
 )]
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
     let result = tokio::task::spawn_blocking(work).await;
     result.map_err(|error| Failure::Internal(error.to_string()))
 }
@@ -128,7 +130,9 @@ impl Query for QueryService {
             problem: error.to_string(),
         })?;
         let evaluation = self.handler.evaluate(expression, options, &caller).await?;
-        Ok(Response::new(run_blocking(move || evaluation.into()).await?))
+        Ok(Response::new(
+            run_blocking(move || evaluation.into()).await?,
+        ))
     }
 
     async fn get_part(

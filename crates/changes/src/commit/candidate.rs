@@ -7,9 +7,9 @@ use hafleet_api::call::WriteIntent;
 use hafleet_api::{Failure, v1};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::{Stopwatch, block_in_place};
-use hafleet_model::rollout::{SpecPatch, Rollout};
+use hafleet_model::rollout::{Rollout, SpecPatch};
 use hafleet_model::spec::Diagnostic;
-use hafleet_model::{Document, Overrides, Attachments, with_causes};
+use hafleet_model::{Attachments, Document, Overrides, with_causes};
 use hafleet_state::now_ms;
 
 use super::SpecWriter;
@@ -62,7 +62,9 @@ impl SpecWriter {
         let edited = block_in_place(|| rollout.with_edit((current.body(), next), &edited));
         let rewrite = |overrides: &mut Overrides| {
             if let Some(stored_rollout) = &mut overrides.rollout {
-                Arc::make_mut(stored_rollout).changes.clone_from(&edited.changes);
+                Arc::make_mut(stored_rollout)
+                    .changes
+                    .clone_from(&edited.changes);
             }
         };
         let comment = format!("{} in the canary's spec", intent.comment);
@@ -79,9 +81,9 @@ impl SpecWriter {
         let roll_back = |overrides: &mut Overrides| overrides.roll_back(reason.clone(), now_ms());
         let files = Attachments::default();
         let is_expected = |stored: &Rollout| stored.has_same_candidate(&rollout);
-        let rolled_back = self
-            .store
-            .update_overrides(is_expected, author, &reason, &files, roll_back);
+        let rolled_back =
+            self.store
+                .update_overrides(is_expected, author, &reason, &files, roll_back);
         if let Err(failure) = rolled_back.await {
             // The canary does not apply to the new spec, so the stale record is harmless.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
@@ -103,7 +105,10 @@ impl SpecWriter {
     ) -> Result<(String, Attachments), String> {
         let rejection = |failure: Failure| {
             let description = describe_edits(edits);
-            format!("cannot {description} in the canary's spec: {}", with_causes(&failure))
+            format!(
+                "cannot {description} in the canary's spec: {}",
+                with_causes(&failure)
+            )
         };
         let edited = edited.map_err(rejection)?;
         if edited.text == next {

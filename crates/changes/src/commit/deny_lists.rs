@@ -17,7 +17,10 @@ impl SpecWriter {
     ///
     /// # Errors
     /// Rejects a list that has lost most of its networks, unless the edit allows that.
-    pub(crate) fn convert_deny_lists(&self, edits: &mut [v1::SpecEdit]) -> Result<Vec<Diagnostic>, Failure> {
+    pub(crate) fn convert_deny_lists(
+        &self,
+        edits: &mut [v1::SpecEdit],
+    ) -> Result<Vec<Diagnostic>, Failure> {
         let Some(newest) = self.fleet.specs.newest() else {
             return Ok(Vec::new());
         };
@@ -34,7 +37,9 @@ impl SpecWriter {
                 true => NetworkList::parse(&edit.content),
                 false => lists.guard().parse_deny_list(&edit.content, previous),
             });
-            let objection = block_in_place(|| list.shrink_warning(NetworkList::leading_networks(previous).count()));
+            let objection = block_in_place(|| {
+                list.shrink_warning(NetworkList::leading_networks(previous).count())
+            });
             if let Some(reason) = objection.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
@@ -46,8 +51,9 @@ impl SpecWriter {
                 return Err(Failure::invalid("content", problem));
             }
             let problems = list.problems();
-            warnings
-                .extend(problems.map(|problems| Diagnostic::new(format!("files.{name}"), problems)));
+            warnings.extend(
+                problems.map(|problems| Diagnostic::new(format!("files.{name}"), problems)),
+            );
             edit.content = list.text;
         }
         Ok(warnings)

@@ -153,7 +153,9 @@ impl SpecWriter {
         let warnings = updates.filter_map(|edit| {
             let path = format!("{}/{}", edit.backend, edit.server);
             let server_override = overrides.servers.get(&path.parse().ok()?)?;
-            let weight = server_override.weight.filter(|_| edit.fields.contains("weight"))?;
+            let weight = server_override
+                .weight
+                .filter(|_| edit.fields.contains("weight"))?;
             let message = format!(
                 "{path} keeps weight {weight} because of an override by {}; run `hafleet server \
                  weight {path}` to remove the override",

@@ -38,7 +38,11 @@ pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &st
 fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
     let copies = after.backends.iter().filter_map(|backend| {
         let existing = endpoints.for_backend(&backend.name);
-        if backend.sources.is_empty() || existing.iter().any(|endpoint| endpoint.source != STATIC_SOURCE) {
+        if backend.sources.is_empty()
+            || existing
+                .iter()
+                .any(|endpoint| endpoint.source != STATIC_SOURCE)
+        {
             return None;
         }
         let old = before
@@ -105,12 +109,17 @@ mod tests {
         );
         let source = "sources: [{file: {path: /etc/app.json}}]";
         let discovered = Endpoints::default();
-        let copied = with_static_servers(&static_spec, &spec_with_backend(source), &discovered).unwrap();
+        let copied =
+            with_static_servers(&static_spec, &spec_with_backend(source), &discovered).unwrap();
         assert_eq!(names(&copied), ["a", "b"]);
-        assert_eq!(with_static_servers(&static_spec, &spec_with_backend(source), &copied), None);
+        assert_eq!(
+            with_static_servers(&static_spec, &spec_with_backend(source), &copied),
+            None
+        );
 
         let mixed = format!("servers: [{{name: a, address: 192.0.2.1, port: 80}}], {source}");
-        let copied = with_static_servers(&static_spec, &spec_with_backend(&mixed), &discovered).unwrap();
+        let copied =
+            with_static_servers(&static_spec, &spec_with_backend(&mixed), &discovered).unwrap();
         assert_eq!(names(&copied), ["b"]);
     }
 
@@ -118,7 +127,10 @@ mod tests {
     fn nothing_is_copied_unless_discovery_replaces_servers() {
         let static_spec = spec_with_backend("servers: [{name: a, address: 192.0.2.1, port: 80}]");
         let discovered = Endpoints::default();
-        assert_eq!(with_static_servers(&static_spec, &spec_with_backend("servers: []"), &discovered), None);
+        assert_eq!(
+            with_static_servers(&static_spec, &spec_with_backend("servers: []"), &discovered),
+            None
+        );
         let source = spec_with_backend("sources: [{file: {path: /etc/app.json}}]");
         assert_eq!(with_static_servers(&source, &source, &discovered), None);
         // A source has already discovered servers.
@@ -126,6 +138,9 @@ mod tests {
         for server in discovered.backends.values_mut().flatten() {
             server.source = "file".to_owned();
         }
-        assert_eq!(with_static_servers(&static_spec, &source, &discovered), None);
+        assert_eq!(
+            with_static_servers(&static_spec, &source, &discovered),
+            None
+        );
     }
 }

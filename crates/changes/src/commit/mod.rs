@@ -14,7 +14,7 @@ use hafleet_cluster::{Expect, WriteRequest};
 use hafleet_dataplane::SpecOrigin;
 use hafleet_kit::Stopwatch;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Document, DocumentKind, Overrides, Revision, Attachments};
+use hafleet_model::{Attachments, Document, DocumentKind, Overrides, Revision};
 use hafleet_state::write_failure;
 use hafleet_state::{Author, Fleet, OverridesUpdate, Traces, WriteResult, now_ms};
 use parking_lot::Mutex;
@@ -104,8 +104,11 @@ impl SpecWriter {
             spec.stopwatch.start("store it on a majority");
             // 1b. Otherwise roll back any candidate that the new spec would revive.
             if let CandidateEffect::None = effect {
-                spec.warnings
-                    .extend(self.store.prepare_spec_write(text, Author::from_intent(&intent)).await?);
+                spec.warnings.extend(
+                    self.store
+                        .prepare_spec_write(text, Author::from_intent(&intent))
+                        .await?,
+                );
             }
             // 2. Copy the static servers that discovery replaces into the endpoints.
             retain_static_servers(&self.fleet, text, author).await;
@@ -119,7 +122,12 @@ impl SpecWriter {
                 force: intent.force,
                 texts: spec.files,
             };
-            let written = self.fleet.cluster.write(request).await.map_err(write_failure)?;
+            let written = self
+                .fleet
+                .cluster
+                .write(request)
+                .await
+                .map_err(write_failure)?;
             // 4a. Record the end of a canary whose candidate could not be edited.
             if let CandidateEffect::Ends(ending) = effect {
                 spec.warnings.push(self.end_canary(ending, author).await);
@@ -134,7 +142,9 @@ impl SpecWriter {
         if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
             let ending = match edits {
                 Some(_) => RolloutEnding::interrupted_by(author),
-                None => RolloutEnding::Replaced(format!("{author} replaced it during the last wave")),
+                None => {
+                    RolloutEnding::Replaced(format!("{author} replaced it during the last wave"))
+                }
             };
             self.store
                 .interrupt_last_wave(&rollout, author, &ending)

@@ -143,7 +143,9 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
     };
     match digests.iter().all(has_digest) {
         true => Ok(patched),
-        false => Err(unsupported_syntax("the edited text would have a different meaning")),
+        false => Err(unsupported_syntax(
+            "the edited text would have a different meaning",
+        )),
     }
 }
 
@@ -205,7 +207,11 @@ mod tests {
         for text in texts {
             let changed = with_digests(text, &[("a.map", digest())]).unwrap();
             let entries = entries(&changed).unwrap();
-            assert_eq!(entries["a.map"].attachment_digest(), Some(digest()), "{changed}");
+            assert_eq!(
+                entries["a.map"].attachment_digest(),
+                Some(digest()),
+                "{changed}"
+            );
             let comments = |text: &str| text.matches('#').count();
             assert_eq!(comments(&changed), comments(text), "{changed}");
             let again = with_digests(&changed, &[("a.map", digest())]).unwrap();

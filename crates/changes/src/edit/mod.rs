@@ -110,7 +110,8 @@ fn try_apply_edits(
             let change = ItemEdit::parse(edit, &edit.load_balancer)?;
             let list = &mut desired.load_balancers;
             let lines = |indices| item_line_range(&patched.text, LoadBalancer::LIST, indices);
-            match Excerpt::extract(&patched.text, list, change.name, lines).filter(|_| use_excerpts) {
+            match Excerpt::extract(&patched.text, list, change.name, lines).filter(|_| use_excerpts)
+            {
                 Some(mut excerpt) => {
                     change.apply(list, &root, &mut excerpt.text)?;
                     patched.text = excerpt.into_full_text();
@@ -130,7 +131,9 @@ fn try_apply_edits(
             continue;
         };
         let lines = |servers| server_line_range(&patched.text, index, servers);
-        match Excerpt::extract(&patched.text, &backend.servers, &edit.server, lines).filter(|_| use_excerpts) {
+        match Excerpt::extract(&patched.text, &backend.servers, &edit.server, lines)
+            .filter(|_| use_excerpts)
+        {
             Some(mut excerpt) => {
                 change.apply(&mut backend.servers, &root, &mut excerpt.text)?;
                 patched.text = excerpt.into_full_text();
@@ -149,7 +152,9 @@ fn try_apply_edits(
     let loaded = parse(&patched.text).map_err(Failure::InvalidSpec)?;
     match loaded.spec == desired {
         true => Ok(Some(patched.text)),
-        false => Err(unsupported_syntax("the edited text would have a different meaning")),
+        false => Err(unsupported_syntax(
+            "the edited text would have a different meaning",
+        )),
     }
 }
 
@@ -341,7 +346,8 @@ impl<'a> ItemEdit<'a> {
                 if let Some(item) = list.get_mut(index) {
                     *item = changed;
                 }
-                let item = parent.with_keys([key(T::LIST), Component::Index(index - text.skipped_items)]);
+                let item =
+                    parent.with_keys([key(T::LIST), Component::Index(index - text.skipped_items)]);
                 let mut fields = self.fields.iter();
                 fields.try_for_each(|(key, value)| text.set(&item, key, value))
             }
@@ -355,7 +361,8 @@ fn differences<T: NamedItem>(existing: &T, requested: &T) -> String {
     let new = requested.keys().filter(|key| !existing.contains_key(*key));
     let keys = existing.keys().chain(new);
     let keys = keys.filter(|key| existing.get(*key) != requested.get(*key));
-    let value = |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), format_flow);
+    let value =
+        |fields: &Fields, key: &str| fields.get(key).map_or("absent".to_owned(), format_flow);
     let descriptions = keys.map(|key| {
         let (existing, requested) = (value(&existing, key), value(&requested, key));
         format!("`{key}` is {existing}, not {requested}")

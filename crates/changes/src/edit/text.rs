@@ -72,7 +72,9 @@ impl SpecText {
         let list = parent.with_key(name);
         let document = self.document()?;
         let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
-        if let (false, true, Value::Object(fields)) = (document.query_exists(&list), is_top_level, item) {
+        if let (false, true, Value::Object(fields)) =
+            (document.query_exists(&list), is_top_level, item)
+        {
             // Create a top-level list in block style.
             let fields = format_block(fields, 4);
             let before = self.text.trim_end();

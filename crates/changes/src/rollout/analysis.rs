@@ -56,14 +56,22 @@ impl Rollouts {
             .await
             .ok()?
             .ok()?;
-        Some(block_in_place(|| Baseline::from_json(&part.message.baseline)))
+        Some(block_in_place(|| {
+            Baseline::from_json(&part.message.baseline)
+        }))
     }
 
     /// Returns the load balancers that can be canaries for `spec`, with how much of the change their traffic covers.
     pub(crate) async fn eligible(&self, spec: &str) -> Vec<EligibleNode> {
         let view = self.fleet.view();
-        let members = view.members.iter().filter(|member| ineligibility(member).is_none());
-        let nodes = members.clone().map(|member| member.report.id.clone()).collect();
+        let members = view
+            .members
+            .iter()
+            .filter(|member| ineligibility(member).is_none());
+        let nodes = members
+            .clone()
+            .map(|member| member.report.id.clone())
+            .collect();
         let baselines = self.baselines(&nodes).await;
         let coverage = self.scope_of(spec).coverage(&baselines);
         let drained = self.fleet.overrides.unexpired().nodes;
@@ -96,7 +104,10 @@ impl Rollouts {
                 && !report.is_witness
                 && report.own_configuration.is_none()
         };
-        let reports = view.live().filter(runs_analysis).map(|member| &member.report);
+        let reports = view
+            .live()
+            .filter(runs_analysis)
+            .map(|member| &member.report);
         let reports: Vec<_> = reports
             .map(|report| (&report.id, report.analysis.as_ref()))
             .collect();

@@ -18,7 +18,9 @@ impl RolloutOutcomes {
     /// Records the outcome of `rollout`, given the fleet's `spec` and `overrides` after it ended.
     pub(crate) fn record(&self, rollout: &Rollout, spec: Option<Digest>, overrides: &Overrides) {
         let last_rollback = overrides.tried.as_ref();
-        let has_failed = last_rollback.is_some_and(|last_rollback| last_rollback.spec == rollout.given && last_rollback.does_harm);
+        let has_failed = last_rollback.is_some_and(|last_rollback| {
+            last_rollback.spec == rollout.given && last_rollback.does_harm
+        });
         let promoted = overrides
             .promotion
             .as_ref()

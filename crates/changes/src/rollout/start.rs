@@ -10,7 +10,7 @@ use hafleet_dataplane::SpecOrigin;
 use hafleet_haproxy::elb;
 use hafleet_kit::{Stopwatch, block_in_place};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{SpecPatch, RolloutPlan, Rollout};
+use hafleet_model::rollout::{Rollout, RolloutPlan, SpecPatch};
 use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Document, DocumentKind, NodeId, Revision};
 use hafleet_state::now_ms;
@@ -40,7 +40,14 @@ impl Rollouts {
         origin: SpecOrigin,
         expected: Option<Revision>,
         new_rollout: NewRollout,
-    ) -> Result<(Arc<Rollout>, Option<hafleet_cluster::WriteReceipt>, Vec<Diagnostic>), Failure> {
+    ) -> Result<
+        (
+            Arc<Rollout>,
+            Option<hafleet_cluster::WriteReceipt>,
+            Vec<Diagnostic>,
+        ),
+        Failure,
+    > {
         let base = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let expected = expected.unwrap_or_else(|| base.revision());
         expect_spec(expected, &base)?;
@@ -91,7 +98,10 @@ impl Rollouts {
             // Store the candidate without nodes first, so that its sources are polled before any node runs it.
             let nodes = BTreeSet::new();
             let unassigned = Rollout::clone(&rollout);
-            let unassigned = Arc::new(Rollout { nodes, ..unassigned });
+            let unassigned = Arc::new(Rollout {
+                nodes,
+                ..unassigned
+            });
             self.writer
                 .store_candidate(&unassigned, &files, expected)
                 .await?;
@@ -101,7 +111,8 @@ impl Rollouts {
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
-        if let Some((before, _)) = before.filter(|(before, _)| !before.has_same_candidate(&rollout)) {
+        if let Some((before, _)) = before.filter(|(before, _)| !before.has_same_candidate(&rollout))
+        {
             warnings.push(Diagnostic::new("", canary_ended_message(&before)));
         }
         Ok((rollout, written, warnings))
@@ -127,7 +138,9 @@ impl Rollouts {
             return named.collect();
         }
         let eligible = self.eligible(spec).await;
-        let chosen = eligible.iter().min_by_key(|candidate| (candidate.rank(), &candidate.node));
+        let chosen = eligible
+            .iter()
+            .min_by_key(|candidate| (candidate.rank(), &candidate.node));
         let chosen = chosen.ok_or_else(|| {
             Failure::invalid("node_ids", "no live load balancer runs the fleet's spec")
         })?;
@@ -167,7 +180,10 @@ impl Rollouts {
                 }
             }
         };
-        if tokio::time::timeout(DISCOVERY_TIMEOUT, discovered).await.is_err() {
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, discovered)
+            .await
+            .is_err()
+        {
             let backends = backends.join(", ");
             tracing::warn!(
                 backends,

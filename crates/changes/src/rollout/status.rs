@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use hafleet_api::convert::{duration, timestamp};
 use hafleet_api::v1;
 use hafleet_cluster::{Member, View};
-use hafleet_model::rollout::{Rollout, RollbackRecord};
+use hafleet_model::rollout::{RollbackRecord, Rollout};
 use hafleet_model::{Digest, NodeId};
-use hafleet_rollout::{Assessment, Counts, CanaryProgress};
+use hafleet_rollout::{Assessment, CanaryProgress, Counts};
 
 /// Converts `rollout` to its API message, including the state of each canary.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
@@ -47,8 +47,13 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
         return (State::Silent, String::new());
     };
     let (local_config, canary) = (&member.report.own_configuration, member.report.tries);
-    let error = local_config.as_ref().and_then(|local_config| local_config.error.clone());
-    match (canary.filter(|canary| rollout.has_candidate(canary.spec)), error) {
+    let error = local_config
+        .as_ref()
+        .and_then(|local_config| local_config.error.clone());
+    match (
+        canary.filter(|canary| rollout.has_candidate(canary.spec)),
+        error,
+    ) {
         (Some(_), Some(error)) => (State::Refused, error),
         (Some(canary), None) if canary.runs => (State::Running, String::new()),
         (None, _) if local_config.is_some() && canary.is_none() => (State::Apart, String::new()),

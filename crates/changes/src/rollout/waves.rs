@@ -8,7 +8,7 @@ use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
 use hafleet_cluster::{Expect, WriteReceipt as Stored};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{RolloutPlan, Rollout};
+use hafleet_model::rollout::{Rollout, RolloutPlan};
 use hafleet_model::spec::{Discovery, Publication, Then};
 use hafleet_model::{Digest, Document, Overrides, Spec};
 use hafleet_rollout::{NextWave, next_wave};
@@ -88,7 +88,8 @@ impl Rollouts {
             // Another rollout may have started while the baselines were fetched.
             self.expect_no_waves()?;
         }
-        let NextWave::Wave(wave, nodes) = next_wave(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
+        let NextWave::Wave(wave, nodes) =
+            next_wave(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
         else {
             return Ok(Delivery::WithoutCanary(plan.into()));
         };
@@ -97,7 +98,9 @@ impl Rollouts {
         }
         let rollback = self.fleet.overrides.newest().value.tried.clone();
         let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
-        if let Some(rollback) = rejected.filter(|rollback| rollback.spec == digest && !options.again) {
+        if let Some(rollback) =
+            rejected.filter(|rollback| rollback.spec == digest && !options.again)
+        {
             return Err(Failure::PreviouslyRolledBack(rollback.reason));
         }
 
@@ -120,7 +123,8 @@ impl Rollouts {
         let revision_id = current.revision_id();
         let rollout = self.fleet.overrides.unexpired().rollout?;
         let is_based_on_current = rollout.patch_for(revision_id.digest).is_some();
-        let is_active = rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
+        let is_active =
+            rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
         // A single load balancer accepts the next spec at once.
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
@@ -146,7 +150,12 @@ impl Rollouts {
     /// over those of `spec`.
     ///
     /// Returns `None` if neither spec has rules, or if the change does not affect clients.
-    fn rollout_plan(&self, current: &Document, spec: &str, accept: BTreeSet<String>) -> Option<RolloutPlan> {
+    fn rollout_plan(
+        &self,
+        current: &Document,
+        spec: &str,
+        accept: BTreeSet<String>,
+    ) -> Option<RolloutPlan> {
         let specs = &self.fleet.specs;
         let (before, after) = (specs.read(current).ok()?, specs.read_text(spec).ok()?);
         let rules = (before.spec.rollout.as_ref()).or(after.spec.rollout.as_ref())?;
@@ -165,7 +174,10 @@ impl Rollouts {
         target: Advance,
         intent: WriteIntent,
     ) -> Result<Option<WriteResult>, Failure> {
-        let plan = rollout.plan.as_ref().filter(|_| target == Advance::NextWave);
+        let plan = rollout
+            .plan
+            .as_ref()
+            .filter(|_| target == Advance::NextWave);
         let eligible = match plan.and(self.fleet.rollout()) {
             Some((_, spec)) => self.eligible(&spec).await,
             None => Vec::new(),
@@ -212,9 +224,9 @@ impl Rollouts {
         let comment = format!("roll back {revision}: {reason}");
         let intent = WriteIntent::new(author.to_owned(), comment, false);
         let expect = Expect::Revision(revision);
-        let written = self
-            .writer
-            .commit_stored(earlier.body(), CommitCause::Revert, expect, intent);
+        let written =
+            self.writer
+                .commit_stored(earlier.body(), CommitCause::Revert, expect, intent);
         written.await.map(drop)
     }
 
@@ -290,7 +302,8 @@ impl Rollouts {
         rollout: &Rollout,
         written: Option<Stored>,
     ) -> v1::WriteSpecResponse {
-        let written = written.map(|written| v1::WriteSpecResponse::from(WriteResult::from(written)));
+        let written =
+            written.map(|written| v1::WriteSpecResponse::from(WriteResult::from(written)));
         let view = self.fleet.view();
         v1::WriteSpecResponse {
             revision: Some(current.header().clone().into()),

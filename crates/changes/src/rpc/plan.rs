@@ -134,7 +134,11 @@ impl Changes {
 
     /// Describes the certificates that the fleet would order for `candidate`. Names are resolved only if the caller may
     /// apply the spec.
-    async fn certificate_orders(&self, candidate: &RenderedSpec, permission: SpecPermission) -> Vec<String> {
+    async fn certificate_orders(
+        &self,
+        candidate: &RenderedSpec,
+        permission: SpecPermission,
+    ) -> Vec<String> {
         let secrets = self.fleet.secrets.decrypt_newest().unwrap_or_default();
         let mut descriptions = Vec::new();
         for order in &candidate.spec.certificates {
@@ -170,7 +174,9 @@ impl Changes {
             public.chain([report.data_address])
         });
         let node_addresses: BTreeSet<IpAddr> = node_addresses.collect();
-        let foreign = resolved.into_iter().find(|address| !node_addresses.contains(address))?;
+        let foreign = resolved
+            .into_iter()
+            .find(|address| !node_addresses.contains(address))?;
         Some(format!(
             "{name} resolves to {foreign}, which is not a known address of any node"
         ))

@@ -1,5 +1,4 @@
 //! The RPC handlers that start, show, promote, pause and abort rollouts.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use tonic::{Request, Response};
 
 use crate::rollout::Rollouts;
 use crate::rollout::start::NewRollout;
-use crate::rollout::status::{analysis_message, comparison, rollout_message, rollback_message};
+use crate::rollout::status::{analysis_message, comparison, rollback_message, rollout_message};
 use crate::rollout::waves::{Advance, expect_digest};
 use crate::rollout_store::node_names;
 
@@ -36,7 +35,9 @@ pub async fn start(
         .files
         .resolve_proposal(&request.spec, request.files, None)
         .await?;
-    let nodes = rollouts.select_canaries(&request.node_ids, &resolved.text).await?;
+    let nodes = rollouts
+        .select_canaries(&request.node_ids, &resolved.text)
+        .await?;
     audit.set_subject(node_names(&nodes));
     let expected = optional("expected_revision", &request.expected_revision)?;
     let since_ms = now_ms();
@@ -52,7 +53,9 @@ pub async fn start(
         },
     };
     let origin = SpecOrigin::to_apply(request.without_tests);
-    let (rollout, written, warnings) = rollouts.start(&resolved.text, origin, expected, new_rollout).await?;
+    let (rollout, written, warnings) = rollouts
+        .start(&resolved.text, origin, expected, new_rollout)
+        .await?;
     audit.set_revision(written.map(|written| written.header.stamp.revision));
     Ok(Response::new(v1::StartRolloutResponse {
         rollout: Some(rollout_message(&rollouts.fleet.view(), &rollout)),

@@ -54,7 +54,8 @@ pub async fn get<A: Admin>(
         .trace_routes(&changes.local.renderer.inspector, &[test])
         .await?;
     let route = routes.into_iter().next();
-    let route = route.ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
+    let route = route
+        .ok_or_else(|| Failure::Internal("the HAProxy dry run returned no result".to_owned()))?;
     Ok(Response::new(route_message(
         route.map_err(|reason| invalid_field("url", reason))?,
     )))
@@ -125,7 +126,11 @@ pub fn route_message(route: RouteTrace) -> v1::GetRouteResponse {
     let differences = route.differences.into_iter();
     let differences = differences.map(|(location, difference)| {
         let message = describe_difference(difference).to_owned();
-        Diagnostic { message, ..location }.into()
+        Diagnostic {
+            message,
+            ..location
+        }
+        .into()
     });
     v1::GetRouteResponse {
         frontend: route.frontend,

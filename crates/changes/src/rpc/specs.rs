@@ -1,9 +1,10 @@
 //! The RPC handlers that check, render, apply, edit and read specs.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::sync::Arc;
 
-use hafleet_api::call::{RpcResult, WriteIntent, caller, audit_context, optional, received, required, this_node};
+use hafleet_api::call::{
+    RpcResult, WriteIntent, audit_context, caller, optional, received, required, this_node,
+};
 use hafleet_api::{Failure, access, v1};
 use hafleet_cluster::Expect;
 use hafleet_dataplane::SpecOrigin;
@@ -129,7 +130,10 @@ pub async fn apply(
         },
     };
     Ok(
-        match changes.apply(proposal, intent.with_preparation_time(request.spent)).await? {
+        match changes
+            .apply(proposal, intent.with_preparation_time(request.spent))
+            .await?
+        {
             Applied::Committed(written) => written.into_response(&audit),
             Applied::Staged(response) => Response::new(*response),
         },
@@ -150,7 +154,12 @@ pub async fn edit(
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let mut written = changes
         .writer
-        .edit(&edits, origin, expected, intent.with_preparation_time(request.spent))
+        .edit(
+            &edits,
+            origin,
+            expected,
+            intent.with_preparation_time(request.spent),
+        )
         .await?;
     written.warnings.extend(skipped);
     Ok(written.into_response(&audit))
@@ -220,9 +229,13 @@ pub async fn history(
         .map_err(|error| store_failure(&error))?;
     let revisions = revisions.into_iter().take(limit);
     let conflicts = changes.fleet.open_conflicts(kind).into_iter().take(limit);
-    let dismissed = changes.fleet.dismissed_conflicts(kind).into_iter().take(limit);
-    let rolled_back =
-        block_in_place(|| changes.rollouts.rolled_back(limit)).map_err(|error| store_failure(&error))?;
+    let dismissed = changes
+        .fleet
+        .dismissed_conflicts(kind)
+        .into_iter()
+        .take(limit);
+    let rolled_back = block_in_place(|| changes.rollouts.rolled_back(limit))
+        .map_err(|error| store_failure(&error))?;
     Ok(Response::new(v1::ListSpecHistoryResponse {
         revisions: revisions.map(Into::into).collect(),
         conflicts: conflicts.map(Into::into).collect(),
@@ -244,12 +257,7 @@ pub async fn diff(
     );
     let [from_revision, to_revision] = [&from, &to].map(|document| document.revision().to_string());
     let old = (from_revision.as_str(), from.body());
-    let diff = block_in_place(|| {
-        changes
-            .validator
-            .files
-            .diff(old, (&to_revision, to.body()))
-    });
+    let diff = block_in_place(|| changes.validator.files.diff(old, (&to_revision, to.body())));
     Ok(Response::new(v1::DiffSpecResponse {
         from_revision,
         to_revision,
@@ -302,11 +310,9 @@ pub async fn files(
             true => "it has no files".to_owned(),
             false => format!("its files are {}", names.join(", ")),
         };
-        return Err(Failure::invalid(
-            "name",
-            format!("the spec has no file {name:?}; {hint}"),
-        )
-        .into());
+        return Err(
+            Failure::invalid("name", format!("the spec has no file {name:?}; {hint}")).into(),
+        );
     }
     Ok(Response::new(v1::GetSpecFilesResponse {
         revision: document.revision().to_string(),

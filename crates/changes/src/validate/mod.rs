@@ -10,7 +10,7 @@ use hafleet_api::{Failure, v1};
 use hafleet_dataplane::{RenderedSpec, Renderer, SpecOrigin};
 use hafleet_kit::Stopwatch;
 use hafleet_model::spec::{Diagnostic, Diagnostics, canary_warnings};
-use hafleet_model::{NodeId, Spec, Attachments};
+use hafleet_model::{Attachments, NodeId, Spec};
 use hafleet_state::{Features, Fleet, Peer, PeerCallError};
 
 use crate::files::SpecFiles;
@@ -77,7 +77,9 @@ impl Validator {
         let warnings = match cached.filter(|_| !rendered.enforces_tests) {
             Some(warnings) => warnings,
             None => {
-                let report = self.check_all_versions(&rendered, text, origin, None).await?;
+                let report = self
+                    .check_all_versions(&rendered, text, origin, None)
+                    .await?;
                 // A spec that the fleet has run before can be restored even if its ports have been taken since.
                 if origin != SpecOrigin::Stored {
                     self.check_port_conflicts(&rendered, text).await?;
@@ -140,7 +142,9 @@ impl Validator {
     /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.
     pub(crate) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Diagnostic> {
         let newest = self.fleet.specs.newest();
-        newest.map_or_else(Vec::new, |newest| canary_warnings(&newest.spec, spec, accepted))
+        newest.map_or_else(Vec::new, |newest| {
+            canary_warnings(&newest.spec, spec, accepted)
+        })
     }
 
     /// Returns the ports that `candidate` adds to the `newest` spec and that another process on this node is using.
@@ -183,8 +187,14 @@ impl Validator {
             let node = plan.node_id;
             plan.taken_ports.into_iter().map(move |conflict| {
                 let diagnostic = Diagnostic::from(conflict);
-                let message = format!("{} on {node}; use another port, or free this one", diagnostic.message);
-                Diagnostic { message, ..diagnostic }
+                let message = format!(
+                    "{} on {node}; use another port, or free this one",
+                    diagnostic.message
+                );
+                Diagnostic {
+                    message,
+                    ..diagnostic
+                }
             })
         });
         let diagnostics: Vec<_> = diagnostics.collect();

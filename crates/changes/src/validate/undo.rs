@@ -33,7 +33,8 @@ pub(crate) async fn check_undo(
 }
 
 fn is_relevant(revision: &Document, author: &str, base_revision: Option<Revision>) -> bool {
-    base_revision.is_some_and(|base_revision| revision.revision() > base_revision) || revision.header().author != author
+    base_revision.is_some_and(|base_revision| revision.revision() > base_revision)
+        || revision.header().author != author
 }
 
 fn search_history(
@@ -43,7 +44,9 @@ fn search_history(
     author: &str,
     base_revision: Option<Revision>,
 ) -> Result<Vec<Diagnostic>, Failure> {
-    let is_unseen = |document: &Document| base_revision.is_some_and(|base_revision| document.revision() > base_revision);
+    let is_unseen = |document: &Document| {
+        base_revision.is_some_and(|base_revision| document.revision() > base_revision)
+    };
     // The spec cache is not used: it replaces the digests of files with their contents.
     let items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
     let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {

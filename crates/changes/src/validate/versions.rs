@@ -14,7 +14,7 @@ use hafleet_kit::abridged;
 use hafleet_model::NodeId;
 use hafleet_model::report::{ApplyState, DataPlane};
 use hafleet_model::spec::{Diagnostic, Diagnostics};
-use hafleet_state::{Peer, Permit, PeerCallError};
+use hafleet_state::{Peer, PeerCallError, Permit};
 
 use super::{HaproxyReport, Validator};
 
@@ -101,7 +101,12 @@ impl Validator {
         join_all(versions.map(|(version, nodes)| self.check_version(version, nodes, spec))).await
     }
 
-    async fn check_version(&self, version: Version, nodes: Vec<&Member>, spec: &str) -> VersionCheck {
+    async fn check_version(
+        &self,
+        version: Version,
+        nodes: Vec<&Member>,
+        spec: &str,
+    ) -> VersionCheck {
         let names = nodes.iter().map(|member| member.report.id.to_string());
         let names = abridged(names, 4);
         let mut live: Vec<_> = nodes
@@ -145,13 +150,15 @@ impl Validator {
         // Skip the routing tests, whose results are the same in all versions.
         match peer.check(spec, self.files.new_files(spec), true).await {
             Ok(warnings) => Ok(Verdict::Accepted(warnings)),
-            Err(PeerCallError::Final(Failure::Remote(status))) => match failure::diagnostics(&status) {
-                errors if errors.is_empty() => Err(status.message().to_owned()),
-                errors => Ok(Verdict::Rejected {
-                    errors,
-                    is_behind: is_behind(member),
-                }),
-            },
+            Err(PeerCallError::Final(Failure::Remote(status))) => {
+                match failure::diagnostics(&status) {
+                    errors if errors.is_empty() => Err(status.message().to_owned()),
+                    errors => Ok(Verdict::Rejected {
+                        errors,
+                        is_behind: is_behind(member),
+                    }),
+                }
+            }
             Err(PeerCallError::Final(failure)) => Err(failure.to_string()),
             Err(PeerCallError::Retryable(_)) => Err(unreachable()),
         }
@@ -175,7 +182,11 @@ fn is_behind(member: &Member) -> bool {
 /// # Errors
 /// Fails if `is_strict` is set and another version rejects the spec. A rejection by a node that cannot apply the
 /// current spec either is only a warning, because that node would otherwise block all changes.
-fn merge_checks(warnings: &mut Vec<Diagnostic>, others: Vec<VersionCheck>, is_strict: bool) -> Result<(), Failure> {
+fn merge_checks(
+    warnings: &mut Vec<Diagnostic>,
+    others: Vec<VersionCheck>,
+    is_strict: bool,
+) -> Result<(), Failure> {
     let mut errors = Vec::new();
     for VersionCheck { label, verdict } in others {
         let labelled = |suffix: &str, diagnostic: Diagnostic| Diagnostic {
@@ -184,19 +195,29 @@ fn merge_checks(warnings: &mut Vec<Diagnostic>, others: Vec<VersionCheck>, is_st
         };
         match verdict {
             Verdict::Accepted(peer_warnings) => {
-                let new = peer_warnings.into_iter().filter(|warning| !warnings.contains(warning));
+                let new = peer_warnings
+                    .into_iter()
+                    .filter(|warning| !warnings.contains(warning));
                 let new: Vec<_> = new.map(|warning| labelled("", warning)).collect();
                 warnings.extend(new);
             }
-            Verdict::Rejected { errors: rejections, is_behind } => {
-                let rejections = rejections.into_iter().map(|error| labelled(" rejects the spec", error));
+            Verdict::Rejected {
+                errors: rejections,
+                is_behind,
+            } => {
+                let rejections = rejections
+                    .into_iter()
+                    .map(|error| labelled(" rejects the spec", error));
                 match is_strict && !is_behind {
                     true => errors.extend(rejections),
                     false => warnings.extend(rejections),
                 }
             }
             Verdict::Unavailable(reason) => {
-                warnings.push(Diagnostic::new("", format!("{label} did not validate the spec: {reason}")));
+                warnings.push(Diagnostic::new(
+                    "",
+                    format!("{label} did not validate the spec: {reason}"),
+                ));
             }
         }
     }
@@ -221,11 +242,13 @@ mod tests {
             },
         };
         let local_warnings = || vec![Diagnostic::new("", "known")];
-        let Err(Failure::InvalidSpec(errors)) = merge_checks(&mut local_warnings(), vec![rejection(false)], true)
+        let Err(Failure::InvalidSpec(errors)) =
+            merge_checks(&mut local_warnings(), vec![rejection(false)], true)
         else {
             panic!("the rejection should be an error");
         };
-        let message = "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
+        let message =
+            "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
         assert_eq!(errors.to_string(), message);
         for (is_behind, is_strict) in [(true, true), (false, false)] {
             let mut warnings = local_warnings();

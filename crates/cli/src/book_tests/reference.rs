@@ -13,7 +13,7 @@ use super::repository_root;
 
 /// The line that separates a page's hand-written introduction from its generated content.
 const MARKER: &str =
-    "<!-- What follows is made from the code: `make reference` writes it anew. -->\n";
+    "<!-- Generated from the code by `make reference`. Do not edit below this line. -->\n";
 
 /// The environment variable that makes the tests write the pages instead of comparing them.
 const WRITE_ENV_VAR: &str = "HAFLEET_WRITE_REFERENCE";
@@ -51,7 +51,12 @@ fn columns_page() -> String {
     text.push_str("| column | type | meaning |\n|---|---|---|\n");
     for column in columns::COLUMNS {
         let value_type = type_name(column.is_number);
-        writeln!(text, "| `{}` | {value_type} | {} |", column.name, column.description).unwrap();
+        writeln!(
+            text,
+            "| `{}` | {value_type} | {} |",
+            column.name, column.description
+        )
+        .unwrap();
     }
     text.push_str("\n## The process\n\n| field | type |\n|---|---|\n");
     for name in info::names() {
@@ -86,12 +91,17 @@ struct CommonOptions(BTreeMap<(String, String), usize>);
 
 impl CommonOptions {
     fn contains(&self, option: &Arg) -> bool {
-        self.0.get(&option_key(option)).is_some_and(|count| *count >= MIN_COMMON_USES)
+        self.0
+            .get(&option_key(option))
+            .is_some_and(|count| *count >= MIN_COMMON_USES)
     }
 
     /// Formats all common options, each as defined by the first command that has it.
     fn list(&self, command: &Command) -> String {
-        fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<(String, String), &'c Arg>) {
+        fn collect_options<'c>(
+            command: &'c Command,
+            by_key: &mut BTreeMap<(String, String), &'c Arg>,
+        ) {
             for command in visible_subcommands(command) {
                 for option in options(command) {
                     by_key.entry(option_key(option)).or_insert(option);
@@ -120,12 +130,16 @@ fn count_options(command: &Command, counts: &mut BTreeMap<(String, String), usiz
 }
 
 fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
-    let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    let visible = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
     visible.filter(|subcommand| subcommand.get_name() != "help")
 }
 
 fn options(command: &Command) -> impl Iterator<Item = &Arg> {
-    let all = command.get_arguments().filter(|argument| is_documented(argument));
+    let all = command
+        .get_arguments()
+        .filter(|argument| is_documented(argument));
     all.filter(|argument| !argument.is_positional())
 }
 
@@ -137,7 +151,9 @@ fn is_documented(argument: &Arg) -> bool {
 fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &mut String) {
     let about = command.get_about().map(ToString::to_string);
     let about = about.unwrap_or_default();
-    let arguments = command.get_arguments().filter(|argument| is_documented(argument));
+    let arguments = command
+        .get_arguments()
+        .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
     let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.contains(argument));
@@ -205,7 +221,12 @@ fn format_arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
             write!(description, " [default: {}]", values.join(" ")).unwrap();
         }
         if let Some(variable) = argument.get_env() {
-            write!(description, " [environment: `{}`]", variable.to_string_lossy()).unwrap();
+            write!(
+                description,
+                " [environment: `{}`]",
+                variable.to_string_lossy()
+            )
+            .unwrap();
         }
         writeln!(text, "- `{name}`: {description}").unwrap();
     }

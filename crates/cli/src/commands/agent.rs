@@ -49,8 +49,12 @@ fn check_as_service_user() -> Option<ExitCode> {
     }
     let (user, group) = systemd::agent_user()?;
     // systemd would create the state directory before the first start.
-    let state_dir = Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
-    if state_dir != Path::new("/var/lib/") && !state_dir.exists() && file::create_dir_all(&state_dir).is_ok() {
+    let state_dir =
+        Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
+    if state_dir != Path::new("/var/lib/")
+        && !state_dir.exists()
+        && file::create_dir_all(&state_dir).is_ok()
+    {
         let _ = file::change_owner(&state_dir, user, Some(group));
     }
     let mut command = Command::new("/proc/self/exe");

@@ -6,9 +6,9 @@ use hafleet_model::Revision;
 use hafleet_model::spec::Diagnostic;
 use tonic::Status;
 
-use super::write_watcher::WriteWatcher;
 use super::rollout::waves;
-use super::{trace, client_impact, rollout};
+use super::write_watcher::WriteWatcher;
+use super::{client_impact, rollout, trace};
 use crate::args::ApplyArgs;
 use crate::client::{self, Client, into_message};
 use crate::failure::{Exit, Failure};
@@ -143,7 +143,10 @@ async fn abort_only(
     let request = client.request(v1::GetSpecRequest::default());
     let current = into_message(client.admin.get_spec(request).await)?.revision;
     let revision = current.clone().unwrap_or_default().revision;
-    if let Some(expected) = write.expect.filter(|expected| expected.to_string() != revision) {
+    if let Some(expected) = write
+        .expect
+        .filter(|expected| expected.to_string() != revision)
+    {
         let message = format!("the current revision is {revision}, not {expected}");
         return Err(Failure::new(Exit::Refused, message));
     }
@@ -260,7 +263,9 @@ pub(crate) async fn finish(
             Err(failure) if write.rollback_on_failure && is_change_failure(&failure) => {
                 return Err(roll_back_failed_write(&mut client, response, failure).await);
             }
-            Err(failure) if is_change_failure(&failure) => return Err(with_rollback_hint(&failure, response)),
+            Err(failure) if is_change_failure(&failure) => {
+                return Err(with_rollback_hint(&failure, response));
+            }
             result => result?,
         }
     }

@@ -30,7 +30,9 @@ fn format_records(response: &v1::ListAuditResponse) -> String {
     } else {
         let rows = response.records.iter().map(row).collect();
         print::table(
-            &["time", "node", "caller", "source", "action", "outcome", "revision"],
+            &[
+                "time", "node", "caller", "source", "action", "outcome", "revision",
+            ],
             rows,
         )
     };

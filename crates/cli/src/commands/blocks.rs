@@ -14,8 +14,8 @@ use super::overrides::format_expiry_countdown;
 use super::spec::format_timestamp;
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{Expiry, BasicWriteArgs, Target, expiry};
-use crate::print::{self, Printer, Tone, truncated_list, note, plain};
+use crate::options::{BasicWriteArgs, Expiry, Target, expiry};
+use crate::print::{self, Printer, Tone, note, plain, truncated_list};
 
 /// Options of `block`.
 #[derive(Debug, Args)]
@@ -117,7 +117,9 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
         comment: write.comment.clone(),
         force: args.force,
         force_without_majority: write.force_without_majority,
-        caller_address: ssh_client_address().map(|address| address.to_string()).unwrap_or_default(),
+        caller_address: ssh_client_address()
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
     });
     let response = client.admin.block_networks(request).await;
     let response = response.map_err(rpc_failure)?.into_inner();
@@ -125,7 +127,10 @@ async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<()
         Some(ttl) => format!("for {}", format_seconds(ttl.as_secs())),
         None => "indefinitely".to_owned(),
     };
-    let summary = format!("blocked {} {expiry_text}", truncated_list(&cidr_strings(&args.networks)));
+    let summary = format!(
+        "blocked {} {expiry_text}",
+        truncated_list(&cidr_strings(&args.networks))
+    );
     finish(&response, &summary, write, printer)
 }
 
@@ -139,7 +144,10 @@ async fn unblock(args: &UnblockArgs, target: &Target, printer: Printer) -> Resul
     });
     let response = client.admin.unblock_networks(request).await;
     let response = response.map_err(rpc_failure)?.into_inner();
-    let summary = format!("unblocked {}", truncated_list(&cidr_strings(&args.networks)));
+    let summary = format!(
+        "unblocked {}",
+        truncated_list(&cidr_strings(&args.networks))
+    );
     finish(&response, &summary, write, printer)
 }
 
@@ -239,7 +247,14 @@ fn format_blocklist(list: &v1::ListBlocksResponse, now: Timestamp) -> String {
     if rows.is_empty() {
         parts.push("no clients are blocked".to_owned());
     } else {
-        let header = ["network", "blocked by", "since", "until", "denied", "comment"];
+        let header = [
+            "network",
+            "blocked by",
+            "since",
+            "until",
+            "denied",
+            "comment",
+        ];
         parts.push(print::table(&header, rows));
         let since = list.nodes.iter().filter_map(|node| node.counted_since);
         if let Some(since) = since.max_by_key(|since| since.seconds) {
@@ -291,7 +306,10 @@ mod tests {
         assert_eq!(pending_reason(&node("3.11", ""), &response), None);
         assert!(pending_reason(&node("3.9", ""), &response).is_some());
         assert!(pending_reason(&node("", ""), &response).is_some());
-        assert_eq!(pending_reason(&node("3.10", "no"), &response).as_deref(), Some("no"));
+        assert_eq!(
+            pending_reason(&node("3.10", "no"), &response).as_deref(),
+            Some("no")
+        );
     }
 
     #[test]

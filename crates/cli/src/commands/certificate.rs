@@ -10,7 +10,8 @@ use hafleet_model::secrets::{CertificateName, MAX_PEM_BYTES};
 use jiff::Timestamp;
 
 use super::{
-    certificate_issuers as issuers, certificate_orders as orders, read_text_limited, read_bytes, secrets,
+    certificate_issuers as issuers, certificate_orders as orders, read_bytes, read_text_limited,
+    secrets,
 };
 use crate::args::CertificateCommand;
 use crate::client::{Client, into_message};
@@ -47,7 +48,10 @@ pub(crate) async fn run(
             };
             let mut client = Client::connect(target).await?;
             if !consent.yes {
-                consent.confirm(replacement_warning(&mut client, &name, &bundle).await?, printer)?;
+                consent.confirm(
+                    replacement_warning(&mut client, &name, &bundle).await?,
+                    printer,
+                )?;
             }
             let request = client.request(message);
             let response = into_message(client.admin.put_certificate(request).await)?;
@@ -116,7 +120,10 @@ async fn replacement_warning(
     let uncovered = not_covered(names, &bundle.leaf().names);
     let affects_clients = !(uncovered.is_empty() || info.used_by.is_empty());
     Ok(affects_clients.then(|| {
-        let (uncovered, used_by) = (print::truncated_list(&uncovered), print::truncated_list(&info.used_by));
+        let (uncovered, used_by) = (
+            print::truncated_list(&uncovered),
+            print::truncated_list(&info.used_by),
+        );
         format!("{name} will no longer cover {uncovered}, but is used by {used_by}")
     }))
 }
@@ -206,7 +213,9 @@ fn format_list(list: &v1::ListCertificatesResponse) -> String {
     let certificates = format_certificates(list);
     let lost = list.conflicts.iter().map(|info| {
         let (revision, author, comment) = (&info.revision, &info.author, &info.comment);
-        format!("\nlost in a write conflict and must be repeated: {revision} by {author}: {comment}")
+        format!(
+            "\nlost in a write conflict and must be repeated: {revision} by {author}: {comment}"
+        )
     });
     format!("{certificates}{}", lost.collect::<String>())
 }
@@ -272,7 +281,10 @@ pub(super) fn abbreviate_names(names: &[String]) -> String {
 }
 
 /// Formats the expiry date and the remaining days, highlighted if the certificate expires soon or has expired.
-pub(super) fn format_expiry(certificate: &v1::TrafficCertificate, now: Timestamp) -> (String, Tone) {
+pub(super) fn format_expiry(
+    certificate: &v1::TrafficCertificate,
+    now: Timestamp,
+) -> (String, Tone) {
     let Some(not_after) = &certificate.not_after else {
         return plain("-");
     };
@@ -283,7 +295,10 @@ pub(super) fn format_expiry(certificate: &v1::TrafficCertificate, now: Timestamp
         .as_ref()
         .map_or(0, |not_before| not_before.seconds);
     let now = now.as_second();
-    let (remaining, expires_soon) = (not_after.seconds - now, is_near_expiry(not_before, not_after.seconds, now));
+    let (remaining, expires_soon) = (
+        not_after.seconds - now,
+        is_near_expiry(not_before, not_after.seconds, now),
+    );
     match remaining.div_euclid(86_400) {
         days if days < 0 => (format!("{day} (expired)"), Tone::Bad),
         days if expires_soon => (format!("{day} ({days} days)"), Tone::Warning),
@@ -311,11 +326,7 @@ fn format_details(info: &v1::CertificateInfo) -> String {
     }
     for (index, ca) in info.chain.iter().enumerate() {
         lines.push(String::new());
-        lines.push(format!(
-            "chain       {} of {}",
-            index + 1,
-            info.chain.len()
-        ));
+        lines.push(format!("chain       {} of {}", index + 1, info.chain.len()));
         lines.extend(certificate_lines(ca));
     }
     lines.join("\n")

@@ -6,7 +6,7 @@ use hafleet_api::v1;
 use jiff::Timestamp;
 use tonic::Code;
 
-use super::certificate::{format_expiry, abbreviate_names, format_domains, format_used_by};
+use super::certificate::{abbreviate_names, format_domains, format_expiry, format_used_by};
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;
@@ -19,7 +19,10 @@ pub(super) async fn list(client: &mut Client) -> Vec<v1::CertificateOrder> {
         Ok(list) => list.into_inner().orders,
         Err(status) => {
             if status.code() != Code::Unimplemented {
-                print::note(&format!("renewal status is unavailable: {}", status.message()));
+                print::note(&format!(
+                    "renewal status is unavailable: {}",
+                    status.message()
+                ));
             }
             Vec::new()
         }
@@ -36,7 +39,9 @@ pub(super) async fn renew(
     let revoke = message.revoke;
     let request = client.request(message);
     let response = into_message(client.admin.order_certificate(request).await)?;
-    printer.print(&response, |response| format_renewal_result(response, revoke))
+    printer.print(&response, |response| {
+        format_renewal_result(response, revoke)
+    })
 }
 
 fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) -> String {
@@ -118,7 +123,9 @@ pub(super) fn table(list: &v1::ListCertificatesResponse) -> String {
 fn format_problems(order: &v1::CertificateOrder) -> String {
     let name = &order.name;
     let next_attempt = order.next_attempt.as_ref().and_then(to_timestamp);
-    let retry = next_attempt.map_or_else(String::new, |next_attempt| format!(". Next attempt: {next_attempt}"));
+    let retry = next_attempt.map_or_else(String::new, |next_attempt| {
+        format!(". Next attempt: {next_attempt}")
+    });
     let lines = [
         (
             &order.problem,

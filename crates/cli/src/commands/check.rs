@@ -11,7 +11,9 @@ use hafleet_api::v1;
 use hafleet_haproxy::check::Checker;
 use hafleet_haproxy::dry_run::{self, DryRunInput, coverage_warnings};
 use hafleet_haproxy::render::Prelude;
-use hafleet_haproxy::{Binary, BinaryError, CheckError, RenderedConfig, Sandbox, render as render_spec};
+use hafleet_haproxy::{
+    Binary, BinaryError, CheckError, RenderedConfig, Sandbox, render as render_spec,
+};
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{self, Diagnostic, Diagnostics, LoadedSpec, SpecPermission};
@@ -115,7 +117,9 @@ async fn validate_on_fleet(
         ..v1::CheckSpecRequest::default()
     });
     let response = client.admin.check_spec(request).await;
-    let response = response.map_err(|status| file.rpc_failure(&status))?.into_inner();
+    let response = response
+        .map_err(|status| file.rpc_failure(&status))?
+        .into_inner();
     let warnings = response.warnings.into_iter().map(Into::into).collect();
     Ok(ValidationReport {
         valid: true,
@@ -126,7 +130,10 @@ async fn validate_on_fleet(
     })
 }
 
-async fn validate_locally(file: &SpecFile, loaded: &LoadedSpec) -> Result<ValidationReport, Failure> {
+async fn validate_locally(
+    file: &SpecFile,
+    loaded: &LoadedSpec,
+) -> Result<ValidationReport, Failure> {
     let rendered = render_locally(
         file,
         loaded,
@@ -216,7 +223,11 @@ impl LocalHaproxy {
     }
 
     /// Runs the spec's routing tests, and returns warnings about the routes that no test covers.
-    async fn run_routing_tests(&self, file: &SpecFile, loaded: &LoadedSpec) -> Result<Vec<Diagnostic>, Failure> {
+    async fn run_routing_tests(
+        &self,
+        file: &SpecFile,
+        loaded: &LoadedSpec,
+    ) -> Result<Vec<Diagnostic>, Failure> {
         let tests = &loaded.spec.tests;
         if tests.is_empty() {
             return Ok(Vec::new());
@@ -226,7 +237,9 @@ impl LocalHaproxy {
         let routes = routes.map_err(|error| validation_failure(file, loaded, error))?;
         let routes = routes.into_iter();
         let routes: Vec<_> = routes
-            .map(|route| route.map(|route| route.with_line_numbers(|diagnostic| loaded.locate(diagnostic))))
+            .map(|route| {
+                route.map(|route| route.with_line_numbers(|diagnostic| loaded.locate(diagnostic)))
+            })
             .collect();
         match dry_run::failed_tests(tests, &routes) {
             failures if failures.is_empty() => {
@@ -259,16 +272,24 @@ impl LocalHaproxy {
 }
 
 /// Converts a validation error, adding the locations in `file` to its diagnostics.
-pub(super) fn validation_failure(file: &SpecFile, loaded: &LoadedSpec, error: CheckError) -> Failure {
+pub(super) fn validation_failure(
+    file: &SpecFile,
+    loaded: &LoadedSpec,
+    error: CheckError,
+) -> Failure {
     match error {
-        CheckError::Invalid(diagnostics) => file.failure(&Diagnostics(with_locations(loaded, diagnostics.0))),
+        CheckError::Invalid(diagnostics) => {
+            file.failure(&Diagnostics(with_locations(loaded, diagnostics.0)))
+        }
         error @ CheckError::Tool(_) => anyhow::Error::from(error).into(),
     }
 }
 
 fn with_locations(loaded: &LoadedSpec, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
     let diagnostics = diagnostics.into_iter();
-    diagnostics.map(|diagnostic| loaded.locate(diagnostic)).collect()
+    diagnostics
+        .map(|diagnostic| loaded.locate(diagnostic))
+        .collect()
 }
 
 /// Returns whether the spec needs files from a node's certificate directory.
@@ -324,7 +345,9 @@ pub(crate) async fn render(
             files,
         });
         let response = client.admin.render_spec(request).await;
-        response.map_err(|status| file.rpc_failure(&status))?.into_inner()
+        response
+            .map_err(|status| file.rpc_failure(&status))?
+            .into_inner()
     };
     printer.print_file(&rendering, &rendering.haproxy_cfg)
 }

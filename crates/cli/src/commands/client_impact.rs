@@ -7,8 +7,8 @@ use hafleet_model::overrides::ServerPath;
 use hafleet_model::spec::{self, Spec};
 use hafleet_query::losses;
 
-use super::write_watcher::fetch_spec_text;
 use super::queries::querier::Querier;
+use super::write_watcher::fetch_spec_text;
 use crate::client::Client;
 use crate::print::truncated_list;
 
@@ -25,7 +25,9 @@ pub(crate) async fn for_spec_change(
     let current = fetch_parsed_spec(client, "").await?;
     let changed = change(&current);
     let mut lost = spec::service_losses(&current, &changed);
-    lost.extend(backends_left_without_servers(client, &spec::removed_servers(&current, &changed)).await);
+    lost.extend(
+        backends_left_without_servers(client, &spec::removed_servers(&current, &changed)).await,
+    );
     describe(&lost)
 }
 
@@ -55,7 +57,9 @@ async fn backends_left_without_servers(client: &Client, removed: &[ServerPath]) 
         node_timeout: NODE_TIMEOUT,
         ..QueryOptions::default()
     };
-    let result = Querier::from_client(client.clone(), options).evaluate(&expression).await;
+    let result = Querier::from_client(client.clone(), options)
+        .evaluate(&expression)
+        .await;
     let result = result.ok().and_then(|result| result.outcome.ok());
     result.map_or_else(Vec::new, |result| losses::last_servers(removed, result))
 }

@@ -4,7 +4,7 @@ use hafleet_api::v1;
 
 use super::members_args::ConflictsCommand;
 use super::overrides::report_override_write;
-use super::spec::{revision_table, format_timestamp};
+use super::spec::{format_timestamp, revision_table};
 use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::Target;

@@ -12,9 +12,10 @@ use async_trait::async_trait;
 use clap::{Args, Subcommand};
 use hafleet_api::v1;
 use hafleet_dashboard::{
-    Connector, Connection, Authenticator, SessionProvider, DashboardUser, Session, connection, login_path, new_secret, router,
+    Authenticator, Connection, Connector, DashboardUser, Session, SessionProvider, connection,
+    login_path, new_secret, router,
 };
-use hafleet_identity::{ConnectionLimits, HttpPeer, HttpIncoming};
+use hafleet_identity::{ConnectionLimits, HttpIncoming, HttpPeer};
 use hafleet_kit::file;
 use hafleet_model::Digest;
 use serde_json::json;
@@ -124,14 +125,21 @@ pub(crate) async fn run(
     let logged_in = Arc::new(Notify::new());
     if !args.no_browser && printer.is_human_readable() {
         match open_in_browser(&url) {
-            Ok(redirect_dir) => drop(tokio::spawn(remove_when_used(redirect_dir, Arc::clone(&logged_in)))),
+            Ok(redirect_dir) => drop(tokio::spawn(remove_when_used(
+                redirect_dir,
+                Arc::clone(&logged_in),
+            ))),
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
     let connections = HttpIncoming::listen(listener, None, ConnectionLimits::default(), None);
     let connections = connections.map_err(Failure::invalid)?;
     let stop = CancellationToken::new();
-    let session = Session::new(user, Arc::new(FleetConnector(target.clone())), Arc::default());
+    let session = Session::new(
+        user,
+        Arc::new(FleetConnector(target.clone())),
+        Arc::default(),
+    );
     let host = SingleUserHost {
         secret: Mutex::new(Some(secret)),
         session,

@@ -123,15 +123,24 @@ async fn release_warning(
     let request = client.request(v1::ListDnsRequest {});
     let list = into_message(client.admin.list_dns(request).await).unwrap_or_default();
     let owned = list.names.iter().filter(|entry| {
-        let is_owned = entry.holder.as_ref().is_some_and(|holder| holder.fleet == fleet);
+        let is_owned = entry
+            .holder
+            .as_ref()
+            .is_some_and(|holder| holder.fleet == fleet);
         is_owned && (names.is_empty() || names.iter().any(|name| has_name(entry, name)))
     });
     let owned = owned.map(|entry| format!("{} ({})", entry.name, format_values(&entry.published)));
     let owned: Vec<_> = owned.collect();
     Ok(match (owned.as_slice(), names) {
         ([], []) => "no DNS name will resolve to the fleet".to_owned(),
-        ([], names) => format!("these names will no longer resolve to the fleet: {}", print::truncated_list(names)),
-        (owned, _) => format!("these names will no longer resolve to the fleet: {}", print::truncated_list(owned)),
+        ([], names) => format!(
+            "these names will no longer resolve to the fleet: {}",
+            print::truncated_list(names)
+        ),
+        (owned, _) => format!(
+            "these names will no longer resolve to the fleet: {}",
+            print::truncated_list(owned)
+        ),
     })
 }
 
@@ -219,7 +228,9 @@ fn node_row(node: &v1::DnsNode) -> Vec<(String, Tone)> {
         Standing::InService => ("in service".to_owned(), Tone::Good),
         Standing::Draining => ("drained".to_owned(), Tone::Warning),
         Standing::Out => ("out of service".to_owned(), Tone::Bad),
-        Standing::Doubtful | Standing::Unspecified => ("uncertain (records unchanged)".to_owned(), Tone::Warning),
+        Standing::Doubtful | Standing::Unspecified => {
+            ("uncertain (records unchanged)".to_owned(), Tone::Warning)
+        }
     };
     vec![plain(&node.id), state, plain(&node.reason)]
 }

@@ -7,9 +7,9 @@ use hafleet_model::spec::{Diagnostic, Spec};
 use serde_json::{Map, Value};
 
 use super::apply::{finish, with_skip_tests_hint};
-use super::write_watcher::WriteWatcher;
 use super::client_impact;
 use super::server_args::{BackendCommand, ServerEditArgs};
+use super::write_watcher::WriteWatcher;
 use crate::client::{self, Client};
 use crate::failure::Failure;
 use crate::options::{EditArgs, Target};
@@ -77,7 +77,10 @@ pub(super) async fn submit_edit(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     if is_removal(&edit) && !write.consent.yes {
-        let impact = client_impact::for_spec_change(&mut client, |current| spec_after_removal(current, &edit)).await;
+        let impact = client_impact::for_spec_change(&mut client, |current| {
+            spec_after_removal(current, &edit)
+        })
+        .await;
         write.consent.confirm(impact, printer)?;
     }
     let watcher = WriteWatcher::prepare(&mut client, write).await?;
@@ -91,7 +94,8 @@ pub(super) async fn submit_edit(
         without_tests: *without_tests,
     });
     let response = client.admin.edit_spec(request).await;
-    let response = response.map_err(|status| with_skip_tests_hint(Failure::from(&status), &status))?;
+    let response =
+        response.map_err(|status| with_skip_tests_hint(Failure::from(&status), &status))?;
     let response = response.into_inner();
     for warning in &response.warnings {
         print::note(&format!("{} (warning)", Diagnostic::from(warning.clone())));
@@ -101,8 +105,10 @@ pub(super) async fn submit_edit(
 
 /// Returns whether `edit` removes something or sets a weight to 0.
 fn is_removal(edit: &v1::SpecEdit) -> bool {
-    let is_zero_weight = serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
-    edit.action() == Action::Remove || (edit.action() == Action::Set && is_zero_weight.unwrap_or(false))
+    let is_zero_weight =
+        serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
+    edit.action() == Action::Remove
+        || (edit.action() == Action::Set && is_zero_weight.unwrap_or(false))
 }
 
 /// Returns `current` without the backend or server that `edit` takes out of service.

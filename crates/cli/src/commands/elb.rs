@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hafleet_api::v1;
-use hafleet_identity::{IssueRequest, UserName, Principal, Role};
+use hafleet_identity::{IssueRequest, Principal, Role, UserName};
 use serde::Serialize;
 
 use super::pki;
@@ -108,7 +108,10 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
     };
     let (_, issued) = pki::issue_and_record(&root_ca, &directory, request)?;
     let key = NewAccessKey {
-        access_key_id: format!("AKIA{}", random_string(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 16)),
+        access_key_id: format!(
+            "AKIA{}",
+            random_string(b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", 16)
+        ),
         secret_access_key: random_string(
             b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_",
             40,

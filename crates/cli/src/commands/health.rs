@@ -22,7 +22,10 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
             .iter()
             .filter(move |problem| problem.level() == level)
     };
-    let (critical, warnings) = (with_level(Level::Critical).count(), with_level(Level::Warning).count());
+    let (critical, warnings) = (
+        with_level(Level::Critical).count(),
+        with_level(Level::Warning).count(),
+    );
     let summary = match (status.judged, critical, warnings) {
         (false, ..) => "health unknown; upgrade this agent".to_owned(),
         (true, 0, 0) => "healthy".to_owned(),
@@ -35,13 +38,21 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         "{}: {summary} (as seen by {})",
         status.fleet, status.node_id
     )];
-    let serious: Vec<_> = with_level(Level::Critical).chain(with_level(Level::Warning)).collect();
+    let serious: Vec<_> = with_level(Level::Critical)
+        .chain(with_level(Level::Warning))
+        .collect();
     let now = status.at.as_ref().map_or(0, |at| at.seconds);
     for problem in serious.iter().take(MAX_DETAILED_PROBLEMS) {
         lines.extend(format_problem(problem, now, width));
     }
-    if let Some(remaining) = serious.get(MAX_DETAILED_PROBLEMS..).filter(|remaining| !remaining.is_empty()) {
-        let ids: Vec<_> = remaining.iter().map(|problem| problem.id.as_str()).collect();
+    if let Some(remaining) = serious
+        .get(MAX_DETAILED_PROBLEMS..)
+        .filter(|remaining| !remaining.is_empty())
+    {
+        let ids: Vec<_> = remaining
+            .iter()
+            .map(|problem| problem.id.as_str())
+            .collect();
         let remaining = format!(
             "and {} more ({}); run `hafleet check health` for the full list",
             remaining.len(),
@@ -80,7 +91,9 @@ fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<St
         format!("for {}", display::format_seconds(seconds.unsigned_abs()))
     });
     let headline = sanitize_line(&format!("{level:<8}  {}", problem.sentence));
-    let age_column = width.map_or(AGE_COLUMN, |width| usize::from(width).saturating_sub(MAX_AGE_WIDTH));
+    let age_column = width.map_or(AGE_COLUMN, |width| {
+        usize::from(width).saturating_sub(MAX_AGE_WIDTH)
+    });
     let age_column = age_column.min(AGE_COLUMN);
     let headline = match age {
         Some(age) => format!("{headline:<age_column$}  {age}"),
@@ -152,7 +165,10 @@ mod tests {
         ];
         let output = format_health(&status(problems), None);
         let lines: Vec<_> = output.lines().collect();
-        assert_eq!(lines[0], "shop: 1 critical problem affects clients (as seen by lb1)");
+        assert_eq!(
+            lines[0],
+            "shop: 1 critical problem affects clients (as seen by lb1)"
+        );
         assert!(
             lines[1].starts_with("CRITICAL  a happens") && lines[1].ends_with("for 60 s"),
             "{output}"

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use hafleet_haproxy::Sandbox;
 use hafleet_haproxy::import::{
-    BaseDirs, ReferencedFile, Import, ImportNote, FileAudience, ImportedFiles, referenced_files, import, rename_files,
+    BaseDirs, FileAudience, Import, ImportNote, ImportedFiles, ReferencedFile, import,
+    referenced_files, rename_files,
 };
 use hafleet_haproxy::text::FileKind;
 use hafleet_model::spec::Diagnostic;
@@ -35,7 +36,10 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     };
     let node = local_node_context(None, &args.certificate_dir, [127, 0, 0, 1].into())?;
     let text = rename_files(&text, &referenced.names);
-    let Import { mut spec, notes: mut kept } = import(&text, &node, &Sandbox::current_exe());
+    let Import {
+        mut spec,
+        notes: mut kept,
+    } = import(&text, &node, &Sandbox::current_exe());
     if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
         spec.insert("files".to_owned(), json!(referenced.files));
     }
@@ -93,9 +97,14 @@ impl ReferencedFiles {
                     referenced.names.insert(file.name, name);
                 }
                 Err(reason) => {
-                    let message = format!("{} was not imported and must exist on each node: {reason}", file.name);
+                    let message = format!(
+                        "{} was not imported and must exist on each node: {reason}",
+                        file.name
+                    );
                     let line = file.line;
-                    referenced.skipped.push((file.name, ImportNote { line, message }));
+                    referenced
+                        .skipped
+                        .push((file.name, ImportNote { line, message }));
                 }
             }
         }
@@ -108,11 +117,15 @@ impl ReferencedFiles {
 /// # Errors
 /// Returns the reason if the file cannot be imported.
 fn read_importable(file: &ReferencedFile) -> Result<String, String> {
-    let certificate_hint = "use `hafleet certificate put` to distribute certificates and keys to all nodes";
+    let certificate_hint =
+        "use `hafleet certificate put` to distribute certificates and keys to all nodes";
     match file.kind {
         FileKind::Certificate | FileKind::CertificateList => Err(certificate_hint.to_owned()),
         kind if kind.is_allowed_in_spec() => file.read(FileAudience::Caller),
-        _ => Err("a spec can contain only maps, lists, Lua scripts, error pages and CA certificates".to_owned()),
+        _ => Err(
+            "a spec can contain only maps, lists, Lua scripts, error pages and CA certificates"
+                .to_owned(),
+        ),
     }
 }
 

@@ -9,8 +9,8 @@ use clap::Args;
 use hafleet_agent::Config;
 use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 use hafleet_identity::{
-    RootCa, ConnectError, Credentials, ExpectedPeer, IdentityFiles, IssueRequest, JoinToken,
-    UserName, Principal, Role,
+    ConnectError, Credentials, ExpectedPeer, IdentityFiles, IssueRequest, JoinToken, Principal,
+    Role, RootCa, UserName,
 };
 use hafleet_kit::file;
 use hafleet_model::{FleetName, NodeId};
@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::pki::args::JoinArgs;
 use super::pki::ca_directory::INIT_CA_DIR as ROOT_CA_DIR;
-use super::pki::{issue_and_record, intermediate_ca, join, crl_files};
+use super::pki::{crl_files, intermediate_ca, issue_and_record, join};
 use crate::client::{connection_failure, default_identity_dir, with_default_port};
 use crate::failure::{Exit, Failure};
 use crate::options::{AGENT_CONFIG_PATH, Target};
@@ -157,15 +157,12 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
 }
 
 /// Obtains a new identity for an existing node, if the fleet no longer accepts its current identity.
-async fn rejoin_fleet(
-    args: &InitArgs,
-    target: &Target,
-    printer: Printer,
-) -> Result<(), Failure> {
+async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
     let already_initialised = |detail: &str| {
-        let message = format!("{AGENT_CONFIG_PATH} exists: this machine is already node {node}{detail}");
+        let message =
+            format!("{AGENT_CONFIG_PATH} exists: this machine is already node {node}{detail}");
         Err(Failure::new(Exit::Refused, message))
     };
     let Some(host) = &args.join else {
@@ -173,7 +170,9 @@ async fn rejoin_fleet(
     };
     let (name, join_address) = parse_join_host(host);
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
-        match hafleet_identity::connect(&current, &with_default_port(&name), ExpectedPeer::AnyNode).await {
+        match hafleet_identity::connect(&current, &with_default_port(&name), ExpectedPeer::AnyNode)
+            .await
+        {
             Ok(_) => return already_initialised(&format!(", and {name} accepts its certificate")),
             Err(ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }) => {}
             Err(error) => return Err(connection_failure(&[error])),
@@ -199,7 +198,8 @@ async fn rejoin_fleet(
         ..IdentityFiles::from_directory(&directory)
     };
     create_private_directory(&directory)?;
-    let credentials = join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?;
+    let credentials =
+        join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?;
     systemd::chown_to_agent(&directory)?;
     let output = InitOutput {
         node: node.to_string(),
@@ -262,7 +262,10 @@ fn create_fleet(
         vec![address],
         Path::new(NODE_IDENTITY_DIR),
     )?;
-    intermediate_ca::stage(&intermediate_ca::create(&root_ca, directory)?, Path::new(NODE_IDENTITY_DIR))?;
+    intermediate_ca::stage(
+        &intermediate_ca::create(&root_ca, directory)?,
+        Path::new(NODE_IDENTITY_DIR),
+    )?;
     let mut next_steps = Vec::new();
     if let Some(admin_dir) = default_identity_dir().filter(|admin_dir| !admin_dir.exists()) {
         let name = UserName::new(identity::current_user_name()).map_err(Failure::invalid)?;
@@ -317,14 +320,20 @@ async fn join_fleet(
     let certified_addresses = credentials.certificate_details().addresses;
     let address = args.address.or(certified_addresses.first().copied());
     let address = address.ok_or_else(|| {
-        Failure::invalid("the certificate contains no address; specify this machine's address with --address IP")
+        Failure::invalid(
+            "the certificate contains no address; specify this machine's address with --address IP",
+        )
     })?;
-    let mut agent_config = render_agent_config(&node, &credentials.identity().fleet, address, &name);
+    let mut agent_config =
+        render_agent_config(&node, &credentials.identity().fleet, address, &name);
     let mut next_steps = Vec::new();
     if args.witness {
         agent_config.insert_str(0, "witness = true\n");
-        next_steps.push("A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \
-             balancer: hafleet node list".to_owned());
+        next_steps.push(
+            "A witness counts toward the quorum and runs no HAProxy. To verify, run on any load \
+             balancer: hafleet node list"
+                .to_owned(),
+        );
     }
     Ok((credentials, agent_config, next_steps))
 }

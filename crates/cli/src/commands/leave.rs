@@ -6,7 +6,7 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tonic::Request;
 
-use super::members_args::{RemoveNodeArgs, LeaveArgs};
+use super::members_args::{LeaveArgs, RemoveNodeArgs};
 use super::node_drain::{self, DrainStage};
 use super::overrides::report_override_write;
 use crate::client::{Client, into_message};
@@ -33,7 +33,8 @@ pub(crate) async fn leave(
     let detail = into_message(client.admin.get_node(request).await)?;
     let node = detail.node.clone().unwrap_or_default();
     let id: NodeId = node.id.parse().map_err(Failure::invalid)?;
-    args.consent.confirm(describe_impact(&id, &detail, args), printer)?;
+    args.consent
+        .confirm(describe_impact(&id, &detail, args), printer)?;
     if !args.now && !node.witness {
         drain(&mut client, &id, args).await?;
     }
@@ -48,7 +49,12 @@ pub(crate) async fn leave(
     let response = into_message(client.admin.leave_fleet(request).await);
     drop(progress);
     let write = to_write_args(&args.write);
-    report_override_write(&response?, &format!("{id} has left the fleet"), &write, printer)
+    report_override_write(
+        &response?,
+        &format!("{id} has left the fleet"),
+        &write,
+        printer,
+    )
 }
 
 /// Describes what stops when the node leaves, for the confirmation prompt.

@@ -10,20 +10,18 @@ pub(crate) mod certificate;
 mod certificate_issuers;
 mod certificate_orders;
 pub(crate) mod check;
+pub(crate) mod client_impact;
 pub(crate) mod conflicts;
 pub(crate) mod dashboard;
 pub(crate) mod dns;
 pub(crate) mod dns_args;
 pub(crate) mod edit;
 pub(crate) mod elb;
-pub(crate) mod trace;
 pub(crate) mod file;
-mod write_watcher;
 pub(crate) mod health;
 pub(crate) mod import;
 pub(crate) mod init;
 pub(crate) mod leave;
-pub(crate) mod client_impact;
 pub(crate) mod manual;
 pub(crate) mod members_args;
 pub(crate) mod node;
@@ -45,8 +43,10 @@ pub(crate) mod spec;
 pub(crate) mod status;
 pub(crate) mod support;
 pub(crate) mod top;
+pub(crate) mod trace;
 pub(crate) mod update;
 mod verdict;
+mod write_watcher;
 
 use std::io::Read as _;
 use std::path::Path;
@@ -73,7 +73,9 @@ fn read_text_limited(file: &Path, max_bytes: usize) -> Result<String, Failure> {
 /// Reads up to `max_bytes + 1` bytes from `file`, or from standard input for `-`. The extra byte lets callers detect
 /// oversized input.
 pub(crate) fn read_bytes(file: &Path, max_bytes: usize) -> Result<Vec<u8>, Failure> {
-    let limit = u64::try_from(max_bytes).unwrap_or(u64::MAX).saturating_add(1);
+    let limit = u64::try_from(max_bytes)
+        .unwrap_or(u64::MAX)
+        .saturating_add(1);
     let mut bytes = Vec::new();
     let result = if file == Path::new("-") {
         std::io::stdin().lock().take(limit).read_to_end(&mut bytes)

@@ -6,7 +6,7 @@ use hafleet_api::v1;
 use hafleet_model::{NodeId, Revision};
 
 use super::spec::format_timestamp;
-use super::status::{node_table, describe_local_config};
+use super::status::{describe_local_config, node_table};
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
@@ -127,7 +127,10 @@ pub(crate) async fn reload(
         let response = into_message(client.admin.reload_node(request).await)?;
         let error = response.reload.clone().unwrap_or_default().error;
         if !error.is_empty() {
-            let message = format!("{}: reload failed, and the old process is still running: {error}", response.node_id);
+            let message = format!(
+                "{}: reload failed, and the old process is still running: {error}",
+                response.node_id
+            );
             return Err(Failure::new(Exit::Failed, message));
         }
         reloaded.push(response);
@@ -154,7 +157,10 @@ fn format_node(detail: &v1::NodeDetail) -> String {
         .map_or_else(|| "unknown".to_owned(), |count| count.to_string());
     let lines = [
         format!("zone         {zone}"),
-        format!("agent        {} (generation {})", node.version, node.generation),
+        format!(
+            "agent        {} (generation {})",
+            node.version, node.generation
+        ),
         format!("haproxy      {}", haproxy.version),
         format!("traffic IP   {}", node.data_address),
         format!("connections  {connections}"),
@@ -165,7 +171,9 @@ fn format_node(detail: &v1::NodeDetail) -> String {
         lines.map(|line| print::wrap(&line, 13)).join("\n"),
     ];
     if node.witness {
-        sections.push("witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned());
+        sections.push(
+            "witness: runs no HAProxy, counts toward the quorum, and can become leader".to_owned(),
+        );
     }
     if !node.instance.is_empty() {
         sections.push(format!("instance     {}", node.instance));
@@ -187,7 +195,9 @@ fn format_node(detail: &v1::NodeDetail) -> String {
     }
     if !detail.reloads.is_empty() {
         let rows = detail.reloads.iter().map(reload_row).collect();
-        let header = ["id", "time", "spec", "duration", "outcome", "reason", "handover"];
+        let header = [
+            "id", "time", "spec", "duration", "outcome", "reason", "handover",
+        ];
         sections.push(print::table(&header, rows));
     }
     sections.join("\n\n")
@@ -210,7 +220,8 @@ fn old_process_row(process: &v1::OldProcess) -> Vec<(String, Tone)> {
 
 fn reload_row(reload: &v1::Reload) -> Vec<(String, Tone)> {
     let duration = reload.took.unwrap_or_default();
-    let duration_ms = duration.seconds.saturating_mul(1_000) + i64::from(duration.nanos / 1_000_000);
+    let duration_ms =
+        duration.seconds.saturating_mul(1_000) + i64::from(duration.nanos / 1_000_000);
     let outcome = match reload.error.as_str() {
         "" => (format!("PID {}", reload.pid), Tone::Good),
         error => (format!("failed: {error}"), Tone::Bad),

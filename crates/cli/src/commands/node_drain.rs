@@ -30,7 +30,11 @@ pub(crate) struct NodeDrainOptions {
 }
 
 /// Drains a node, and optionally waits until it is safe to stop.
-pub(crate) async fn drain(options: &NodeDrainOptions, target: &Target, printer: Printer) -> Result<(), Failure> {
+pub(crate) async fn drain(
+    options: &NodeDrainOptions,
+    target: &Target,
+    printer: Printer,
+) -> Result<(), Failure> {
     let NodeDrainOptions { node, write, .. } = options;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::DrainNodeRequest {
@@ -137,5 +141,10 @@ pub(crate) async fn undrain(
         force_without_majority: write.force_without_majority,
     });
     let response = into_message(client.admin.undrain_node(request).await)?;
-    report_override_write(&response, &format!("{node} is back in service"), write, printer)
+    report_override_write(
+        &response,
+        &format!("{node} is back in service"),
+        write,
+        printer,
+    )
 }

@@ -56,14 +56,21 @@ fn format_overrides(list: &v1::ListOverridesResponse, now: Timestamp) -> String 
     });
     let servers = list.servers.iter().map(|server| {
         let path = format!("{}/{}", server.backend, server.server);
-        row(&path, describe_override(server), server.provenance.as_ref(), now)
+        row(
+            &path,
+            describe_override(server),
+            server.provenance.as_ref(),
+            now,
+        )
     });
     let rows: Vec<_> = nodes.chain(servers).collect();
     let mut sections = Vec::new();
     if rows.is_empty() {
         sections.push("no overrides".to_owned());
     } else {
-        let header = ["target", "override", "author", "since", "expires", "comment"];
+        let header = [
+            "target", "override", "author", "since", "expires", "comment",
+        ];
         sections.push(print::table(&header, rows));
     }
     let nodes = list.nodes.iter().map(|node| {
@@ -74,7 +81,9 @@ fn format_overrides(list: &v1::ListOverridesResponse, now: Timestamp) -> String 
         let path = format!("{}/{}", server.backend, server.server);
         (path, server.without_effect.as_str())
     });
-    let ineffective = nodes.chain(servers).filter(|(_, reason)| !reason.is_empty());
+    let ineffective = nodes
+        .chain(servers)
+        .filter(|(_, reason)| !reason.is_empty());
     let ineffective: Vec<_> = ineffective
         .map(|(target, reason)| format!("{target}: without effect: {reason}"))
         .collect();
@@ -125,7 +134,10 @@ fn row(
 }
 
 /// Formats an expiry time together with the time remaining.
-pub(super) fn format_expiry_countdown(until: Option<&pbjson_types::Timestamp>, now: Timestamp) -> String {
+pub(super) fn format_expiry_countdown(
+    until: Option<&pbjson_types::Timestamp>,
+    now: Timestamp,
+) -> String {
     let Some(until) = until else {
         return "never".to_owned();
     };
@@ -193,7 +205,9 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
-        assert!(format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides"));
+        assert!(
+            format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides")
+        );
         assert_eq!(
             format_node_drain("lb1", &provenance(None)),
             "lb1: drained by ada (admin): disks"

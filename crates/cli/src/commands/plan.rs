@@ -31,7 +31,9 @@ pub(crate) async fn run(
         files,
     });
     let plan = client.admin.plan_spec(request).await;
-    let plan = plan.map_err(|status| file.rpc_failure(&status))?.into_inner();
+    let plan = plan
+        .map_err(|status| file.rpc_failure(&status))?
+        .into_inner();
     printer.print(&plan, format_plan)?;
     print_warnings(&plan.warnings, &file);
     match plan
@@ -44,15 +46,22 @@ pub(crate) async fn run(
         0 => Ok(ExitCode::SUCCESS),
         failed => Err(Failure::new(
             Exit::Failed,
-            format!("{failed} of {} nodes would reject the spec", plan.nodes.len()),
+            format!(
+                "{failed} of {} nodes would reject the spec",
+                plan.nodes.len()
+            ),
         )),
     }
 }
 
 fn format_plan(plan: &v1::PlanSpecResponse) -> String {
-    let orders = plan.orders.iter().map(|order| format!("would order certificate {order}"));
+    let orders = plan
+        .orders
+        .iter()
+        .map(|order| format!("would order certificate {order}"));
     let rows = group_nodes(&plan.nodes, outcome_cells).into_iter();
-    let rows = rows.map(|(cells, nodes)| [vec![plain(print::truncated_list(&nodes))], cells].concat());
+    let rows =
+        rows.map(|(cells, nodes)| [vec![plain(print::truncated_list(&nodes))], cells].concat());
     let waves = match plan.waves.as_slice() {
         [] => String::new(),
         waves => format!("would roll out in waves: {}", waves.join(", then ")),
@@ -60,7 +69,13 @@ fn format_plan(plan: &v1::PlanSpecResponse) -> String {
     let steps = group_nodes(&plan.nodes, |node| node.steps.clone()).into_iter();
     let steps = steps
         .filter(|(steps, _)| !steps.is_empty())
-        .map(|(steps, nodes)| format!("{}:\n  {}", print::truncated_list(&nodes), steps.join("\n  ")));
+        .map(|(steps, nodes)| {
+            format!(
+                "{}:\n  {}",
+                print::truncated_list(&nodes),
+                steps.join("\n  ")
+            )
+        });
     let mut sections = vec![
         summary(plan),
         plan.diff.trim_end().to_owned(),

@@ -42,13 +42,18 @@ pub(crate) struct Entry {
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all = entries(PAGE);
     if args.ids.is_empty() {
-        let problems: Vec<_> = all.into_iter().filter(|entry| entry.id == entry.title).collect();
+        let problems: Vec<_> = all
+            .into_iter()
+            .filter(|entry| entry.id == entry.title)
+            .collect();
         return printer.print(&problems, |problems| {
             let rows = problems.iter().map(|entry| {
-                let summary = parse_blocks(&entry.text).into_iter().find_map(|block| match block {
-                    Block::Paragraph(paragraph) => Some(first_sentence(&paragraph)),
-                    _ => None,
-                });
+                let summary = parse_blocks(&entry.text)
+                    .into_iter()
+                    .find_map(|block| match block {
+                        Block::Paragraph(paragraph) => Some(first_sentence(&paragraph)),
+                        _ => None,
+                    });
                 vec![plain(&entry.id), plain(summary.unwrap_or_default())]
             });
             print::table(&["id", "problem"], rows.collect())
@@ -75,7 +80,9 @@ fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
         .iter()
         .flat_map(names)
         .map(|name| (strsim::jaro_winkler(name, &requested), name.as_str()))
-        .filter(|(similarity, name)| *similarity > SUGGESTION_THRESHOLD || name.contains(&requested))
+        .filter(|(similarity, name)| {
+            *similarity > SUGGESTION_THRESHOLD || name.contains(&requested)
+        })
         .collect();
     suggestions.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     suggestions.truncate(3);
@@ -95,8 +102,7 @@ fn anchor(heading: &str) -> String {
     let allowed = lowercase
         .chars()
         .filter(|c| c.is_alphanumeric() || matches!(c, ' ' | '-' | '_'));
-    allowed.map(|c| if c == ' ' { '-' } else { c })
-        .collect()
+    allowed.map(|c| if c == ' ' { '-' } else { c }).collect()
 }
 
 /// Splits a page into entries. Each extends to the next heading of the same or a higher level.
@@ -125,9 +131,14 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
                 pending_aliases.clear();
             }
             (Event::InlineHtml(tag), entry) => {
-                let name = tag.split('"').nth(1).filter(|_| tag.starts_with(ANCHOR_PREFIX));
+                let name = tag
+                    .split('"')
+                    .nth(1)
+                    .filter(|_| tag.starts_with(ANCHOR_PREFIX));
                 let aliases = entry.filter(|_| !has_text).map(|entry| &mut entry.also);
-                aliases.unwrap_or(&mut pending_aliases).extend(name.map(str::to_owned));
+                aliases
+                    .unwrap_or(&mut pending_aliases)
+                    .extend(name.map(str::to_owned));
             }
             _ => {}
         }
@@ -195,20 +206,22 @@ fn first_sentence(paragraph: &str) -> String {
 }
 
 fn format_entry(entry: &Entry) -> String {
-    let blocks = parse_blocks(&entry.text).into_iter().map(|block| match block {
-        Block::Paragraph(paragraph) => print::wrap(&paragraph, 0),
-        Block::Code(code) => {
-            let lines = code.lines().map(|line| format!("    {line}"));
-            lines.collect::<Vec<_>>().join("\n")
-        }
-        Block::Table(rows) => {
-            let mut rows = rows.into_iter();
-            let header = rows.next().unwrap_or_default();
-            let header: Vec<_> = header.iter().map(String::as_str).collect();
-            let rows = rows.map(|row| row.into_iter().map(plain).collect());
-            print::table(&header, rows.collect())
-        }
-    });
+    let blocks = parse_blocks(&entry.text)
+        .into_iter()
+        .map(|block| match block {
+            Block::Paragraph(paragraph) => print::wrap(&paragraph, 0),
+            Block::Code(code) => {
+                let lines = code.lines().map(|line| format!("    {line}"));
+                lines.collect::<Vec<_>>().join("\n")
+            }
+            Block::Table(rows) => {
+                let mut rows = rows.into_iter();
+                let header = rows.next().unwrap_or_default();
+                let header: Vec<_> = header.iter().map(String::as_str).collect();
+                let rows = rows.map(|row| row.into_iter().map(plain).collect());
+                print::table(&header, rows.collect())
+            }
+        });
     let blocks = blocks.collect::<Vec<_>>().join("\n\n");
     format!("{}\n\n{blocks}", entry.title)
 }
@@ -281,8 +294,16 @@ The end.
             render("drained"),
             "drained\n\n    # no heading\n    hafleet node undrain NODE\n\nIt is drained."
         );
-        assert!(render("messages").contains("`a | b`"), "{}", render("messages"));
-        assert!(render("messages").contains("wait"), "{}", render("messages"));
+        assert!(
+            render("messages").contains("`a | b`"),
+            "{}",
+            render("messages")
+        );
+        assert!(
+            render("messages").contains("wait"),
+            "{}",
+            render("messages")
+        );
     }
 
     #[test]

@@ -14,13 +14,13 @@ use pbjson_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::write_watcher::WriteWatcher;
 use super::spec::format_timestamp;
+use super::write_watcher::WriteWatcher;
 use super::{apply, overrides, verdict};
 use crate::args::ApplyArgs;
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{Target, DEFAULT_WRITE_WAIT, WriteArgs, canary_expiry, duration};
+use crate::options::{DEFAULT_WRITE_WAIT, Target, WriteArgs, canary_expiry, duration};
 use crate::print::{self, Printer, Tone, plain};
 use crate::progress::Progress;
 use crate::prompt::ConfirmArgs;
@@ -165,7 +165,8 @@ pub(crate) async fn run(
                 force_without_majority: write.force_without_majority,
             });
             let response = into_message(client.admin.abort_rollout(request).await)?;
-            let summary = "the rollout is aborted, and all load balancers return to the previous spec";
+            let summary =
+                "the rollout is aborted, and all load balancers return to the previous spec";
             overrides::report_override_write(&response, summary, &write, printer)
         }
     }
@@ -211,7 +212,9 @@ async fn fetch_rollout(client: &mut Client) -> Result<v1::GetRolloutResponse, Fa
 }
 
 /// Like [`fetch_rollout`], but also succeeds in a fleet whose agents predate rollouts.
-async fn fetch_rollout_if_supported(client: &mut Client) -> Result<v1::GetRolloutResponse, Failure> {
+async fn fetch_rollout_if_supported(
+    client: &mut Client,
+) -> Result<v1::GetRolloutResponse, Failure> {
     let request = client.request(brief_request());
     or_no_rollout(client.admin.get_rollout(request).await)
 }
@@ -304,7 +307,10 @@ async fn follow(
             let Some(rollout) =
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
-                let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
+                let since = started
+                    .provenance
+                    .as_ref()
+                    .and_then(|provenance| provenance.since);
                 let message =
                     "the canary has ended; `hafleet spec history` shows whether it was promoted";
                 let failure = rollback_error(&response, &started.digest, since);
@@ -344,7 +350,9 @@ async fn follow(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let Some(line) = line else {
-        let message = format!("the canary spec is not running on {names} yet; follow it with `hafleet rollout`");
+        let message = format!(
+            "the canary spec is not running on {names} yet; follow it with `hafleet rollout`"
+        );
         return Err(Failure::new(Exit::Unreachable, message));
     };
     progress.finish(&line);

@@ -87,12 +87,17 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     let mut loaded = file.load()?;
     file.inline_files(&mut loaded)?;
     let local = LocalHaproxy::find(file, &loaded, args.node.clone()).await?;
-    let routes = local.checker().trace_routes(local.subject(&loaded), &[test]).await;
+    let routes = local
+        .checker()
+        .trace_routes(local.subject(&loaded), &[test])
+        .await;
     let routes = routes.map_err(|error| validation_failure(file, &loaded, error))?;
     let route = routes.into_iter().next();
     let route = route.ok_or_else(|| Failure::invalid("HAProxy did not respond"))?;
     let route = route.map_err(Failure::invalid)?;
-    Ok(route_message(route.with_line_numbers(|diagnostic| loaded.locate(diagnostic))))
+    Ok(route_message(
+        route.with_line_numbers(|diagnostic| loaded.locate(diagnostic)),
+    ))
 }
 
 async fn trace_via_agent(

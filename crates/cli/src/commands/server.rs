@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::overrides::report_override_write;
 use super::server_args::{ServerCommand, ServerEditArgs, ServerStateArgs, WaitArgs};
-use super::{edit, client_impact, server_list};
+use super::{client_impact, edit, server_list};
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::{BasicWriteArgs, Target};
@@ -179,13 +179,17 @@ async fn wait_for_nodes(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let message =
-        format!("the override is stored, but after {timeout:?} it is still unconfirmed on {pending_names}");
+    let message = format!(
+        "the override is stored, but after {timeout:?} it is still unconfirmed on {pending_names}"
+    );
     Err(Failure::new(Exit::Unreachable, message))
 }
 
 /// Returns the number of live load balancers, and those that have not confirmed the overrides of `revision`.
-async fn poll_nodes(client: &mut Client, revision: Revision) -> Result<(usize, Vec<String>), Failure> {
+async fn poll_nodes(
+    client: &mut Client,
+    revision: Revision,
+) -> Result<(usize, Vec<String>), Failure> {
     let request = client.request(v1::GetStatusRequest {});
     let status = into_message(client.admin.get_status(request).await)?;
     let (mut total, mut pending) = (0, Vec::new());

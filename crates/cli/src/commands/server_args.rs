@@ -7,7 +7,7 @@ use hafleet_model::overrides::ServerPath;
 
 use super::roll::args::RollArgs;
 use crate::args::ServersArgs;
-use crate::options::{EditArgs, Expiry, BasicWriteArgs, duration, expiry};
+use crate::options::{BasicWriteArgs, EditArgs, Expiry, duration, expiry};
 use crate::prompt::ConfirmArgs;
 
 /// The commands of `server`.

@@ -43,7 +43,10 @@ pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
     let expression = Overview::query().map_err(Failure::invalid)?;
     let evaluation = querier.evaluate(&expression).await?;
     for missing in &evaluation.missing {
-        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
+        print::note(&format!(
+            "no data from {}: {}",
+            missing.node_id, missing.reason
+        ));
     }
     Overview::from_evaluation(evaluation).map_err(Failure::invalid)
 }
@@ -62,7 +65,10 @@ pub(crate) async fn run(
     });
     let mut reports: Vec<_> = reports.collect();
     if let Some(backend) = &args.backend {
-        let known: Vec<_> = reports.iter().map(|report| report.backend.clone()).collect();
+        let known: Vec<_> = reports
+            .iter()
+            .map(|report| report.backend.clone())
+            .collect();
         reports.retain(|report| report.backend == *backend);
         if reports.is_empty() {
             return Err(unknown_backend_error(backend, known));

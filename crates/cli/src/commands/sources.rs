@@ -48,15 +48,16 @@ async fn pending_removal(
 ) -> Result<Option<(Vec<String>, String)>, Failure> {
     let request = client.request(v1::ListSourcesRequest {});
     let list = into_message(client.admin.list_sources(request).await)?;
-    let status = list.backends.into_iter().find(|entry| entry.backend == backend);
+    let status = list
+        .backends
+        .into_iter()
+        .find(|entry| entry.backend == backend);
     let status = status.unwrap_or_default();
-    let (pending, total) = (
-        status.held.unwrap_or_default().going,
-        status.servers,
-    );
+    let (pending, total) = (status.held.unwrap_or_default().going, status.servers);
     Ok((!pending.is_empty()).then(|| {
         let (names, count) = (print::truncated_list(&pending), pending.len());
-        let impact = format!("clients will lose {count} of the {total} servers of {backend}: {names}");
+        let impact =
+            format!("clients will lose {count} of the {total} servers of {backend}: {names}");
         (pending, impact)
     }))
 }
@@ -77,7 +78,13 @@ fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
     }
     let sources = list.sources.iter().map(|source| row(source, now));
     let mut sections = vec![print::table(
-        &["source", "backends", "found", "last response", "last change"],
+        &[
+            "source",
+            "backends",
+            "found",
+            "last response",
+            "last change",
+        ],
         sources.collect(),
     )];
     let backends = list.backends.iter().map(|backend| {
@@ -91,7 +98,10 @@ fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
         &["backend", "servers", "state"],
         backends.collect(),
     ));
-    let problems = list.sources.iter().flat_map(|source| source_problems(source, now));
+    let problems = list
+        .sources
+        .iter()
+        .flat_map(|source| source_problems(source, now));
     let removals = list.backends.iter().filter_map(format_pending_removal);
     let notes: Vec<_> = problems.chain(removals).collect();
     if !notes.is_empty() {
@@ -133,7 +143,10 @@ fn backend_state(backend: &v1::BackendStatus) -> (String, Tone) {
     match (&backend.held, backend.waiting.as_str()) {
         (Some(removal), _) => {
             let (seen, needed) = (removal.seen, removal.needed);
-            let label = format!("removal of {} pending ({seen} of {needed} polls)", removal.going.len());
+            let label = format!(
+                "removal of {} pending ({seen} of {needed} polls)",
+                removal.going.len()
+            );
             (label, Tone::Warning)
         }
         (None, "") => ("in sync".to_owned(), Tone::Good),
@@ -148,7 +161,10 @@ fn source_problems(source: &v1::SourceStatus, now: Timestamp) -> Vec<String> {
         let since = source.failing_since.as_ref();
         let since = since.map(|since| format!(" since {}", format_age(since, now)));
         let since = since.unwrap_or_default();
-        lines.push(format!("{}: failing{since}: {}", source.query, source.error));
+        lines.push(format!(
+            "{}: failing{since}: {}",
+            source.query, source.error
+        ));
     }
     let skipped = source.left_out.iter();
     lines.extend(skipped.map(|item| {

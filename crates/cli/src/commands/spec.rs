@@ -50,7 +50,10 @@ pub(crate) async fn run(
             let diff = into_message(client.admin.diff_spec(request).await)?;
             match diff.diff.as_str() {
                 "" => printer.print(&diff, |diff| {
-                    format!("revisions {} and {} are identical", diff.from_revision, diff.to_revision)
+                    format!(
+                        "revisions {} and {} are identical",
+                        diff.from_revision, diff.to_revision
+                    )
                 }),
                 text => printer.print_file(&diff, text),
             }
@@ -68,7 +71,9 @@ pub(crate) async fn run(
             let selected = EXAMPLES.into_iter();
             let selected =
                 selected.filter(|example| name.as_ref().is_none_or(|name| name == example.name));
-            printer.print(&selected.collect::<Vec<_>>(), |selected| format_examples(selected))
+            printer.print(&selected.collect::<Vec<_>>(), |selected| {
+                format_examples(selected)
+            })
         }
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback { .. }

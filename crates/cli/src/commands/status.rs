@@ -8,7 +8,7 @@ use tokio_stream::StreamExt as _;
 
 use super::health;
 use super::overrides::format_node_drain;
-use super::spec::{is_from_another_fleet, format_timestamp};
+use super::spec::{format_timestamp, is_from_another_fleet};
 use crate::args::StatusArgs;
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
@@ -22,7 +22,8 @@ pub(crate) async fn status(
     printer: Printer,
 ) -> Result<(), Failure> {
     let connection = Client::connect(target).await;
-    let mut client = connection.map_err(|failure| add_local_diagnosis(failure, Path::new(AGENT_CONFIG_PATH)))?;
+    let mut client =
+        connection.map_err(|failure| add_local_diagnosis(failure, Path::new(AGENT_CONFIG_PATH)))?;
     if !args.watch {
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
@@ -89,7 +90,14 @@ pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     };
     let spec = status.spec.as_ref().map_or_else(
         || "none; create one with `hafleet apply FILE`".to_owned(),
-        |spec| format!("{} by {}{}", spec.revision, spec.author, comment_suffix(spec)),
+        |spec| {
+            format!(
+                "{} by {}{}",
+                spec.revision,
+                spec.author,
+                comment_suffix(spec)
+            )
+        },
     );
     let members = status.nodes.iter().filter(|node| !node.removed);
     let live = members
@@ -187,7 +195,8 @@ const MAX_LISTED_REMOVED_NODES: usize = 5;
 
 /// Formats the nodes that left or were removed and have not rejoined, most recent first.
 fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
-    let has_rejoined = |removed: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == removed.node_id);
+    let has_rejoined =
+        |removed: &&v1::RemovedNode| status.nodes.iter().any(|node| node.id == removed.node_id);
     let mut removed: Vec<_> = status
         .removed
         .iter()
@@ -200,16 +209,23 @@ fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
             .map_or(0, |since| since.seconds)
     };
     removed.sort_by_key(|removed| std::cmp::Reverse(since(removed)));
-    let entries = removed.iter().take(MAX_LISTED_REMOVED_NODES).map(|removed| {
-        let provenance = removed.provenance.clone().unwrap_or_default();
-        let at = format_timestamp(provenance.since.as_ref());
-        format!(
-            "{} ({} {at}, by {})",
-            removed.node_id, removed.reason, provenance.author
-        )
-    });
+    let entries = removed
+        .iter()
+        .take(MAX_LISTED_REMOVED_NODES)
+        .map(|removed| {
+            let provenance = removed.provenance.clone().unwrap_or_default();
+            let at = format_timestamp(provenance.since.as_ref());
+            format!(
+                "{} ({} {at}, by {})",
+                removed.node_id, removed.reason, provenance.author
+            )
+        });
     let mut entries: Vec<_> = entries.collect();
-    if let Some(more) = removed.len().checked_sub(MAX_LISTED_REMOVED_NODES).filter(|more| *more > 0) {
+    if let Some(more) = removed
+        .len()
+        .checked_sub(MAX_LISTED_REMOVED_NODES)
+        .filter(|more| *more > 0)
+    {
         entries.push(format!("{more} more"));
     }
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))

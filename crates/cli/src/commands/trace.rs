@@ -33,17 +33,25 @@ pub(crate) async fn show(
 fn format_trace(trace: &v1::GetTraceResponse) -> String {
     let steps = || trace.parts.iter().flat_map(|part| &part.steps);
     let start = steps().map(step_start).min().unwrap_or_default();
-    let end = steps().map(|step| step_start(step) + step_duration(step)).max();
+    let end = steps()
+        .map(|step| step_start(step) + step_duration(step))
+        .max();
     let total = end.unwrap_or_default().saturating_sub(start);
-    let available_width = print::terminal_width().map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
-    let width = available_width.unwrap_or(MAX_BAR_WIDTH).clamp(8, MAX_BAR_WIDTH);
+    let available_width = print::terminal_width()
+        .map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
+    let width = available_width
+        .unwrap_or(MAX_BAR_WIDTH)
+        .clamp(8, MAX_BAR_WIDTH);
     let mut rows = Vec::new();
     for part in &trace.parts {
         let phase = match part.work() {
             Work::Write => "write",
             Work::Apply | Work::Unspecified => "apply",
         };
-        let steps = part.steps.iter().filter(|step| step_duration(step) > NEGLIGIBLE_DURATION);
+        let steps = part
+            .steps
+            .iter()
+            .filter(|step| step_duration(step) > NEGLIGIBLE_DURATION);
         for (index, step) in steps.enumerate() {
             let is_first = index == 0;
             let offset = step_start(step).saturating_sub(start);

@@ -34,7 +34,10 @@ pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
     };
     match analysis.reason.as_str() {
         "" => format!("traffic analysis {verdict}"),
-        reason => format!("traffic analysis {verdict}: {}", print::sanitize_line(reason)),
+        reason => format!(
+            "traffic analysis {verdict}: {}",
+            print::sanitize_line(reason)
+        ),
     }
 }
 
@@ -106,7 +109,11 @@ enum LegacyAnalysis {
 }
 
 /// Checks for unanswered requests that started with `revision`, which is all that agents of release 0.3.0 report.
-async fn legacy_analysis(client: &mut Client, revision: Revision, accept: &[String]) -> LegacyAnalysis {
+async fn legacy_analysis(
+    client: &mut Client,
+    revision: Revision,
+    accept: &[String],
+) -> LegacyAnalysis {
     let request = client.request(v1::GetStatusRequest {});
     let Ok(status) = into_message(client.admin.get_status(request).await) else {
         return LegacyAnalysis::Pending;

@@ -72,7 +72,8 @@ impl WriteWatcher {
         }
         if !response.unchanged {
             let changes = fetch_backend_changes(client, &info).await?;
-            self.watch_health_checks(client, &changes, revision, deadline).await?;
+            self.watch_health_checks(client, &changes, revision, deadline)
+                .await?;
         }
         let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
             Some(analysis) => analysis,
@@ -97,9 +98,13 @@ impl WriteWatcher {
         if remaining.is_zero() {
             return Ok(());
         }
-        let label = format!("watching the health checks for {} s", remaining.as_secs().max(1));
+        let label = format!(
+            "watching the health checks for {} s",
+            remaining.as_secs().max(1)
+        );
         let progress = Progress::start(label);
-        let request = client.request_with_timeout(v1::WatchStatusRequest {}, remaining + REPORT_DELAY);
+        let request =
+            client.request_with_timeout(v1::WatchStatusRequest {}, remaining + REPORT_DELAY);
         let mut updates = into_message(client.admin.watch_status(request).await)?;
         let (mut watch_end, mut outage) = (watch_end, None);
         while let Ok(Some(Ok(status))) = timeout_at(watch_end, updates.next()).await {
@@ -147,7 +152,10 @@ struct BackendChanges {
     added: BTreeSet<String>,
 }
 
-async fn fetch_backend_changes(client: &mut Client, info: &v1::RevisionInfo) -> Result<BackendChanges, Failure> {
+async fn fetch_backend_changes(
+    client: &mut Client,
+    info: &v1::RevisionInfo,
+) -> Result<BackendChanges, Failure> {
     let after = fetch_spec_text(client, &info.revision).await?;
     let before = match info.parent.as_str() {
         "" => None,
@@ -166,7 +174,10 @@ async fn fetch_backend_changes(client: &mut Client, info: &v1::RevisionInfo) -> 
 }
 
 /// Fetches the spec text of `revision`, or of the latest revision if it is empty.
-pub(crate) async fn fetch_spec_text(client: &mut Client, revision: &str) -> Result<String, Failure> {
+pub(crate) async fn fetch_spec_text(
+    client: &mut Client,
+    revision: &str,
+) -> Result<String, Failure> {
     let request = client.request(v1::GetSpecRequest {
         revision: revision.to_owned(),
     });
@@ -260,7 +271,9 @@ impl ApplyProgress {
             if has_reached(&apply.running_revision) {
                 nodes.applied += 1;
             } else if is_failed && has_reached(&apply.revision) {
-                nodes.rejections.push(format!("{}: {}", node.id, apply.error));
+                nodes
+                    .rejections
+                    .push(format!("{}: {}", node.id, apply.error));
             } else {
                 nodes.pending.push(node.id.clone());
             }
@@ -270,7 +283,10 @@ impl ApplyProgress {
 }
 
 /// Waits until every live node runs the latest revision.
-pub(super) async fn wait_for_latest_revision(client: &mut Client, timeout: Duration) -> Result<(), Failure> {
+pub(super) async fn wait_for_latest_revision(
+    client: &mut Client,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let request = client.request(v1::GetSpecRequest::default());
     let latest = into_message(client.admin.get_spec(request).await)?;
     let revision = latest.revision.unwrap_or_default().revision;
@@ -278,7 +294,11 @@ pub(super) async fn wait_for_latest_revision(client: &mut Client, timeout: Durat
     wait_for_revision(client, revision, timeout.max(REPORT_DELAY)).await
 }
 
-async fn wait_for_revision(client: &mut Client, revision: Revision, timeout: Duration) -> Result<(), Failure> {
+async fn wait_for_revision(
+    client: &mut Client,
+    revision: Revision,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let mut progress = Progress::start(format!("waiting for every live node to apply {revision}"));
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, timeout);
     let mut updates = into_message(client.admin.watch_status(request).await)?;
@@ -306,7 +326,11 @@ async fn wait_for_revision(client: &mut Client, revision: Revision, timeout: Dur
     }
 }
 
-fn report_applied(progress: Progress, nodes: &ApplyProgress, revision: Revision) -> Result<(), Failure> {
+fn report_applied(
+    progress: Progress,
+    nodes: &ApplyProgress,
+    revision: Revision,
+) -> Result<(), Failure> {
     if nodes.rejections.is_empty() {
         progress.finish(&format!("{revision} is applied on {} nodes", nodes.applied));
         if !nodes.local_config.is_empty() {
@@ -356,7 +380,10 @@ mod tests {
             )
         };
         let before = spec_with_backends(&format!("[{}]", backend(80, "/")));
-        assert_eq!(diff_backends(Some(&before), &before), BackendChanges::default());
+        assert_eq!(
+            diff_backends(Some(&before), &before),
+            BackendChanges::default()
+        );
         let changes_to = |after: &str| diff_backends(Some(&before), &spec_with_backends(after));
         let moved = changes_to(&format!("[{}]", backend(81, "/")));
         assert_eq!((moved.watch_time.as_secs(), moved.added.len()), (5, 0));

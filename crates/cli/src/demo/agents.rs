@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 use tokio::time::Instant;
 
 use super::layout::{DemoNode, Layout};
-use super::{with_path, prerequisite_error};
+use super::{prerequisite_error, with_path};
 use crate::failure::{Exit, Failure};
 use crate::print;
 
@@ -59,7 +59,8 @@ struct Agent {
 impl AgentProcesses {
     /// Starts one agent for each node.
     pub(super) async fn start(layout: &Layout) -> Result<Self, Failure> {
-        let binary = std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
+        let binary =
+            std::env::current_exe().context("cannot determine the path of the hafleet binary")?;
         let agents = layout
             .nodes()
             .iter()

@@ -34,7 +34,9 @@ impl DirectoryLock {
         with_path(directory, file::create_dir_all(directory))?;
         let directory = with_path(directory, fs::canonicalize(directory))?;
         let path = directory.join(MARKER_FILE);
-        let is_empty = with_path(&directory, fs::read_dir(&directory))?.next().is_none();
+        let is_empty = with_path(&directory, fs::read_dir(&directory))?
+            .next()
+            .is_none();
         if !is_empty && !path.is_file() {
             let message = format!(
                 "{} contains files that do not belong to a demo; pass a new or empty directory to --dir",

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use hafleet_api::v1;
-use hafleet_identity::{RootCa, IssueRequest, UserName, Principal, Role};
+use hafleet_identity::{IssueRequest, Principal, Role, RootCa, UserName};
 use hafleet_kit::file;
 use hafleet_model::{FleetName, NodeId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
 use super::directory_lock::DirectoryLock;
-use super::{with_path, prerequisite_error};
+use super::{prerequisite_error, with_path};
 use crate::client::DEFAULT_PORT;
 use crate::commands::pki::{intermediate_ca, ledger};
 use crate::failure::Failure;
@@ -143,7 +143,9 @@ impl Layout {
     /// Removes the directory if it is temporary.
     pub(super) fn remove(self) -> anyhow::Result<()> {
         match self.temporary {
-            Some(temporary) => temporary.close().context("cannot remove the demo directory"),
+            Some(temporary) => temporary
+                .close()
+                .context("cannot remove the demo directory"),
             None => Ok(()),
         }
     }
@@ -201,12 +203,7 @@ fn node(root: &Path, index: usize, address: IpAddr) -> anyhow::Result<DemoNode> 
     })
 }
 
-fn issue(
-    root_ca: &RootCa,
-    pki: &Path,
-    request: &IssueRequest,
-    dir: &Path,
-) -> anyhow::Result<()> {
+fn issue(root_ca: &RootCa, pki: &Path, request: &IssueRequest, dir: &Path) -> anyhow::Result<()> {
     with_path(dir, file::create_dir_all(dir))?;
     let issued = root_ca.issue(request)?;
     ledger::record_certificate(pki, &issued)?;

@@ -3,10 +3,10 @@
 //! Each node is an agent process with its own HAProxy, on its own loopback address starting at 127.0.0.11. Four small
 //! backend servers receive the traffic. All files are in one directory, and all processes stop when the command exits.
 
+mod agents;
 mod backends;
 mod directory_lock;
 mod layout;
-mod agents;
 
 use std::path::Path;
 use std::time::Duration;
@@ -16,8 +16,8 @@ use hafleet_api::v1::{self, apply_status, node_status};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
-use self::layout::Layout;
 use self::agents::AgentProcesses;
+use self::layout::Layout;
 use crate::args::DemoArgs;
 use crate::client::{Client, into_message};
 use crate::commands::status::node_table;
@@ -107,7 +107,9 @@ async fn wait_for_leader(
                 .count();
             let leader = status.leadership.unwrap_or_default().leader;
             if live == layout.nodes().len() && !leader.is_empty() {
-                progress.finish(&format!("{live} agents have joined; the leader is {leader}"));
+                progress.finish(&format!(
+                    "{live} agents have joined; the leader is {leader}"
+                ));
                 return Ok(client);
             }
             progress.set_message(format!(

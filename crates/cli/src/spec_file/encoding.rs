@@ -25,9 +25,7 @@ impl fmt::Display for DecodeError {
                 ":{line}: byte 0x{byte:02x} is not valid UTF-8: save the file as UTF-8, or convert \
                  it (`iconv -f latin1 -t utf-8`)"
             ),
-            Self::NotUtf16 => {
-                f.write_str(": invalid UTF-16: save the file as UTF-8")
-            }
+            Self::NotUtf16 => f.write_str(": invalid UTF-16: save the file as UTF-8"),
         }
     }
 }
@@ -68,7 +66,10 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
         let (content, comment) = line.split_at(comment_start);
         let content = str::from_utf8(content).map_err(|error| DecodeError::NotUtf8 {
             line: index + 1,
-            byte: content.get(error.valid_up_to()).copied().unwrap_or_default(),
+            byte: content
+                .get(error.valid_up_to())
+                .copied()
+                .unwrap_or_default(),
         })?;
         text.push_str(content);
         match str::from_utf8(comment) {

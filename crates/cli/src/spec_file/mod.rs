@@ -4,8 +4,8 @@
 //! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files and
 //! lines.
 
-mod referenced_files;
 mod encoding;
+mod referenced_files;
 
 use std::collections::HashMap;
 use std::fs;
@@ -145,7 +145,10 @@ impl SpecFile {
     }
 
     /// Reads the locally available files that `loaded` references, keyed by entry name.
-    pub(crate) fn read_referenced_files(&self, loaded: &LoadedSpec) -> Result<HashMap<String, String>, Failure> {
+    pub(crate) fn read_referenced_files(
+        &self,
+        loaded: &LoadedSpec,
+    ) -> Result<HashMap<String, String>, Failure> {
         referenced_files::read_all(&self.directory, loaded)
     }
 
@@ -208,13 +211,17 @@ impl SpecFile {
 
     /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
     fn excerpt(&self, diagnostic: &Diagnostic) -> String {
-        let (true, Some(line), Some(_)) = (diagnostic.path.is_empty(), diagnostic.line, diagnostic.column)
-        else {
+        let (true, Some(line), Some(_)) = (
+            diagnostic.path.is_empty(),
+            diagnostic.line,
+            diagnostic.column,
+        ) else {
             return String::new();
         };
         let line = usize::try_from(line).unwrap_or(usize::MAX);
         let numbered = self.text.lines().zip(1_usize..);
-        let context = numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
+        let context =
+            numbered.filter(|(_, number)| (line.saturating_sub(1)..=line).contains(number));
         let quoted = context.map(|(text, number)| {
             let text: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
             format!("\n{number:>6}  {text}")
@@ -258,7 +265,8 @@ fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     }
     let directory = path.display();
     let entries = fs::read_dir(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let entries = entries.map_err(|error| Failure::invalid(format_args!("{directory}: {error}")))?;
+    let entries =
+        entries.map_err(|error| Failure::invalid(format_args!("{directory}: {error}")))?;
     let is_config = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.ends_with(".cfg") && !name.starts_with('.') && path.is_file()
@@ -286,7 +294,8 @@ fn is_haproxy_cfg(path: &Path, text: &str) -> bool {
         return false;
     };
     let is_mapping = word.ends_with(':') || word.starts_with('{') || word == "---";
-    is_section_keyword(word) || (path.extension().is_some_and(|extension| extension == "cfg") && !is_mapping)
+    is_section_keyword(word)
+        || (path.extension().is_some_and(|extension| extension == "cfg") && !is_mapping)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use hafleet_kit::file::parent_directory;
 use hafleet_model::spec::{KeptFile, LoadedSpec, SpecFile};
-use hafleet_model::{Digest, Attachments};
+use hafleet_model::{Attachments, Digest};
 
 use super::encoding;
 use crate::commands::read_bytes;
@@ -35,7 +35,11 @@ pub(super) fn read_all(
             let saved = directory.join(name);
             let saved = saved.is_file().then(|| read(&saved).ok()).flatten();
             let matches_digest = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
-            contents.extend(saved.filter(matches_digest).map(|content| (name.clone(), content)));
+            contents.extend(
+                saved
+                    .filter(matches_digest)
+                    .map(|content| (name.clone(), content)),
+            );
             continue;
         };
         let invalid =
@@ -148,11 +152,19 @@ mod tests {
                 &format!("{{from: none, sha256: {digest}}}"),
             )
         };
-        assert_eq!(read_with_digest(), Ok(HashMap::new()), "the fleet may have the content");
+        assert_eq!(
+            read_with_digest(),
+            Ok(HashMap::new()),
+            "the fleet may have the content"
+        );
         let saved = directory.path().join("a.map");
         fs::write(&saved, "another").unwrap();
         assert_eq!(read_with_digest(), Ok(HashMap::new()));
         fs::write(&saved, "").unwrap();
-        assert_eq!(read_with_digest().unwrap()["a.map"], "", "the digest matches");
+        assert_eq!(
+            read_with_digest().unwrap()["a.map"],
+            "",
+            "the digest matches"
+        );
     }
 }

@@ -31,7 +31,8 @@ fn haproxy_cfg_errors_map_to_their_source_files() {
         spec.haproxy_cfg.as_deref(),
         Some("# ours\nglobal\n  maxconn 9\nfrontend web\n  bnid :80\n")
     );
-    let error_at = |line| format_error_at(&file, line).replace(&format!("{}/", dir.path().display()), "");
+    let error_at =
+        |line| format_error_at(&file, line).replace(&format!("{}/", dir.path().display()), "");
     assert_eq!(error_at(3), "10-global.cfg:3: unknown keyword");
     assert_eq!(error_at(5), "20-web.cfg:2: unknown keyword");
 }
@@ -43,7 +44,10 @@ fn spec_with_cfg_extension_is_still_a_spec() {
     let file = SpecFile::read(&paths).unwrap();
     assert_eq!(file.text, text);
     let message = file.format_diagnostic(&Diagnostic::new("global", "it is wrong"));
-    assert!(message.ends_with("spec.cfg: global: it is wrong"), "{message}");
+    assert!(
+        message.ends_with("spec.cfg: global: it is wrong"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -64,8 +68,5 @@ fn syntax_errors_quote_the_source() {
 fn spec_cannot_be_combined_with_other_files() {
     let (_dir, paths) = write_files(&[("a.cfg", "global\n"), ("b.yaml", "version: 1\n")]);
     let error = SpecFile::read(&paths).unwrap_err().to_string();
-    assert!(
-        error.contains("b.yaml is not a haproxy.cfg"),
-        "{error}"
-    );
+    assert!(error.contains("b.yaml is not a haproxy.cfg"), "{error}");
 }

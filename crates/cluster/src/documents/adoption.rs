@@ -3,9 +3,9 @@
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
 use super::origin::origins_differ;
-use super::{AdoptError, Documents, GatherOutcome, AdoptOutcome};
-use crate::history::{Adoption, History, Classification, check_ancestry};
-use crate::store::{StoreChange, ConflictReason, StoreError};
+use super::{AdoptError, AdoptOutcome, Documents, GatherOutcome};
+use crate::history::{Adoption, Classification, History, check_ancestry};
+use crate::store::{ConflictReason, StoreChange, StoreError};
 use crate::terms::is_far_above;
 
 /// Logs that the history holds a different body under the same revision number.
@@ -37,8 +37,14 @@ impl Documents {
     pub fn adopt_conflict(&self, document: Document) -> Result<GatherOutcome, StoreError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
         let history = self.lock_for_update(kind)?;
-        debug_assert!(document.missing_attachments().is_empty(), "{revision_id} is missing attached files");
-        if kind.is_observed() || history.contains(revision_id) || self.is_conflict(kind, revision_id) {
+        debug_assert!(
+            document.missing_attachments().is_empty(),
+            "{revision_id} is missing attached files"
+        );
+        if kind.is_observed()
+            || history.contains(revision_id)
+            || self.is_conflict(kind, revision_id)
+        {
             return Ok(GatherOutcome::Known);
         }
         let is_foreign = origins_differ(self.origin(), document.header().origin);
@@ -79,7 +85,10 @@ impl Documents {
         check_parent(document.header(), ancestry)?;
         let highest_term = self.highest_term()?;
         if is_far_above(revision_id.revision.term, highest_term) {
-            return Err(AdoptError::ImplausibleTerm { stamp: revision_id, known: highest_term });
+            return Err(AdoptError::ImplausibleTerm {
+                stamp: revision_id,
+                known: highest_term,
+            });
         }
         let mut history = self.lock_for_update(kind)?;
         if self.is_foreign(&history, document.header(), ancestry) {
@@ -100,7 +109,9 @@ impl Documents {
             Classification::Divergent => {
                 self.store_conflict(document, ConflictReason::Divergent, AdoptOutcome::Divergent)
             }
-            Classification::Adopt(adoption) => self.apply_adoption(&mut history, document, adoption),
+            Classification::Adopt(adoption) => {
+                self.apply_adoption(&mut history, document, adoption)
+            }
         }
     }
 
@@ -143,7 +154,9 @@ impl Documents {
         self.commit(kind, &change)?;
         *history = next;
         self.publish(kind, document);
-        Ok(AdoptOutcome::Adopted { lost: conflict_count })
+        Ok(AdoptOutcome::Adopted {
+            lost: conflict_count,
+        })
     }
 
     /// Stores the body of a revision that is already in the history, if the body was missing.

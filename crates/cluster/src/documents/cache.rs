@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, RevisionId, Attachments};
+use hafleet_model::{Attachments, Digest, Document, DocumentKind, Header, RevisionId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::retention::RevisionSize;
 use crate::history::History;
 use crate::storage::Storage;
-use crate::store::{StoreChange, Conflict, HistoryRecord, StoreError};
+use crate::store::{Conflict, HistoryRecord, StoreChange, StoreError};
 
 /// The cached history, newest revision and conflicts of one document kind.
 #[derive(Debug)]
@@ -34,7 +34,8 @@ impl DocumentCache {
     /// the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
-        let simple_change = change.filter(|change| change.between.is_empty() && change.lost.is_empty());
+        let simple_change =
+            change.filter(|change| change.between.is_empty() && change.lost.is_empty());
         match (simple_change, &mut *missing) {
             (Some(change), Some(missing)) => missing.retain(|revision_id| {
                 let put = change.put.as_ref().map(Document::revision_id);
@@ -48,14 +49,20 @@ impl DocumentCache {
         let records = store.history(kind)?;
         let newest = records.last().and_then(|record| record.header.clone());
         let newest = newest.map_or(Ok(None), |header| read_document(store, header))?;
-        let newest = newest.map(|newest| attach_stored_texts(store, newest)).transpose()?;
+        let newest = newest
+            .map(|newest| attach_stored_texts(store, newest))
+            .transpose()?;
         let conflicts = store.conflicts(kind)?;
         let headers = records.iter().filter_map(|record| record.header.as_ref());
         let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
         let sizes = RevisionSize::read(store, kind, headers)?;
         let revision_ids = records
             .iter()
-            .map(|HistoryRecord { stamp: revision_id, .. }| *revision_id)
+            .map(
+                |HistoryRecord {
+                     stamp: revision_id, ..
+                 }| *revision_id,
+            )
             .collect();
         Ok(Self {
             kind,
@@ -82,7 +89,8 @@ impl ConflictSet {
             .iter()
             .map(|conflict| conflict.header.stamp.to_string())
             .collect();
-        let digest = (!revision_ids.is_empty()).then(|| Digest::of(revision_ids.join("\n").as_bytes()));
+        let digest =
+            (!revision_ids.is_empty()).then(|| Digest::of(revision_ids.join("\n").as_bytes()));
         Self {
             conflicts: conflicts.into(),
             digest,
@@ -91,7 +99,10 @@ impl ConflictSet {
 }
 
 /// Adds the attached files that `document` lacks and `store` has.
-pub(super) fn attach_stored_texts(store: &dyn Storage, document: Document) -> Result<Document, StoreError> {
+pub(super) fn attach_stored_texts(
+    store: &dyn Storage,
+    document: Document,
+) -> Result<Document, StoreError> {
     let mut texts = Attachments::default();
     for digest in document.missing_attachments() {
         // A corrupt file has a different digest, so it remains missing.

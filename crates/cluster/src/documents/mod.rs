@@ -4,9 +4,9 @@
 //! writes use [`Documents::append`]. Methods may block on an fsync.
 
 mod adoption;
+mod cache;
 mod origin;
 mod retention;
-mod cache;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +14,19 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use hafleet_model::{
-    Digest, Document, DocumentKind, Header, NodeId, FleetId, Revision, RevisionId, Term, Attachments,
+    Attachments, Digest, Document, DocumentKind, FleetId, Header, NodeId, Revision, RevisionId,
+    Term,
 };
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
 use crate::clock::Clock;
 use crate::config::HISTORY_BYTES;
-use crate::hung_disk;
 use crate::history::{Adoption, AncestryError, History};
+use crate::hung_disk;
 use crate::revocation_check::StartupRevocationCheck;
 use crate::storage::Storage;
-use crate::store::{StoreChange, Conflict, StoreError};
+use crate::store::{Conflict, StoreChange, StoreError};
 use crate::terms::is_far_above;
 
 pub(crate) use origin::origins_differ;
@@ -74,13 +75,8 @@ pub enum AdoptError {
     )]
     RevocationCheckPending,
     /// The revision's term is implausibly high.
-    #[error(
-        "{stamp} has an implausibly high term; the highest term known to this node is {known}"
-    )]
-    ImplausibleTerm {
-        stamp: RevisionId,
-        known: Term,
-    },
+    #[error("{stamp} has an implausibly high term; the highest term known to this node is {known}")]
+    ImplausibleTerm { stamp: RevisionId, known: Term },
     #[error("{0} is incomplete: attached files are missing")]
     MissingTexts(RevisionId),
     #[error(transparent)]
@@ -157,7 +153,10 @@ impl Documents {
 
     /// Returns the ID of each document's newest revision.
     pub fn heads(&self) -> Vec<(DocumentKind, RevisionId)> {
-        let newest = |kind| self.newest(kind).map(|document| (kind, document.revision_id()));
+        let newest = |kind| {
+            self.newest(kind)
+                .map(|document| (kind, document.revision_id()))
+        };
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
@@ -367,7 +366,8 @@ impl Documents {
         let started_at = self.clock.now() + write_allowance(change);
         self.disk_health.write_started(started_at);
         let result = self.store.apply(kind, change);
-        self.disk_health.write_finished(&result, started_at, self.clock.now());
+        self.disk_health
+            .write_finished(&result, started_at, self.clock.now());
         let cache = self.cache(kind);
         if result.is_err() {
             cache.needs_reload.store(true, Ordering::Relaxed);
@@ -417,7 +417,9 @@ impl Documents {
 
     fn read(&self, header: Option<Header>) -> Result<Option<Document>, StoreError> {
         let document = header.map_or(Ok(None), |header| read_document(&*self.store, header))?;
-        document.map(|document| self.attach_texts(document)).transpose()
+        document
+            .map(|document| self.attach_texts(document))
+            .transpose()
     }
 
     fn cache(&self, kind: DocumentKind) -> &DocumentCache {
@@ -449,7 +451,9 @@ impl Documents {
             let reloaded = DocumentCache::load(&*self.store, kind)?;
             *history = reloaded.history.into_inner();
             cache.newest.send_replace(reloaded.newest.borrow().clone());
-            cache.conflicts.send_replace(reloaded.conflicts.borrow().clone());
+            cache
+                .conflicts
+                .send_replace(reloaded.conflicts.borrow().clone());
             *cache.sizes.lock() = reloaded.sizes.into_inner();
             cache.needs_reload.store(false, Ordering::Relaxed);
             self.changed.notify_one();
@@ -489,7 +493,9 @@ const MIN_DISK_BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
 /// Returns the extra time allowed for writing the attached files in `change`, which may be many megabytes.
 fn write_allowance(change: &StoreChange) -> Duration {
     let put = change.put.iter();
-    let bytes: usize = put.map(|document| document.attachments().total_bytes()).sum();
+    let bytes: usize = put
+        .map(|document| document.attachments().total_bytes())
+        .sum();
     Duration::from_secs(u64::try_from(bytes / MIN_DISK_BYTES_PER_SECOND).unwrap_or_default())
 }
 

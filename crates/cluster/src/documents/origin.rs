@@ -1,11 +1,11 @@
 //! Tracks the fleet identity of the local documents. A foreign revision never enters a history; it is kept as a
 //! conflict.
 
-use hafleet_model::{Document, DocumentKind, Header, FleetId, RevisionId};
+use hafleet_model::{Document, DocumentKind, FleetId, Header, RevisionId};
 
-use super::{AdoptError, Documents, AdoptOutcome};
+use super::{AdoptError, AdoptOutcome, Documents};
 use crate::history::History;
-use crate::store::{StoreChange, ConflictReason, StoreError};
+use crate::store::{ConflictReason, StoreChange, StoreError};
 
 /// Returns whether both identities are known and differ.
 pub(crate) fn origins_differ(left: Option<FleetId>, right: Option<FleetId>) -> bool {
@@ -67,7 +67,9 @@ impl Documents {
         let oldest = ancestry.last().copied().unwrap_or(header.stamp);
         history.head().is_some()
             && oldest.revision.sequence == 1
-            && !ancestry.iter().any(|revision_id| history.contains(*revision_id))
+            && !ancestry
+                .iter()
+                .any(|revision_id| history.contains(*revision_id))
     }
 
     /// Stores a foreign revision as a conflict.
@@ -93,7 +95,9 @@ impl Documents {
             let mut history = self.lock_for_update(kind)?;
             let lost = history.revision_ids().iter();
             let change = StoreChange {
-                lost: lost.map(|revision_id| (*revision_id, ConflictReason::Fork)).collect(),
+                lost: lost
+                    .map(|revision_id| (*revision_id, ConflictReason::Fork))
+                    .collect(),
                 lost_origin: Some(old_origin),
                 ..self.empty_change(kind)
             };

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::{Digest, Document, DocumentKind, Header, RevisionId};
 
-use super::{StoreChange, Documents};
+use super::{Documents, StoreChange};
 use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Conflict, StoreError};
@@ -133,7 +133,8 @@ impl Documents {
         document: Option<&Document>,
     ) -> Vec<RevisionId> {
         let sizes = self.cache(kind).sizes.lock();
-        let incoming = document.map(|document| (document.revision_id(), RevisionSize::of(document)));
+        let incoming =
+            document.map(|document| (document.revision_id(), RevisionSize::of(document)));
         let size = |revision_id: RevisionId| match &incoming {
             Some((incoming, size)) if *incoming == revision_id => Some(size),
             _ => sizes.get(&revision_id),
@@ -142,11 +143,19 @@ impl Documents {
     }
 
     /// Returns the lowest `conflicts` that exceed the size limit.
-    pub(super) fn conflicts_to_evict(&self, kind: DocumentKind, conflicts: &[Conflict]) -> Vec<RevisionId> {
+    pub(super) fn conflicts_to_evict(
+        &self,
+        kind: DocumentKind,
+        conflicts: &[Conflict],
+    ) -> Vec<RevisionId> {
         let sizes = self.cache(kind).sizes.lock();
         let revision_ids = conflicts.iter().map(|conflict| conflict.header.stamp);
         let revision_ids: Vec<_> = revision_ids.collect();
-        over_limit(&revision_ids, |revision_id| sizes.get(&revision_id), self.history_bytes)
+        over_limit(
+            &revision_ids,
+            |revision_id| sizes.get(&revision_id),
+            self.history_bytes,
+        )
     }
 
     /// Updates the cached revision sizes after `change`.
@@ -179,14 +188,18 @@ mod tests {
             body: 10,
             texts: Vec::new(),
         };
-        let size_of = |revision_id: RevisionId| (revision_id.revision.sequence != 3).then_some(&size);
+        let size_of =
+            |revision_id: RevisionId| (revision_id.revision.sequence != 3).then_some(&size);
         assert_eq!(
             over_limit(&revision_ids, size_of, 30),
             [revision_id(1)],
             "the third body is already evicted"
         );
         assert_eq!(over_limit(&revision_ids, size_of, 40), []);
-        assert_eq!(over_limit(&revision_ids, size_of, 5), [revision_id(4), revision_id(2), revision_id(1)]);
+        assert_eq!(
+            over_limit(&revision_ids, size_of, 5),
+            [revision_id(4), revision_id(2), revision_id(1)]
+        );
     }
 
     #[test]
@@ -199,9 +212,16 @@ mod tests {
             body: 1,
             texts: vec![(Digest::of(text.as_bytes()), 100)],
         };
-        let sizes = [with_text("old"), with_text("new"), with_text("new"), with_text("new")];
+        let sizes = [
+            with_text("old"),
+            with_text("new"),
+            with_text("new"),
+            with_text("new"),
+        ];
         let revision_ids: Vec<_> = (0..4).map(revision_id).collect();
-        let size = |revision_id: RevisionId| sizes.get(usize::try_from(revision_id.revision.sequence).ok()?);
+        let size = |revision_id: RevisionId| {
+            sizes.get(usize::try_from(revision_id.revision.sequence).ok()?)
+        };
         assert_eq!(over_limit(&revision_ids, size, 103), [revision_id(0)]);
         assert_eq!(over_limit(&revision_ids, size, 104), []);
     }

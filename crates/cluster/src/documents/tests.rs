@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_model::{Digest, Header, FleetId, Revision};
+use hafleet_model::{Digest, FleetId, Header, Revision};
 use proptest::prelude::*;
 use tempfile::TempDir;
 
@@ -20,7 +20,12 @@ fn child_of(parent: Option<RevisionId>, term: u64, body: &str) -> Document {
     child_of_kind(KIND, parent, term, body)
 }
 
-fn child_of_kind(kind: DocumentKind, parent: Option<RevisionId>, term: u64, body: &str) -> Document {
+fn child_of_kind(
+    kind: DocumentKind,
+    parent: Option<RevisionId>,
+    term: u64,
+    body: &str,
+) -> Document {
     let sequence = parent.map_or(0, |parent| parent.revision.sequence) + 1;
     let revision_id = RevisionId {
         revision: Revision::new(Term(term), sequence),
@@ -89,7 +94,12 @@ fn history_length_is_bounded() {
         append(&documents, 1, &number.to_string());
     }
     assert_eq!(bodies(&documents), ["9", "8", "7"]);
-    assert!(documents.revision_by_id(KIND, first.revision_id()).unwrap().is_none());
+    assert!(
+        documents
+            .revision_by_id(KIND, first.revision_id())
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[test]
@@ -99,7 +109,9 @@ fn losing_fork_is_kept_with_its_bodies() {
     let common = append(&documents, 1, "common");
     append(&documents, 1, "mine");
     let remote = child_of(Some(common.revision_id()), 2, "theirs");
-    let outcome = documents.adopt(remote, &[common.revision_id()], false).unwrap();
+    let outcome = documents
+        .adopt(remote, &[common.revision_id()], false)
+        .unwrap();
     assert_eq!(outcome, AdoptOutcome::Adopted { lost: 1 });
     drop(documents);
 
@@ -136,7 +148,10 @@ fn losing_fork_of_endpoints_is_dropped() {
 
     // Neither a conflict retained by an older peer nor a late revision becomes a conflict here.
     let late = child_of_kind(kind, Some(common), 1, "mine");
-    assert_eq!(documents.adopt_conflict(late.clone()).unwrap(), GatherOutcome::Known);
+    assert_eq!(
+        documents.adopt_conflict(late.clone()).unwrap(),
+        GatherOutcome::Known
+    );
     documents.adopt(late, &[common], false).unwrap();
     assert!(documents.conflicts(kind).is_empty());
 }
@@ -182,7 +197,9 @@ fn divergent_bodies_are_both_kept() {
     // The next revision's ancestry selects the winner.
     let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
-        documents.adopt(next, &[remote.revision_id()], false).unwrap(),
+        documents
+            .adopt(next, &[remote.revision_id()], false)
+            .unwrap(),
         AdoptOutcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["next", "theirs"]);
@@ -239,11 +256,20 @@ fn peer_conflicts_are_adopted_and_bounded() {
         "the history is still empty"
     );
     let local = append(&documents, 5, "mine");
-    assert_eq!(documents.adopt_conflict(local).unwrap(), GatherOutcome::Known);
+    assert_eq!(
+        documents.adopt_conflict(local).unwrap(),
+        GatherOutcome::Known
+    );
     assert!(documents.conflict_digests().is_empty());
     for document in &lost {
-        assert_eq!(documents.adopt_conflict(document.clone()).unwrap(), GatherOutcome::Stored);
-        assert_eq!(documents.adopt_conflict(document.clone()).unwrap(), GatherOutcome::Known);
+        assert_eq!(
+            documents.adopt_conflict(document.clone()).unwrap(),
+            GatherOutcome::Stored
+        );
+        assert_eq!(
+            documents.adopt_conflict(document.clone()).unwrap(),
+            GatherOutcome::Known
+        );
     }
     let digest = documents.conflict_digests();
     drop(documents);
@@ -261,9 +287,17 @@ fn peer_conflicts_are_adopted_and_bounded() {
         (lost[4].revision_id(), ConflictReason::Divergent),
     ];
     assert_eq!(stored, expected);
-    let body = documents.revision_by_id(KIND, lost[2].revision_id()).unwrap().unwrap();
+    let body = documents
+        .revision_by_id(KIND, lost[2].revision_id())
+        .unwrap()
+        .unwrap();
     assert_eq!(body.body(), "lost 3");
-    assert!(documents.revision_by_id(KIND, lost[0].revision_id()).unwrap().is_none());
+    assert!(
+        documents
+            .revision_by_id(KIND, lost[0].revision_id())
+            .unwrap()
+            .is_none()
+    );
 }
 
 #[test]
@@ -340,7 +374,10 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let without_origin = child_of(None, 8, "from an old agent");
     let outcome = documents.adopt(without_origin.clone(), &[], false).unwrap();
     assert_eq!(outcome, AdoptOutcome::OtherFleet);
-    assert_eq!(documents.newest(KIND).unwrap().revision_id(), local.revision_id());
+    assert_eq!(
+        documents.newest(KIND).unwrap().revision_id(),
+        local.revision_id()
+    );
     assert!(documents.is_foreign_conflict(KIND, higher.revision_id()));
     assert!(documents.is_foreign_conflict(KIND, without_origin.revision_id()));
     let next = child_of(Some(local.revision_id()), 9, "by an old agent of ours");
@@ -372,7 +409,11 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     );
     assert_eq!(bodies(&documents), ["first"]);
     let conflicts = documents.conflicts(KIND);
-    assert_eq!(conflicts.len(), 1, "the adopted revision is no longer a conflict");
+    assert_eq!(
+        conflicts.len(),
+        1,
+        "the adopted revision is no longer a conflict"
+    );
     assert_eq!(conflicts[0].header.stamp, standalone.revision_id());
     assert_eq!(conflicts[0].header.origin, Some(old_origin));
     // Other nodes adopt the conflict although it is higher than their head.
@@ -380,8 +421,14 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     let other = open(&other, 10);
     other.adopt(first, &[], true).unwrap();
     other.set_origin(Some(new_origin)).unwrap();
-    let standalone = documents.revision_by_id(KIND, standalone.revision_id()).unwrap().unwrap();
-    assert_eq!(other.adopt_conflict(standalone).unwrap(), GatherOutcome::Stored);
+    let standalone = documents
+        .revision_by_id(KIND, standalone.revision_id())
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        other.adopt_conflict(standalone).unwrap(),
+        GatherOutcome::Stored
+    );
 }
 
 #[test]
@@ -393,7 +440,12 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     for letter in ["b", "c"] {
         append(&documents, 1, &long_body(letter));
     }
-    let is_stored = |documents: &Documents, revision_id| documents.revision_by_id(KIND, revision_id).unwrap().is_some();
+    let is_stored = |documents: &Documents, revision_id| {
+        documents
+            .revision_by_id(KIND, revision_id)
+            .unwrap()
+            .is_some()
+    };
     assert!(!is_stored(&documents, first.revision_id()));
     assert_eq!(
         documents.history(KIND).unwrap().len(),
@@ -414,7 +466,9 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
         .iter()
         .map(|conflict| conflict.header.stamp)
         .collect();
-    assert!(conflict_ids.contains(&huge.revision_id()) && is_stored(&documents, huge.revision_id()));
+    assert!(
+        conflict_ids.contains(&huge.revision_id()) && is_stored(&documents, huge.revision_id())
+    );
     assert!(conflicts.iter().all(|conflict| {
         conflict.header.stamp == huge.revision_id() || !is_stored(&documents, conflict.header.stamp)
     }));

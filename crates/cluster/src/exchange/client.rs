@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_model::{Digest, Document, DocumentKind, NodeId, FleetId, RevisionId, Term, Attachments};
+use hafleet_model::{
+    Attachments, Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term,
+};
 use tonic::Code;
 use tonic::transport::Channel;
 
@@ -81,7 +83,9 @@ impl From<AdoptOutcome> for PushOutcome {
         match outcome {
             AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => Self::Stored,
             AdoptOutcome::NeedsAncestry => Self::NeedsAncestry,
-            AdoptOutcome::Superseded | AdoptOutcome::Divergent | AdoptOutcome::OtherFleet => Self::Rejected,
+            AdoptOutcome::Superseded | AdoptOutcome::Divergent | AdoptOutcome::OtherFleet => {
+                Self::Rejected
+            }
         }
     }
 }
@@ -123,7 +127,8 @@ impl PeerHandle {
         if leader.is_empty() {
             return Ok(None);
         }
-        let leader = NodeId::new(leader).map_err(|error| PeerCallError::InvalidResponse(error.to_string()))?;
+        let leader = NodeId::new(leader)
+            .map_err(|error| PeerCallError::InvalidResponse(error.to_string()))?;
         Ok(Some(leader))
     }
 
@@ -169,7 +174,10 @@ impl PeerHandle {
     }
 
     /// Returns the IDs of the peer's conflicts of `kind`.
-    pub(crate) async fn conflicts(&mut self, kind: DocumentKind) -> Result<Vec<RevisionId>, PeerCallError> {
+    pub(crate) async fn conflicts(
+        &mut self,
+        kind: DocumentKind,
+    ) -> Result<Vec<RevisionId>, PeerCallError> {
         let request = proto::ConflictsRequest {
             kind: kind.as_str().to_owned(),
         };
@@ -189,7 +197,9 @@ impl PeerHandle {
         };
         let reply = call_with_timeout(self.timeout, self.client.fetch_document(request)).await?;
         let document = wire::document(reply.document)?;
-        if document.kind() != kind || revision_id.is_some_and(|revision_id| revision_id != document.revision_id()) {
+        if document.kind() != kind
+            || revision_id.is_some_and(|revision_id| revision_id != document.revision_id())
+        {
             return Err(WireError::Invalid {
                 field: "document",
                 reason: "not the requested revision".into(),
@@ -208,7 +218,9 @@ impl PeerHandle {
             };
             let reply = call_with_timeout(self.timeout, self.client.fetch_text(request)).await?;
             if texts.add(reply.text) != *digest {
-                return Err(PeerCallError::InvalidResponse("file content does not match the requested digest".to_owned()));
+                return Err(PeerCallError::InvalidResponse(
+                    "file content does not match the requested digest".to_owned(),
+                ));
             }
         }
         Ok(texts)

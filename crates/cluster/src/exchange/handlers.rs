@@ -4,9 +4,9 @@
 
 use std::sync::Arc;
 
-use hafleet_model::{Digest, Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
-use crate::documents::{AdoptError, Documents, AdoptOutcome, origins_differ};
+use crate::documents::{AdoptError, AdoptOutcome, Documents, origins_differ};
 use crate::store::StoreError;
 use crate::terms::is_far_above;
 
@@ -127,10 +127,11 @@ pub fn fetch(
         None => documents.newest(kind).map(|document| (*document).clone()),
     };
     let document = stored.ok_or(HandlerError::NotFound)?;
-    let document = match local_origin.filter(|_| documents.is_in_history(kind, document.revision_id())) {
-        Some(local_origin) => document.with_fleet_id(local_origin),
-        None => document,
-    };
+    let document =
+        match local_origin.filter(|_| documents.is_in_history(kind, document.revision_id())) {
+            Some(local_origin) => document.with_fleet_id(local_origin),
+            None => document,
+        };
     let ancestry = documents.ancestry(kind, document.revision_id());
     Ok((document, ancestry))
 }

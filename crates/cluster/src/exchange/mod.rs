@@ -1,7 +1,7 @@
 //! The client and server of the peer protocol (`proto/hafleet/v1/peer.proto`).
 
-pub mod handlers;
 pub(crate) mod client;
+pub mod handlers;
 pub(crate) mod server;
 pub(crate) mod wire;
 

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::Caller;
-use hafleet_model::{DocumentKind, NodeId, RevisionId, Attachments};
+use hafleet_model::{Attachments, DocumentKind, NodeId, RevisionId};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handlers::{self, Leader, HandlerError};
+use super::handlers::{self, HandlerError, Leader};
 use super::wire;
 use crate::config::KeyProvider;
-use crate::documents::{Documents, AdoptOutcome};
-use crate::gossip::{FrameReceiver, Inbox, GossipStreamError};
+use crate::documents::{AdoptOutcome, Documents};
+use crate::gossip::{FrameReceiver, GossipStreamError, Inbox};
 use crate::links::Links;
 use crate::membership::Membership;
 use crate::proto;
@@ -48,7 +48,10 @@ impl Peer for PeerService {
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
         let (mut frames, mut delivery, _) = self.accept_gossip(request).await?;
-        delivery.run(&mut frames).await.map_err(stream_error_status)?;
+        delivery
+            .run(&mut frames)
+            .await
+            .map_err(stream_error_status)?;
         Ok(Response::new(proto::GossipEnd {}))
     }
 
@@ -103,7 +106,9 @@ impl Peer for PeerService {
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
             // A refresh that is blocked on the disk counts as a stall.
-            let membership = membership.try_lock_for(MEMBERSHIP_LOCK_TIMEOUT).ok_or(HandlerError::Stalled)?;
+            let membership = membership
+                .try_lock_for(MEMBERSHIP_LOCK_TIMEOUT)
+                .ok_or(HandlerError::Stalled)?;
             membership.reachable_leader()
         });
         let leader = lookup
@@ -128,12 +133,16 @@ impl Peer for PeerService {
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.content);
         let Some(Content::Document(document)) = first else {
-            return Err(Status::invalid_argument("the first part must be the document"));
+            return Err(Status::invalid_argument(
+                "the first part must be the document",
+            ));
         };
         let (mut texts, mut bytes) = (Vec::new(), 0);
         while let Some(part) = parts.message().await? {
             let Some(Content::Text(text)) = part.content else {
-                return Err(Status::invalid_argument("every part after the first must be a file"));
+                return Err(Status::invalid_argument(
+                    "every part after the first must be a file",
+                ));
             };
             bytes += text.len();
             if bytes > Attachments::MAX_BYTES {
@@ -197,7 +206,9 @@ impl Peer for PeerService {
         let (caller, _) = calling_node(&request)?;
         let proto::ShareKeyRequest { key, recipient } = request.into_inner();
         if key.len() > MAX_KEY_TEXT_LEN || recipient.len() > MAX_KEY_TEXT_LEN {
-            return Err(Status::invalid_argument("the key ID or recipient is too long"));
+            return Err(Status::invalid_argument(
+                "the key ID or recipient is too long",
+            ));
         }
         let provider = self.key_provider.as_ref();
         let sealed = provider.and_then(|provider| provider.share(&key, &recipient));
@@ -251,7 +262,9 @@ impl PeerService {
                 let outcome = match outcome {
                     AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => proto::Outcome::Stored,
                     AdoptOutcome::NeedsAncestry => proto::Outcome::NeedsAncestry,
-                    AdoptOutcome::Superseded | AdoptOutcome::OtherFleet => proto::Outcome::Superseded,
+                    AdoptOutcome::Superseded | AdoptOutcome::OtherFleet => {
+                        proto::Outcome::Superseded
+                    }
                     AdoptOutcome::Divergent => proto::Outcome::Divergent,
                 };
                 (outcome, Vec::new())
@@ -290,9 +303,14 @@ impl PeerService {
         }
         if self.links.is_self(&caller) {
             self.links.duplicates.record(address);
-            return Err(Status::already_exists(format!("node {caller} is already running here")));
+            return Err(Status::already_exists(format!(
+                "node {caller} is already running here"
+            )));
         }
-        let delivery = self.inbox.open(caller, address).ok_or_else(stopping_status)?;
+        let delivery = self
+            .inbox
+            .open(caller, address)
+            .ok_or_else(stopping_status)?;
         Ok((frames, delivery, address))
     }
 
@@ -308,7 +326,9 @@ impl PeerService {
             .map_err(|rejection| match rejection {
                 HandlerError::LaterTerm(term) => wire::later_term(term),
                 HandlerError::NotFound => Status::not_found(rejection.to_string()),
-                HandlerError::RevocationCheckPending | HandlerError::Stalled => Status::unavailable(rejection.to_string()),
+                HandlerError::RevocationCheckPending | HandlerError::Stalled => {
+                    Status::unavailable(rejection.to_string())
+                }
                 HandlerError::Invalid(reason) => {
                     tracing::warn!(reason, "peer sent an invalid message");
                     Status::invalid_argument(reason)
@@ -324,7 +344,8 @@ impl PeerService {
 /// Returns the calling node's ID and the addresses in its certificate. Rejects callers that are not nodes.
 fn calling_node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
     let caller = request.extensions().get::<Caller>();
-    let caller = caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;
+    let caller =
+        caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;
     let id = caller.identity.node_id().cloned();
     let id = id.ok_or_else(|| Status::permission_denied("only nodes may use the peer protocol"))?;
     Ok((id, caller.addresses.clone()))

@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 
 use chitchat::{ChitchatId, Serializable as _};
 use hafleet_identity::{
-    RootCa, Credentials, ExpectedPeer, IdentityFiles, Incoming, IssueRequest, UserName, Principal,
+    Credentials, ExpectedPeer, IdentityFiles, Incoming, IssueRequest, Principal, RootCa, UserName,
     connect,
 };
-use hafleet_model::{FleetName, NodeId, Attachments};
+use hafleet_model::{Attachments, FleetName, NodeId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -78,21 +78,14 @@ impl TestNode {
 
     /// Starts another node in the same fleet.
     async fn join(&self, name: &str) -> Self {
-        Self::start(
-            Arc::clone(&self.ca),
-            name,
-            vec![self.address.to_string()],
-        )
-        .await
+        Self::start(Arc::clone(&self.ca), name, vec![self.address.to_string()]).await
     }
 
     async fn start(ca: Arc<RootCa>, name: &str, seeds: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let local_credentials = credentials(
-            &ca,
-            &IssueRequest::node(node(name), vec![address.ip()]),
-        );
+        let local_credentials =
+            credentials(&ca, &IssueRequest::node(node(name), vec![address.ip()]));
         let directory = tempfile::tempdir().unwrap();
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         let config = ClusterConfig {
@@ -128,9 +121,13 @@ impl TestNode {
 
     async fn client(&self, request: &IssueRequest) -> PeerClient<Channel> {
         let credentials = credentials(&self.ca, request);
-        let connection = connect(&credentials, &self.address.to_string(), ExpectedPeer::AnyNode)
-            .await
-            .unwrap();
+        let connection = connect(
+            &credentials,
+            &self.address.to_string(),
+            ExpectedPeer::AnyNode,
+        )
+        .await
+        .unwrap();
         peer_client(connection.channel)
     }
 
@@ -243,7 +240,11 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
 async fn single_rejected_frame_keeps_the_stream_open() {
     let fixture = TestNode::new().await;
     let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
-    let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
+    let result = fixture
+        .peer()
+        .await
+        .gossip(tokio_stream::iter(frames))
+        .await;
     result.unwrap();
     assert_eq!(fixture.cluster.rejected_frames(), 1);
 }
@@ -255,8 +256,15 @@ async fn newer_generation_is_fatal_and_raises_the_next_generation() {
     let fixture = TestNode::new().await;
     let generation = fixture.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
-    let frames = vec![opening("10.9.9.9:4433"), gossip(syn_listing("me", newer_generation))];
-    let result = fixture.peer().await.gossip(tokio_stream::iter(frames)).await;
+    let frames = vec![
+        opening("10.9.9.9:4433"),
+        gossip(syn_listing("me", newer_generation)),
+    ];
+    let result = fixture
+        .peer()
+        .await
+        .gossip(tokio_stream::iter(frames))
+        .await;
     result.unwrap();
     let failed = tokio::time::timeout(Duration::from_secs(20), fixture.cluster.failed()).await;
     let error = failed.unwrap();
@@ -365,10 +373,8 @@ impl GossipRejectingPeer {
     async fn start(ca: &RootCa, name: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let local_credentials = credentials(
-            ca,
-            &IssueRequest::node(node(name), vec![address.ip()]),
-        );
+        let local_credentials =
+            credentials(ca, &IssueRequest::node(node(name), vec![address.ip()]));
         let incoming = Incoming::new(listener, &local_credentials).unwrap();
         let service = proto::peer_server::PeerServer::new(Self(address));
         tokio::spawn(

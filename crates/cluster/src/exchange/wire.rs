@@ -4,7 +4,7 @@
 
 use std::net::SocketAddr;
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
+use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId, Term};
 
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -102,7 +102,10 @@ pub(crate) fn digest(text: &str) -> Result<Digest, WireError> {
 /// Parses the digests of a revision's attached files.
 pub(crate) fn digests(texts: &[String]) -> Result<Vec<Digest>, WireError> {
     if texts.len() > MAX_TEXTS {
-        return Err(invalid_field("kept", format!("more than {MAX_TEXTS} attached files")));
+        return Err(invalid_field(
+            "kept",
+            format!("more than {MAX_TEXTS} attached files"),
+        ));
     }
     texts.iter().map(|text| digest(text)).collect()
 }

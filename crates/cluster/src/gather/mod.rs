@@ -20,7 +20,7 @@ use crate::repair::{RepairError, fetch_missing_texts};
 use crate::storage::offload;
 use crate::store::StoreError;
 use crate::view::View;
-use rules::{GatherState, GatherAction, ConflictSync};
+use rules::{ConflictSync, GatherAction, GatherState};
 
 /// The timeout per RPC, long enough for the largest document on a slow network.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -90,7 +90,9 @@ impl ConflictGatherer {
         while let Some(revision_id) = sync.next_revision(&self.documents) {
             let fetched = peer.fetch(sync.kind(), Some(revision_id)).await;
             let fetched = match fetched {
-                Ok((document, _)) => fetch_missing_texts(&self.documents, &mut peer, document).await,
+                Ok((document, _)) => {
+                    fetch_missing_texts(&self.documents, &mut peer, document).await
+                }
                 Err(error) => Err(RepairError::Call(error)),
             };
             let fetched = match fetched {

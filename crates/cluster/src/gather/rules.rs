@@ -138,7 +138,12 @@ impl GatherState {
     }
 
     /// Records the result of a sync.
-    pub fn on_sync_finished(&mut self, sync: ConflictSync, result: Result<(), GatherError>, now: Instant) {
+    pub fn on_sync_finished(
+        &mut self,
+        sync: ConflictSync,
+        result: Result<(), GatherError>,
+        now: Instant,
+    ) {
         let ConflictSync {
             peer, kind, digest, ..
         } = sync;

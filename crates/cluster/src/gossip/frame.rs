@@ -107,7 +107,8 @@ impl FrameRules {
 
     /// Returns a newer generation of this node, if a peer has reported one.
     pub(crate) fn newer_generation(&self) -> Option<u64> {
-        Some(self.newer_generation.load(Ordering::SeqCst)).filter(|generation| *generation > self.generation)
+        Some(self.newer_generation.load(Ordering::SeqCst))
+            .filter(|generation| *generation > self.generation)
     }
 
     /// Returns whether a peer has sent this run's state at an unpublished version. Nodes that accepted that version
@@ -247,7 +248,8 @@ impl FrameRules {
     fn version_limit(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
         self.check_generation(id)?;
-        let is_local = *id.node_id == *self.local_id.as_str() && id.generation_id == self.generation;
+        let is_local =
+            *id.node_id == *self.local_id.as_str() && id.generation_id == self.generation;
         Ok(if is_local {
             self.local_version.load(Ordering::SeqCst)
         } else {
@@ -260,7 +262,8 @@ impl FrameRules {
         if *id.node_id != *self.local_id.as_str() || generation <= self.generation {
             return Ok(());
         }
-        self.newer_generation.fetch_max(generation, Ordering::SeqCst);
+        self.newer_generation
+            .fetch_max(generation, Ordering::SeqCst);
         Err(FrameError::NewerGeneration { generation })
     }
 }

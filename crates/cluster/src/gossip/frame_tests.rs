@@ -86,10 +86,7 @@ impl Operation<'_> {
     }
 }
 
-#[expect(
-    clippy::needless_pass_by_value,
-    reason = "simplifies the call sites"
-)]
+#[expect(clippy::needless_pass_by_value, reason = "simplifies the call sites")]
 fn rejection(message: Message) -> FrameError {
     rules().check(&message.0).unwrap_err()
 }
@@ -106,7 +103,9 @@ fn valid_messages_are_accepted() {
         Operation::KeyValue("zone", "b", 1, 0),
         Operation::SetMaxVersion(4),
     ];
-    rules().check(&Message::new(2).delta(&operations).0).unwrap();
+    rules()
+        .check(&Message::new(2).delta(&operations).0)
+        .unwrap();
     rules()
         .check(&Message::new(1).digest(&[]).delta(&operations).0)
         .unwrap();
@@ -182,8 +181,13 @@ fn forged_local_state_is_rejected() {
         FrameError::ForgedLocalState
     );
     // Peers may still hold this node's older generations.
-    let operations = [Operation::Node(node("me", 4), 0, 0), Operation::SetMaxVersion(3)];
-    rules().check(&Message::new(2).delta(&operations).0).unwrap();
+    let operations = [
+        Operation::Node(node("me", 4), 0, 0),
+        Operation::SetMaxVersion(3),
+    ];
+    rules()
+        .check(&Message::new(2).delta(&operations).0)
+        .unwrap();
 }
 
 /// A peer that learned version 7 from a third node echoes it when it receives an older digest from this node.
@@ -201,12 +205,22 @@ fn only_published_local_versions_may_be_echoed() {
     assert!(chitchat_survives(vec![accepted]));
     let cases: [&[Operation<'_>]; 3] = [
         &echo(8),
-        &[Operation::Node(node("me", 5), 0, 6), Operation::SetMaxVersion(8)],
-        &[Operation::Node(node("me", 5), 8, 6), Operation::SetMaxVersion(7)],
+        &[
+            Operation::Node(node("me", 5), 0, 6),
+            Operation::SetMaxVersion(8),
+        ],
+        &[
+            Operation::Node(node("me", 5), 8, 6),
+            Operation::SetMaxVersion(7),
+        ],
     ];
     for operations in cases {
         let error = rules.check(&Message::new(2).delta(operations).0);
-        assert_eq!(error.unwrap_err(), FrameError::ForgedLocalState, "{operations:?}");
+        assert_eq!(
+            error.unwrap_err(),
+            FrameError::ForgedLocalState,
+            "{operations:?}"
+        );
     }
 }
 
@@ -243,7 +257,9 @@ fn newer_local_generation_is_recorded() {
     );
     let operations = [Operation::Node(node("me", 9), 0, 0)];
     assert_eq!(
-        rules.check(&Message::new(2).delta(&operations).0).unwrap_err(),
+        rules
+            .check(&Message::new(2).delta(&operations).0)
+            .unwrap_err(),
         FrameError::NewerGeneration { generation: 9 }
     );
     assert_eq!(rules.newer_generation(), Some(9));
@@ -386,7 +402,8 @@ fn chitchat_survives(messages: Vec<ChitchatMessage>) -> bool {
     runtime.block_on(async move {
         let (sender, frames) = tokio::sync::mpsc::channel(64);
         let processed = Arc::new(tokio::sync::Notify::new());
-        let transport = super::super::GossipTransport::new(Arc::new(DiscardingSender), frames, processed);
+        let transport =
+            super::super::GossipTransport::new(Arc::new(DiscardingSender), frames, processed);
         let config = chitchat::ChitchatConfig {
             chitchat_id: node("me", 5),
             cluster_id: "shop".into(),

@@ -12,5 +12,5 @@ mod inbox;
 mod socket;
 
 pub(crate) use frame::{FrameError, FrameRules};
-pub(crate) use inbox::{FrameReceiver, Inbox, GossipStreamError};
+pub(crate) use inbox::{FrameReceiver, GossipStreamError, Inbox};
 pub(crate) use socket::{FrameSender, GossipTransport};

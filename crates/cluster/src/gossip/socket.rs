@@ -44,7 +44,8 @@ impl<C: FrameSender> GossipTransport<C> {
 impl<C: FrameSender> Transport for GossipTransport<C> {
     async fn open(&self, _listen_addr: SocketAddr) -> anyhow::Result<Box<dyn Socket>> {
         let frames = self.frames.lock().take();
-        let frames = frames.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
+        let frames =
+            frames.ok_or_else(|| anyhow::anyhow!("the gossip transport is already open"))?;
         Ok(Box::new(GossipSocket {
             sender: Arc::clone(&self.sender),
             frames,

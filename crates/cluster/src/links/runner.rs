@@ -20,7 +20,7 @@ use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::gossip::GossipStreamError;
 use crate::proto;
-use crate::view::{LinkState, ConnectionSide};
+use crate::view::{ConnectionSide, LinkState};
 
 /// The disconnection reason if the peer closed the stream cleanly.
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
@@ -105,7 +105,9 @@ impl LinkRunner {
         while self.frames.try_recv().is_ok() {}
         let result = self.gossip_both_ways(channel.clone(), peer_id).await;
         let reason = match result {
-            Err(status) if status.code() == Code::Unimplemented => self.gossip_one_way(channel).await,
+            Err(status) if status.code() == Code::Unimplemented => {
+                self.gossip_one_way(channel).await
+            }
             Err(status) => status.message().to_owned(),
             Ok(()) => CLOSED_BY_PEER.to_owned(),
         };

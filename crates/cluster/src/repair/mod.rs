@@ -19,7 +19,7 @@ use crate::links::Links;
 use crate::storage::offload;
 use crate::store::StoreError;
 use crate::view::View;
-use rules::{RepairState, RevisionFetch, RepairAction, adopt_fetched};
+use rules::{RepairAction, RepairState, RevisionFetch, adopt_fetched};
 
 /// The timeout per fetch, long enough for the largest document on a slow network.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,7 +7,7 @@ use hafleet_kit::Backoff;
 use hafleet_model::{Document, DocumentKind, NodeId, RevisionId};
 
 use super::RepairError;
-use crate::documents::{AdoptError, Documents, AdoptOutcome};
+use crate::documents::{AdoptError, AdoptOutcome, Documents};
 use crate::exchange::client::PeerCallError;
 use crate::view::{View, held_by_peers};
 use crate::write::rules::live_peers;
@@ -135,18 +135,24 @@ impl RepairState {
     /// it.
     fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
-        let local_head = documents.newest(kind).map(|document| document.revision_id());
+        let local_head = documents
+            .newest(kind)
+            .map(|document| document.revision_id());
         let held = held_by_peers(view, documents).remove(&kind)?;
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
             // A lower digest under the same revision number must be fetched as a conflict, unless the document retains
             // no conflicts.
-            Some(local_head) if local_head.revision == revision_id.revision && local_head > *revision_id => {
+            Some(local_head)
+                if local_head.revision == revision_id.revision && local_head > *revision_id =>
+            {
                 !kind.is_observed() && !documents.is_conflict(kind, *revision_id)
             }
             Some(local_head) => *revision_id > local_head,
         };
-        held.into_iter().rev().find(|(revision_id, _)| is_needed(revision_id))
+        held.into_iter()
+            .rev()
+            .find(|(revision_id, _)| is_needed(revision_id))
     }
 
     /// Returns a fetch for the newest revision of which only the ID is known.
@@ -158,7 +164,9 @@ impl RepairState {
         let mut missing = documents.missing(self.kind).unwrap_or_default();
         missing.retain(|revision_id| !self.unobtainable.1.contains(revision_id));
         match missing.pop() {
-            Some(newest) if !holders.is_empty() => RepairAction::Fetch(self.fetch(newest, holders, true)),
+            Some(newest) if !holders.is_empty() => {
+                RepairAction::Fetch(self.fetch(newest, holders, true))
+            }
             _ => {
                 self.retry_at = None;
                 self.backoff.reset();
@@ -167,7 +175,12 @@ impl RepairState {
         }
     }
 
-    fn fetch(&self, revision_id: RevisionId, holders: Vec<NodeId>, is_backfill: bool) -> RevisionFetch {
+    fn fetch(
+        &self,
+        revision_id: RevisionId,
+        holders: Vec<NodeId>,
+        is_backfill: bool,
+    ) -> RevisionFetch {
         RevisionFetch {
             kind: self.kind,
             revision_id,
@@ -215,7 +228,9 @@ pub fn adopt_fetched(
             other => RepairError::Adopt(other),
         })?;
     match outcome {
-        AdoptOutcome::Adopted { lost: 0 } => tracing::info!(%kind, stamp = %revision_id, "caught up"),
+        AdoptOutcome::Adopted { lost: 0 } => {
+            tracing::info!(%kind, stamp = %revision_id, "caught up")
+        }
         AdoptOutcome::Adopted { lost } => {
             tracing::warn!(%kind, stamp = %revision_id, lost, "caught up; local revisions became conflicts");
         }

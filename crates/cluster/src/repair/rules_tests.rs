@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::facts::blank_report;
 use crate::leadership::Role;
 use crate::store::Store;
-use crate::view::{Liveness, Member, LeadershipStatus};
+use crate::view::{LeadershipStatus, Liveness, Member};
 
 const KIND: DocumentKind = DocumentKind::Spec;
 
@@ -73,7 +73,12 @@ fn repair_state() -> RepairState {
     RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1))
 }
 
-fn expect_fetch(state: &mut RepairState, view: &View, documents: &Documents, now: Instant) -> RevisionFetch {
+fn expect_fetch(
+    state: &mut RepairState,
+    view: &View,
+    documents: &Documents,
+    now: Instant,
+) -> RevisionFetch {
     match state.next(view, documents, now) {
         RepairAction::Fetch(fetch) => fetch,
         RepairAction::Wait(wait) => panic!("expected a fetch, got a wait of {wait:?}"),

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
+use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId, Term};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::{TransactionError, Store, StoreError, texts};
+use super::{Store, StoreError, TransactionError, texts};
 
 /// (kind, term, sequence).
 type HistoryKey = (u8, u64, u64);
@@ -18,7 +18,8 @@ pub(super) const HISTORY: TableDefinition<'_, HistoryKey, &str> = TableDefinitio
 /// Revision and digest → body, for the history and the conflicts alike.
 pub(super) const BODIES: TableDefinition<'_, RevisionIdKey, &str> = TableDefinition::new("bodies");
 /// Revision and digest → JSON of [`Conflict`].
-pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> = TableDefinition::new("conflicts");
+pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
+    TableDefinition::new("conflicts");
 
 /// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -266,7 +267,10 @@ struct Tables<'t> {
 }
 
 impl<'t> Tables<'t> {
-    fn open(transaction: &'t WriteTransaction, kind: DocumentKind) -> Result<Self, TransactionError> {
+    fn open(
+        transaction: &'t WriteTransaction,
+        kind: DocumentKind,
+    ) -> Result<Self, TransactionError> {
         Ok(Self {
             kind,
             history: transaction.open_table(HISTORY)?,
@@ -311,7 +315,10 @@ impl<'t> Tables<'t> {
     }
 
     /// Removes and returns a conflict, but keeps its body.
-    fn take_conflict(&mut self, revision_id: RevisionId) -> Result<Option<Conflict>, TransactionError> {
+    fn take_conflict(
+        &mut self,
+        revision_id: RevisionId,
+    ) -> Result<Option<Conflict>, TransactionError> {
         let digest = revision_id.digest.to_string();
         let key = revision_id_key(self.kind, revision_id.revision, &digest);
         let conflict = self.conflicts.remove(key)?;
@@ -324,7 +331,9 @@ impl<'t> Tables<'t> {
     /// The header is reused if the revision was a conflict, which it then ceases to be, or if it is already in the
     /// history because an apparently failed change reached the disk.
     fn put_between(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
-        let header = self.take_conflict(revision_id)?.map(|conflict| conflict.header);
+        let header = self
+            .take_conflict(revision_id)?
+            .map(|conflict| conflict.header);
         let existing = self.record(revision_id.revision)?;
         let existing = existing.filter(|record| record.stamp == revision_id);
         self.put_record(&HistoryRecord {

@@ -8,7 +8,7 @@ use redb::{ReadableTable as _, WriteTransaction};
 
 use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
-use super::{TransactionError, META, META_TEXT, StoreError};
+use super::{META, META_TEXT, StoreError, TransactionError};
 
 /// The current format version.
 pub(super) const FORMAT: u64 = 1;
@@ -48,7 +48,10 @@ fn create_tables(transaction: &WriteTransaction) -> Result<(), TransactionError>
 
 /// Overwrites the format version, to simulate a store written by a newer release.
 #[cfg(test)]
-pub(super) fn set_format(transaction: &WriteTransaction, format: u64) -> Result<(), TransactionError> {
+pub(super) fn set_format(
+    transaction: &WriteTransaction,
+    format: u64,
+) -> Result<(), TransactionError> {
     transaction.open_table(META)?.insert(FORMAT_KEY, format)?;
     Ok(())
 }

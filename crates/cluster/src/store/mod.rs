@@ -6,8 +6,8 @@
 
 mod documents;
 mod format;
-mod reopen_guard;
 mod members;
+mod reopen_guard;
 mod rewrite;
 mod texts;
 
@@ -17,14 +17,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hafleet_kit::file::{self, StagedFile};
-use hafleet_model::{NodeId, FleetId, Term, ParseValueError};
+use hafleet_model::{FleetId, NodeId, ParseValueError, Term};
 use parking_lot::RwLock;
 use redb::{
     Builder, Database, DatabaseError, ReadTransaction, ReadableDatabase as _, ReadableTable,
     StorageBackend, TableDefinition, WriteTransaction,
 };
 
-pub use documents::{StoreChange, Conflict, ConflictReason, HistoryRecord};
+pub use documents::{Conflict, ConflictReason, HistoryRecord, StoreChange};
 pub use members::KnownMember;
 
 use crate::storage::Promises;
@@ -51,9 +51,7 @@ pub enum StoreError {
     #[error(
         "{path} is in use by another agent: stop that agent, or give this one its own data directory"
     )]
-    InUse {
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// A newer release wrote the store.
     #[error(
         "{path} has format {found}, but this version of hafleet supports only formats up to \
@@ -72,10 +70,7 @@ pub enum StoreError {
          {path}.damaged); the agent then resumes automatically and replicates the fleet's documents \
          from the other nodes, while HAProxy keeps serving"
     )]
-    Damaged {
-        path: PathBuf,
-        reason: String,
-    },
+    Damaged { path: PathBuf, reason: String },
     #[error(
         "{path} belongs to node {found}, but this is {expected}: each node needs its own data directory"
     )]
@@ -89,22 +84,13 @@ pub enum StoreError {
         "{path} is not the store that this agent opened ({reason}): mount its disk or restore the \
          file, and the agent resumes automatically; or restart the agent to use the current file"
     )]
-    Replaced {
-        path: PathBuf,
-        reason: String,
-    },
+    Replaced { path: PathBuf, reason: String },
     /// The file or its directory is inaccessible.
     #[error("{path}: {source}{}", remedy(source))]
-    File {
-        path: PathBuf,
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
     /// A transaction failed, typically because the disk is full or faulty.
     #[error("cannot read or write {path}: {reason}")]
-    Transaction {
-        path: PathBuf,
-        reason: String,
-    },
+    Transaction { path: PathBuf, reason: String },
 }
 
 /// A node's durable state, in a redb database.
@@ -358,10 +344,15 @@ impl Store {
     ///
     /// After an I/O error, redb rejects all operations until the file is reopened. This method then reopens it once,
     /// verifies that it is the same store, and retries.
-    fn with_database<T>(&self, body: impl Fn(&Database) -> Result<T, TransactionError>) -> Result<T, StoreError> {
+    fn with_database<T>(
+        &self,
+        body: impl Fn(&Database) -> Result<T, TransactionError>,
+    ) -> Result<T, StoreError> {
         let first_result = {
             let database = self.database.read();
-            database.as_ref().map_or(Err(TransactionError::Poisoned), &body)
+            database
+                .as_ref()
+                .map_or(Err(TransactionError::Poisoned), &body)
         };
         match first_result {
             Err(TransactionError::Poisoned) => {

@@ -10,7 +10,7 @@ use hafleet_model::{NodeId, Term};
 use parking_lot::Mutex;
 use redb::{Database, ReadableDatabase as _, TableError};
 
-use super::{TransactionError, GENERATION, META, META_TEXT, NODE, StoreError, TERM};
+use super::{GENERATION, META, META_TEXT, NODE, StoreError, TERM, TransactionError};
 
 /// The minimum state that a reopened store must have. Also caches the highest term.
 #[derive(Debug, Default)]

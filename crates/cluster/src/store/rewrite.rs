@@ -15,7 +15,7 @@ use redb::{
 use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
 use super::texts::{TEXTS, is_texts_table};
-use super::{TransactionError, META, META_TEXT, OpenMode, Store, StoreError, open_database};
+use super::{META, META_TEXT, OpenMode, Store, StoreError, TransactionError, open_database};
 
 impl Store {
     /// Copies the store to a new file and atomically replaces the old one, so that it is safe against `kill -9`.
@@ -41,7 +41,8 @@ impl Store {
         };
         let new_database = open_database(&temp_path, OpenMode::CreateIfMissing)?;
         let copied = copy(old, &new_database).map_err(|failure| failure.with_path(&self.path));
-        let replaced = copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
+        let replaced =
+            copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
         if let Err(error) = replaced {
             drop(new_database);
             let _ = file::remove(&temp_path);
@@ -76,10 +77,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     // Fail rather than lose a table that was added to the store but not to this list.
     let mut tables = read.list_tables()?;
     if let Some(uncopied) = tables.find(|table| !copied.iter().any(|name| name == table.name())) {
-        let reason = format!(
-            "rewriting the store would lose table {}",
-            uncopied.name()
-        );
+        let reason = format!("rewriting the store would lose table {}", uncopied.name());
         return Err(TransactionError::Disk(reason));
     }
     drop(tables);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use hafleet_model::{Digest, Document, DocumentKind, Header, Revision, RevisionId, Attachments};
+use hafleet_model::{Attachments, Digest, Document, DocumentKind, Header, Revision, RevisionId};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -328,7 +328,11 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(store.highest_term().unwrap(), Term(7));
     assert_eq!(store.history(DocumentKind::Spec).unwrap().len(), 3);
     assert_eq!(store.conflicts(DocumentKind::Spec).unwrap().len(), 1);
-    let body = |document: &Document| store.body(DocumentKind::Spec, document.revision_id()).unwrap();
+    let body = |document: &Document| {
+        store
+            .body(DocumentKind::Spec, document.revision_id())
+            .unwrap()
+    };
     assert_eq!(body(&old), None);
     assert_eq!(body(&new).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
@@ -344,7 +348,9 @@ fn with_texts(sequence: u64, texts: &[&str]) -> Document {
         kept: digests,
         ..plain.header().clone()
     };
-    Document::new(header, plain.body()).unwrap().with_attachments(&attached)
+    Document::new(header, plain.body())
+        .unwrap()
+        .with_attachments(&attached)
 }
 
 #[test]
@@ -361,7 +367,8 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
             .map(|name| Digest::of(name.as_bytes()))
             .collect()
     };
-    let (old_digests, new_digests): (Vec<_>, Vec<_>) = (digests(&["map", "page"]), digests(&["map", "new"]));
+    let (old_digests, new_digests): (Vec<_>, Vec<_>) =
+        (digests(&["map", "page"]), digests(&["map", "new"]));
     let (first, second, third) = (
         with_texts(1, &["map", "page"]),
         with_texts(2, &["map", "page"]),
@@ -378,7 +385,11 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         ..StoreChange::default()
     };
     store.apply(kind, &trim).unwrap();
-    assert_eq!(file_count(&store), 3, "the second revision still references the files");
+    assert_eq!(
+        file_count(&store),
+        3,
+        "the second revision still references the files"
+    );
     // A conflict keeps its attached files too.
     let lose = StoreChange {
         lost: vec![(second.revision_id(), ConflictReason::Fork)],
@@ -424,7 +435,11 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         assert!(error.contains("mount its disk"), "{error}");
         assert!(!path.exists());
     }
-    assert_eq!(store.highest_term().unwrap(), Term(4), "the cached term remains available");
+    assert_eq!(
+        store.highest_term().unwrap(),
+        Term(4),
+        "the cached term remains available"
+    );
     // The path shows an empty store, as under the mount point, or another node's store.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
@@ -462,7 +477,10 @@ fn outdated_copy_is_rejected_on_reopening() {
     store.raise_term(Term(2)).unwrap();
     simulate_disk_error(&store);
     let current = copy("now");
-    for (outdated, expected) in [(earlier_run, "predates the start"), (earlier_term, "its term is 0")] {
+    for (outdated, expected) in [
+        (earlier_run, "predates the start"),
+        (earlier_term, "its term is 0"),
+    ] {
         fs::copy(outdated, &path).unwrap();
         let error = store.history(DocumentKind::Spec).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_model::{Digest, Header, Attachments};
+use hafleet_model::{Attachments, Digest, Header};
 use redb::{
     ReadableTable as _, TableDefinition, TableError, TableHandle as _, UntypedTableHandle,
     WriteTransaction,
 };
 
 use super::documents::{BODIES, CONFLICTS, Conflict, HISTORY, HistoryRecord};
-use super::{TransactionError, Store, StoreError};
+use super::{Store, StoreError, TransactionError};
 
 /// Digest in hexadecimal → content. The table is created on first use, so a store without files stays compatible with
 /// older releases.
@@ -82,7 +82,8 @@ pub(super) fn sweep(
     let mut mark_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
         let (revision, digest) = (header.stamp.revision, header.stamp.digest.to_string());
         let key = (kind, revision.term.0, revision.sequence, digest.as_str());
-        if header.kept.iter().any(|digest| candidates.contains(digest)) && bodies.get(key)?.is_some()
+        if header.kept.iter().any(|digest| candidates.contains(digest))
+            && bodies.get(key)?.is_some()
         {
             candidates.retain(|digest| !header.kept.contains(digest));
         }

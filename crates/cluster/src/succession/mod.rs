@@ -46,7 +46,10 @@ impl SuccessionTimer {
     pub(crate) fn should_start(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
         let since = *self.leaderless_since.get_or_insert(now);
         let slot = since + timing.succession_stagger.saturating_mul(nodes_ahead);
-        let earliest = self.retry.as_ref().map_or(slot, |(retry_at, _)| slot.max(*retry_at));
+        let earliest = self
+            .retry
+            .as_ref()
+            .map_or(slot, |(retry_at, _)| slot.max(*retry_at));
         if self.is_attempt_running || now < earliest {
             return false;
         }

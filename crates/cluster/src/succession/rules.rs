@@ -6,8 +6,8 @@ use std::sync::Arc;
 use hafleet_model::{NodeId, Term};
 
 use crate::documents::Documents;
-use crate::exchange::handlers::HandlerError;
 use crate::exchange::client::PeerCallError;
+use crate::exchange::handlers::HandlerError;
 use crate::view::{LinkState, View};
 use crate::vote::TermVote;
 
@@ -72,7 +72,11 @@ impl Succession {
     }
 
     /// Records which leader a peer can reach.
-    pub fn on_leader_response(&mut self, from: &NodeId, response: Result<Option<NodeId>, PeerCallError>) -> SuccessionAction {
+    pub fn on_leader_response(
+        &mut self,
+        from: &NodeId,
+        response: Result<Option<NodeId>, PeerCallError>,
+    ) -> SuccessionAction {
         if self.vote.is_some() || !self.pending.remove(from) {
             return SuccessionAction::Wait;
         }
@@ -89,7 +93,10 @@ impl Succession {
         if !self.pending.is_empty() {
             return SuccessionAction::Wait;
         }
-        SuccessionAction::Finish(self.reported_leader.take().map_or(SuccessionOutcome::NoQuorum, SuccessionOutcome::LeaderReachable))
+        SuccessionAction::Finish(self.reported_leader.take().map_or(
+            SuccessionOutcome::NoQuorum,
+            SuccessionOutcome::LeaderReachable,
+        ))
     }
 
     /// Promises the next term to this node itself, so that it cannot promise that term to another candidate.
@@ -100,7 +107,11 @@ impl Succession {
         let term = documents.highest_term()?.next();
         let peers = self.leaderless.iter().cloned();
         self.vote = Some(TermVote::start(
-            &self.local_id, &self.view, term, peers, documents,
+            &self.local_id,
+            &self.view,
+            term,
+            peers,
+            documents,
         )?);
         Ok(term)
     }

@@ -10,7 +10,7 @@ use crate::exchange::handlers;
 use crate::facts::blank_report;
 use crate::leadership::Role;
 use crate::store::Store;
-use crate::view::{Liveness, Member, LeadershipStatus};
+use crate::view::{LeadershipStatus, Liveness, Member};
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -54,17 +54,30 @@ fn leaderless_quorum_elects_the_candidate() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
-    assert_eq!(succession.on_leader_response(&id("b"), Ok(None)), SuccessionAction::Wait);
+    assert_eq!(
+        succession.on_leader_response(&id("b"), Ok(None)),
+        SuccessionAction::Wait
+    );
     let action = succession.on_leader_response(&id("d"), Ok(None));
-    assert_eq!(action, SuccessionAction::RequestPromises(vec![id("b"), id("d")]));
+    assert_eq!(
+        action,
+        SuccessionAction::RequestPromises(vec![id("b"), id("d")])
+    );
     assert_eq!(succession.start_vote(&documents).unwrap(), Term(5));
     assert_eq!(
         succession.on_leader_response(&id("c"), Ok(Some(id("e")))),
         SuccessionAction::Wait,
         "responses are ignored once the vote has started"
     );
-    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait);
-    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait, "a duplicate promise is ignored");
+    assert_eq!(
+        succession.on_promise(&id("b"), true),
+        SuccessionAction::Wait
+    );
+    assert_eq!(
+        succession.on_promise(&id("b"), true),
+        SuccessionAction::Wait,
+        "a duplicate promise is ignored"
+    );
     assert_eq!(
         succession.on_promise(&id("d"), true),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
@@ -80,8 +93,14 @@ fn leaderless_quorum_elects_the_candidate() {
 #[test]
 fn isolated_node_learns_that_the_leader_is_reachable() {
     let mut succession = Succession::begin(&id("a"), &view());
-    assert_eq!(succession.on_leader_response(&id("b"), Ok(Some(id("e")))), SuccessionAction::Wait);
-    assert_eq!(succession.on_leader_response(&id("c"), Ok(None)), SuccessionAction::Wait);
+    assert_eq!(
+        succession.on_leader_response(&id("b"), Ok(Some(id("e")))),
+        SuccessionAction::Wait
+    );
+    assert_eq!(
+        succession.on_leader_response(&id("c"), Ok(None)),
+        SuccessionAction::Wait
+    );
     let unimplemented = Err(PeerCallError::Failed("Unimplemented".to_owned()));
     assert_eq!(
         succession.on_leader_response(&id("d"), unimplemented),
@@ -96,7 +115,10 @@ fn attempt_fails_without_enough_promises() {
     succession.on_leader_response(&id("b"), Ok(None));
     succession.on_leader_response(&id("c"), Ok(None));
     succession.start_vote(&documents).unwrap();
-    assert_eq!(succession.on_promise(&id("b"), true), SuccessionAction::Wait);
+    assert_eq!(
+        succession.on_promise(&id("b"), true),
+        SuccessionAction::Wait
+    );
     assert_eq!(
         succession.on_promise(&id("c"), false),
         SuccessionAction::Finish(SuccessionOutcome::NoQuorum)

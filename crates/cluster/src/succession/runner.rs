@@ -8,7 +8,7 @@ use hafleet_model::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::rules::{SuccessionAction, SuccessionOutcome, Succession};
+use super::rules::{Succession, SuccessionAction, SuccessionOutcome};
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
@@ -32,7 +32,9 @@ pub(crate) struct SuccessionRunner {
 impl SuccessionRunner {
     /// Runs one attempt, waits for the backoff if it failed, and then wakes the driver.
     pub(crate) async fn attempt(self, view: Arc<View>) {
-        let outcome = self.query_leaders(Succession::begin(&self.local_id, &view)).await;
+        let outcome = self
+            .query_leaders(Succession::begin(&self.local_id, &view))
+            .await;
         tracing::debug!(?outcome, "succession attempt finished");
         let membership = Arc::clone(&self.membership);
         let backoff = offload(move || membership.lock().on_succession_finished(outcome)).await;
@@ -44,7 +46,9 @@ impl SuccessionRunner {
         let requests = succession.peers().into_iter().map(|id| async {
             let response = match self.peer(&id) {
                 Some(mut peer) => peer.reachable_leader().await,
-                None => Err(PeerCallError::Unavailable("the peer is not connected".to_owned())),
+                None => Err(PeerCallError::Unavailable(
+                    "the peer is not connected".to_owned(),
+                )),
             };
             (id, response)
         });
@@ -52,14 +56,20 @@ impl SuccessionRunner {
         while let Some((id, response)) = responses.next().await {
             match succession.on_leader_response(&id, response) {
                 SuccessionAction::Wait => {}
-                SuccessionAction::RequestPromises(peers) => return self.request_promises(succession, peers).await,
+                SuccessionAction::RequestPromises(peers) => {
+                    return self.request_promises(succession, peers).await;
+                }
                 SuccessionAction::Finish(outcome) => return outcome,
             }
         }
         SuccessionOutcome::NoQuorum
     }
 
-    async fn request_promises(&self, succession: Succession, peers: Vec<NodeId>) -> SuccessionOutcome {
+    async fn request_promises(
+        &self,
+        succession: Succession,
+        peers: Vec<NodeId>,
+    ) -> SuccessionOutcome {
         let documents = Arc::clone(&self.documents);
         let membership = Arc::clone(&self.membership);
         let promise = move || {

@@ -8,7 +8,7 @@ mod writer;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hafleet_model::{DocumentKind, Header, NodeId, Revision, Attachments};
+use hafleet_model::{Attachments, DocumentKind, Header, NodeId, Revision};
 
 use crate::absent_node::{self, AbsentNode};
 use crate::limits::MAX_TEXTS;

@@ -7,9 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use hafleet_model::{Document, DocumentKind, Header, NodeId, FleetId, Revision, RevisionId, Term, Attachments};
+use hafleet_model::{
+    Attachments, Document, DocumentKind, FleetId, Header, NodeId, Revision, RevisionId, Term,
+};
 
-use super::{Expect, ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
+use super::{Expect, ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
 use crate::absent_node::AbsentNode;
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PushOutcome};
@@ -27,13 +29,9 @@ const SHORT_ANCESTRY_LEN: usize = 16;
 #[derive(Debug)]
 pub enum WriteStep {
     /// Request these peers' heads and promises for [`PendingWrite::term`], then call [`PendingWrite::on_heads`].
-    RequestHeads {
-        peers: Vec<NodeId>,
-    },
+    RequestHeads { peers: Vec<NodeId> },
     /// Fetch and adopt this peer's newest revision, then call [`PendingWrite::on_fetched`].
-    Fetch {
-        from: NodeId,
-    },
+    Fetch { from: NodeId },
     /// Call [`PendingWrite::append`], send the result to each live peer with a [`Push`], then call
     /// [`PendingWrite::finish`].
     Append,
@@ -107,8 +105,14 @@ impl PendingWrite {
     }
 
     /// Processes the peers' heads. Revisions from another fleet are ignored.
-    pub fn on_heads(&self, documents: &Documents, responses: &[(NodeId, HeadsResponse)]) -> WriteStep {
-        let local_head = documents.newest(self.kind()).map(|newest| newest.revision_id());
+    pub fn on_heads(
+        &self,
+        documents: &Documents,
+        responses: &[(NodeId, HeadsResponse)],
+    ) -> WriteStep {
+        let local_head = documents
+            .newest(self.kind())
+            .map(|newest| newest.revision_id());
         let later = responses
             .iter()
             .filter_map(|(_, response)| response.as_ref().err().and_then(later_term_of))
@@ -121,7 +125,10 @@ impl PendingWrite {
             };
         }
         let responders = responses.iter().filter(|(_, response)| response.is_ok());
-        let responders: Vec<_> = responders.map(|(id, _)| id).chain([&self.local_id]).collect();
+        let responders: Vec<_> = responders
+            .map(|(id, _)| id)
+            .chain([&self.local_id])
+            .collect();
         if !self.view.forms_quorum(responders.iter().copied()) && !self.skips_quorum {
             return reject(self.too_few_responses(responders.len(), responses));
         }
@@ -143,9 +150,11 @@ impl PendingWrite {
                 .map(move |(_, revision_id)| (*revision_id, id))
         });
         match heads.max() {
-            Some((highest, holder)) if local_head.is_none_or(|local_head| local_head < highest) => WriteStep::Fetch {
-                from: holder.clone(),
-            },
+            Some((highest, holder)) if local_head.is_none_or(|local_head| local_head < highest) => {
+                WriteStep::Fetch {
+                    from: holder.clone(),
+                }
+            }
             _ => WriteStep::Append,
         }
     }
@@ -228,7 +237,9 @@ impl PendingWrite {
                 found: current,
             });
         }
-        let sequence = current.map_or(0, |current| current.sequence).saturating_add(1);
+        let sequence = current
+            .map_or(0, |current| current.sequence)
+            .saturating_add(1);
         let revision = Revision::new(self.term, sequence);
         let document = Document::from_body(Arc::clone(&request.body), |digest| Header {
             kind: request.kind,
@@ -277,7 +288,11 @@ impl PendingWrite {
     }
 
     /// Builds the error for a write in which too few peers responded, although enough appeared live.
-    fn too_few_responses(&self, responder_count: usize, responses: &[(NodeId, HeadsResponse)]) -> WriteError {
+    fn too_few_responses(
+        &self,
+        responder_count: usize,
+        responses: &[(NodeId, HeadsResponse)],
+    ) -> WriteError {
         let mut missing = self.view.absent(self.now_ms);
         for id in live_peers(&self.view) {
             let response = responses.iter().find(|(peer, _)| *peer == id);
@@ -325,7 +340,10 @@ impl Push {
     /// Creates the push of a revision with this ancestry, newest first.
     pub fn new(ancestry: Arc<[RevisionId]>) -> Self {
         let sends_full_ancestry = ancestry.len() <= SHORT_ANCESTRY_LEN;
-        Self { ancestry, sends_full_ancestry }
+        Self {
+            ancestry,
+            sends_full_ancestry,
+        }
     }
 
     /// Returns the ancestry to send with the next attempt.
@@ -356,7 +374,11 @@ impl Push {
 
 /// Returns a revision's replication status. `acknowledged` are the nodes that stored it for the leader that wrote it,
 /// and `newest` are those that report it as their head.
-pub fn replication_status(view: &View, acknowledged: &BTreeSet<NodeId>, newest: &BTreeSet<NodeId>) -> ReplicationStatus {
+pub fn replication_status(
+    view: &View,
+    acknowledged: &BTreeSet<NodeId>,
+    newest: &BTreeSet<NodeId>,
+) -> ReplicationStatus {
     ReplicationStatus {
         nodes: acknowledged.union(newest).cloned().collect(),
         known_members: view.known_count(),
@@ -390,7 +412,9 @@ fn leader_term(view: &View) -> Result<Term, WriteError> {
         Role::Leader(term) => return Ok(*term),
         Role::Follower(id, term) => format!("{id} is the leader of term {term}"),
         Role::Settling { reason } => (*reason).to_owned(),
-        Role::Unfit { reason } => format!("there is no leader, and this node is ineligible: {reason}"),
+        Role::Unfit { reason } => {
+            format!("there is no leader, and this node is ineligible: {reason}")
+        }
     };
     let leader = view.leader().map(|(id, address)| (id.clone(), address));
     Err(WriteError::NotLeader { leader, reason })
@@ -408,14 +432,22 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
         ("body", request.body.len(), MAX_BODY_LEN),
         ("author", request.author.len(), MAX_COMMENT_LEN),
         ("comment", request.comment.len(), MAX_COMMENT_LEN),
-        ("total content of the attached files", request.texts.total_bytes(), Attachments::MAX_BYTES),
+        (
+            "total content of the attached files",
+            request.texts.total_bytes(),
+            Attachments::MAX_BYTES,
+        ),
     ];
     let files = request.texts.iter().count();
     if files > MAX_TEXTS {
         return Err(WriteError::TooManyTexts(files));
     }
     match parts.into_iter().find(|(_, len, limit)| len > limit) {
-        Some((part, len, limit)) => Err(WriteError::TooLarge { what: part, len, limit }),
+        Some((part, len, limit)) => Err(WriteError::TooLarge {
+            what: part,
+            len,
+            limit,
+        }),
         None => Ok(()),
     }
 }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::clock::Clock;
-use crate::exchange::handlers::{self, Leader, HandlerError};
+use crate::exchange::handlers::{self, HandlerError, Leader};
 use crate::facts::blank_report;
 use crate::store::Store;
-use crate::view::{Liveness, Member, LeadershipStatus};
+use crate::view::{LeadershipStatus, Liveness, Member};
 
 fn node() -> NodeId {
     NodeId::new("a").unwrap()
@@ -55,7 +55,9 @@ fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
         force: false,
         texts: Attachments::default(),
     };
-    PendingWrite::begin(leader, request, view, None, 0).unwrap().0
+    PendingWrite::begin(leader, request, view, None, 0)
+        .unwrap()
+        .0
 }
 
 #[test]
@@ -69,7 +71,10 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let (first, second) = (begin(&view), begin(&view));
     assert!(first.append(&documents, 1 << 64, |_| true).is_ok());
     // A later leader reads this node's heads, and will write on top of them.
-    assert_eq!(handlers::heads(&documents, &other, Term(6)).unwrap().len(), 1);
+    assert_eq!(
+        handlers::heads(&documents, &other, Term(6)).unwrap().len(),
+        1
+    );
     let late = second.append(&documents, 1 << 64, |_| true);
     assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
@@ -133,7 +138,8 @@ fn revision_fetched_by_a_majority_is_not_committed() {
                 .is_empty()
         );
     }
-    let (document, ancestry) = handlers::fetch(&a, DocumentKind::Spec, Some(first.revision_id())).unwrap();
+    let (document, ancestry) =
+        handlers::fetch(&a, DocumentKind::Spec, Some(first.revision_id())).unwrap();
     crate::repair::rules::adopt_fetched(&c, document, &ancestry).unwrap();
     let ids = |names: &[&str]| names.iter().map(|name| id(name)).collect::<BTreeSet<_>>();
     let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
@@ -173,17 +179,26 @@ fn implausible_term_is_neither_promised_nor_learned() {
     let (implausible, liar) = (Term(1 << 50), NodeId::new("n9").unwrap());
     documents.raise_term(Term(7)).unwrap();
     let promised = handlers::heads(&documents, &liar, implausible);
-    assert!(matches!(promised, Err(HandlerError::Invalid(_))), "{promised:?}");
+    assert!(
+        matches!(promised, Err(HandlerError::Invalid(_))),
+        "{promised:?}"
+    );
     let pushed = begin(&view(Term(8))).append(&documents, 0, |_| true);
     let document = (*pushed.unwrap()).clone();
     let stored = handlers::store(&documents, leader_of(&liar, implausible), document, &[]);
-    assert!(matches!(stored, Err(HandlerError::Invalid(_))), "{stored:?}");
+    assert!(
+        matches!(stored, Err(HandlerError::Invalid(_))),
+        "{stored:?}"
+    );
     assert_eq!(documents.learn_term(implausible).unwrap(), Term(8));
     assert_eq!(documents.highest_term().unwrap(), Term(8));
     // A heads response with an implausible term counts as no response, and does not abort the write.
     let fleet = fleet(&["a", "b", "c"], Term(9));
     let responses = [
-        (NodeId::new("b").unwrap(), Err(PeerCallError::LaterTerm(implausible))),
+        (
+            NodeId::new("b").unwrap(),
+            Err(PeerCallError::LaterTerm(implausible)),
+        ),
         (NodeId::new("c").unwrap(), Ok(Vec::new())),
     ];
     let step = begin(&fleet).on_heads(&documents, &responses);
@@ -211,7 +226,10 @@ fn identity_is_committed_by_a_quorum_write() {
         let document = write.append(&documents, 5 << 64, |_| true).unwrap();
         (write, document)
     };
-    let (upgraded, mixed) = (with_origin_support(&names, &[]), with_origin_support(&names, &["c"]));
+    let (upgraded, mixed) = (
+        with_origin_support(&names, &[]),
+        with_origin_support(&names, &["c"]),
+    );
     assert_eq!(write(&mixed, false).1.header().origin, None);
     assert_eq!(write(&upgraded, true).1.header().origin, None, "forced");
     let (first, document) = write(&upgraded, false);

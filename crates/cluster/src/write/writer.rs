@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use hafleet_model::{Document, DocumentKind, NodeId, FleetId, RevisionId, Term};
+use hafleet_model::{Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use super::rules::{HeadsResponse, Push, PushStatus, WriteStep, PendingWrite, replication_status, live_peers};
-use super::{ReplicationStatus, WriteError, WriteRequest, WriteReceipt};
+use super::rules::{
+    HeadsResponse, PendingWrite, Push, PushStatus, WriteStep, live_peers, replication_status,
+};
+use super::{ReplicationStatus, WriteError, WriteReceipt, WriteRequest};
 use crate::clock::now_ms;
 use crate::documents::Documents;
-use crate::exchange::handlers::HandlerError;
 use crate::exchange::client::{PeerCallError, PeerHandle};
+use crate::exchange::handlers::HandlerError;
 use crate::leadership::Role;
 use crate::links::Links;
 use crate::repair::{self, RepairError};
@@ -55,7 +57,10 @@ impl Writer {
         let deadline = tokio::time::Instant::now() + self.push_timeout;
         loop {
             let view = self.view();
-            match self.write_once(request.clone(), &view, &mut prepared_term).await {
+            match self
+                .write_once(request.clone(), &view, &mut prepared_term)
+                .await
+            {
                 Err(WriteError::Superseded)
                     if self.is_reelected(view.leadership.term, deadline).await => {}
                 result => return result,
@@ -88,12 +93,18 @@ impl Writer {
         view: &Arc<View>,
         prepared_term: &mut Option<Term>,
     ) -> Result<WriteReceipt, WriteError> {
-        let (write, mut step) = PendingWrite::begin(&self.local_id, request, view, *prepared_term, now_ms())?;
+        let (write, mut step) =
+            PendingWrite::begin(&self.local_id, request, view, *prepared_term, now_ms())?;
         loop {
             step = match step {
                 WriteStep::RequestHeads { peers } => self.collect_heads(&write, &peers).await,
-                WriteStep::Fetch { from } => write.on_fetched(self.fetch(&from, write.kind()).await),
-                WriteStep::Reject { error, later_term: learned } => {
+                WriteStep::Fetch { from } => {
+                    write.on_fetched(self.fetch(&from, write.kind()).await)
+                }
+                WriteStep::Reject {
+                    error,
+                    later_term: learned,
+                } => {
                     if let Some(later) = learned {
                         self.learn_term(later).await;
                     }
@@ -155,14 +166,25 @@ impl Writer {
 
     /// Returns the replication status of a revision, based on acknowledgements to this leader and on the heads of live
     /// members.
-    pub(crate) fn replication_status(&self, kind: DocumentKind, revision_id: RevisionId) -> ReplicationStatus {
+    pub(crate) fn replication_status(
+        &self,
+        kind: DocumentKind,
+        revision_id: RevisionId,
+    ) -> ReplicationStatus {
         let view = self.view();
         let mut newest: BTreeSet<NodeId> = view.holders(kind, revision_id).cloned().collect();
-        if self.documents.newest(kind).map(|newest| newest.revision_id()) == Some(revision_id) {
+        if self
+            .documents
+            .newest(kind)
+            .map(|newest| newest.revision_id())
+            == Some(revision_id)
+        {
             newest.insert(self.local_id.clone());
         }
         let acknowledged = self.acknowledged.lock();
-        let acknowledged = acknowledged.get(&kind).filter(|(last, _)| *last == revision_id);
+        let acknowledged = acknowledged
+            .get(&kind)
+            .filter(|(last, _)| *last == revision_id);
         let nodes = acknowledged.iter().flat_map(|(_, nodes)| nodes);
         let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
         replication_status(&view, &nodes.collect(), &newest)

@@ -41,7 +41,10 @@ async fn failed_precondition_changes_nothing() {
     let create = async |body| leader.cluster.write(write_spec(body, Expect::Absent)).await;
     let first = create("one").await.unwrap();
     let error = create("two").await.unwrap_err();
-    assert!(matches!(error, WriteError::PreconditionFailed { .. }), "{error}");
+    assert!(
+        matches!(error, WriteError::PreconditionFailed { .. }),
+        "{error}"
+    );
     let revision = first.header.stamp.revision;
     let second = leader.write_after(revision, "two").await;
     assert_eq!(second.header.parent, Some(first.header.stamp));
@@ -102,7 +105,11 @@ async fn write_without_quorum_requires_force() {
     let short_wait = Duration::from_millis(50);
     let status_of = |cluster: &Cluster, max_wait| {
         let cluster = cluster.clone();
-        async move { cluster.replication_status(DocumentKind::Spec, revision_id, max_wait).await }
+        async move {
+            cluster
+                .replication_status(DocumentKind::Spec, revision_id, max_wait)
+                .await
+        }
     };
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!(
@@ -111,20 +118,31 @@ async fn write_without_quorum_requires_force() {
     );
     fleet.start(&followers[0]).await;
     let survivor = fleet.node(&leader);
-    survivor.wait_until("a second node has fetched the revision", |node| {
-        node.view().holders(DocumentKind::Spec, revision_id).count() == 2
-    })
-    .await;
+    survivor
+        .wait_until("a second node has fetched the revision", |node| {
+            node.view().holders(DocumentKind::Spec, revision_id).count() == 2
+        })
+        .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // Rewriting the body commits the new revision, and with it its parent.
-    let confirmed = survivor.cluster.ensure_committed(&newest, "ada", short_wait).await;
+    let confirmed = survivor
+        .cluster
+        .ensure_committed(&newest, "ada", short_wait)
+        .await;
     assert!(confirmed.replication.is_committed, "{confirmed:?}");
     assert_eq!(confirmed.header.parent, Some(revision_id));
     let rewritten = survivor.newest(DocumentKind::Spec).unwrap();
     assert_eq!(rewritten.body(), newest.body());
-    let confirmed = survivor.cluster.ensure_committed(&rewritten, "ada", short_wait).await;
-    assert_eq!(confirmed.header, *rewritten.header(), "a committed revision is not rewritten");
+    let confirmed = survivor
+        .cluster
+        .ensure_committed(&rewritten, "ada", short_wait)
+        .await;
+    assert_eq!(
+        confirmed.header,
+        *rewritten.header(),
+        "a committed revision is not rewritten"
+    );
 }
 
 /// Returns a spec write that needs no quorum.
@@ -229,7 +247,9 @@ async fn attached_files_replicate_with_the_spec() {
     let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
     let offline = &followers[0];
     let leader_cluster = &fleet.node(&leader).cluster;
-    let receipt = leader_cluster.write(write_with_texts("one", &[&map, &page])).await;
+    let receipt = leader_cluster
+        .write(write_with_texts("one", &[&map, &page]))
+        .await;
     let receipt = receipt.unwrap();
     assert_eq!(receipt.stored_by.len(), 3, "{receipt:?}");
     let has_texts = |node: &Node, texts: &[&str]| {
@@ -255,6 +275,13 @@ async fn attached_files_replicate_with_the_spec() {
     assert!(has_texts(restarted, &[&map, "new"]));
     let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
     let first = first.last().unwrap().stamp.revision;
-    let first = restarted.cluster.revision(DocumentKind::Spec, first).unwrap();
-    assert_eq!(first.unwrap().missing_attachments(), [], "the older revision has its files too");
+    let first = restarted
+        .cluster
+        .revision(DocumentKind::Spec, first)
+        .unwrap();
+    assert_eq!(
+        first.unwrap().missing_attachments(),
+        [],
+        "the older revision has its files too"
+    );
 }

@@ -79,10 +79,7 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
     // The shutdown blocks writes from its first poll.
     assert!(futures_util::poll!(&mut shutdown).is_pending());
     let ((), error) = tokio::join!(shutdown, leader.write_error());
-    assert!(
-        matches!(error, WriteError::NotLeader { .. }),
-        "{error:?}"
-    );
+    assert!(matches!(error, WriteError::NotLeader { .. }), "{error:?}");
     assert_eq!(leader.newest(DocumentKind::Spec).unwrap().body(), "one");
 }
 
@@ -168,8 +165,10 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
 
     fleet.start(&ids[1]).await;
     for node in fleet.nodes() {
-        node.wait_until("two of three nodes are live", |node| node.view().has_quorum())
-            .await;
+        node.wait_until("two of three nodes are live", |node| {
+            node.view().has_quorum()
+        })
+        .await;
     }
     let receipt = fleet.agreed_leader().await.write("one").await;
     assert!(receipt.committed, "{receipt:?}");

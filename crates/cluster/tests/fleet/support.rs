@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use hafleet_cluster::{
     Cluster, ClusterConfig, Expect, LinkState, PeerServer, Role, Store, Timing, View, WriteError,
-    WriteRequest, WriteReceipt,
+    WriteReceipt, WriteRequest,
 };
-use hafleet_identity::{RootCa, Credentials, IdentityFiles, Incoming, IssueRequest};
-use hafleet_model::{Document, DocumentKind, FleetName, NodeId, Revision, Attachments};
+use hafleet_identity::{Credentials, IdentityFiles, Incoming, IssueRequest, RootCa};
+use hafleet_model::{Attachments, Document, DocumentKind, FleetName, NodeId, Revision};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -108,8 +108,10 @@ impl Node {
     }
 
     pub(crate) async fn wait_until_leader(&self) {
-        self.wait_until("the node is the leader", |node| node.view().leadership.is_leader())
-            .await;
+        self.wait_until("the node is the leader", |node| {
+            node.view().leadership.is_leader()
+        })
+        .await;
     }
 
     pub(crate) async fn wait_for_conflict(&self, body: &str) {
@@ -119,7 +121,10 @@ impl Node {
                 return false;
             };
             let revision_id = conflict.header.stamp;
-            let document = node.cluster.revision_by_id(DocumentKind::Spec, revision_id).unwrap();
+            let document = node
+                .cluster
+                .revision_by_id(DocumentKind::Spec, revision_id)
+                .unwrap();
             document.unwrap().body() == body
         })
         .await;
@@ -273,7 +278,9 @@ impl Fleet {
         }
         let is_alone = |node: &Node| node.view().live_count() == 1;
         let survivor = self.node(survivor);
-        survivor.wait_until("the other nodes are reported dead", is_alone).await;
+        survivor
+            .wait_until("the other nodes are reported dead", is_alone)
+            .await;
     }
 
     /// Returns the IDs of all nodes, including stopped ones.
@@ -311,7 +318,8 @@ impl Fleet {
     fn leader(&self) -> Option<&Node> {
         let mut statuses = self.nodes().map(|node| node.view().leadership.clone());
         let first = statuses.next()?;
-        let is_agreed = statuses.all(|other| other.leader == first.leader && other.term == first.term);
+        let is_agreed =
+            statuses.all(|other| other.leader == first.leader && other.term == first.term);
         let leader = self
             .running
             .get(first.leader.as_ref().filter(|_| is_agreed)?)?;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hafleet_dataplane::ListsCache;
 use hafleet_haproxy::{BlockError, Blocker, ProcessId};
 use hafleet_model::{Document, DocumentKind, Revision, with_causes};
-use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Schedule, Reconcile, wait_until};
+use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Reconcile, Schedule, wait_until};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

@@ -1,5 +1,4 @@
 //! RPC handlers that add, remove and list blocks.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -39,10 +38,17 @@ pub async fn block(
     let reported_ip: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
         let guard = blocklist.lists.guard();
-        let callers: Vec<_> = [Some(remote_ip), reported_ip].into_iter().flatten().collect();
+        let callers: Vec<_> = [Some(remote_ip), reported_ip]
+            .into_iter()
+            .flatten()
+            .collect();
         for &network in &networks {
             if let Some(reason) = guard.objection_to_block(network, &callers) {
-                return Err(Failure::LocksOut { network, why: reason }.into());
+                return Err(Failure::LocksOut {
+                    network,
+                    why: reason,
+                }
+                .into());
             }
         }
     }
@@ -60,7 +66,11 @@ pub async fn block(
                 since_ms: now_ms,
                 until_ms: ttl.map(expiry),
             };
-            blocked.extend(networks.iter().map(|network| (*network, provenance.clone())));
+            blocked.extend(
+                networks
+                    .iter()
+                    .map(|network| (*network, provenance.clone())),
+            );
             Ok(true)
         })
         .await
@@ -75,26 +85,30 @@ pub async fn unblock(
     let networks = parse_client_networks(&request.networks)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("unblock {}", abridged(&networks, 1));
-    blocklist.change_blocks(&intent, &summary, &note, |blocked, _| {
-        let before = blocked.len();
-        for network in &networks {
-            blocked.remove(network);
-        }
-        let mut overlapping = networks.iter().filter_map(|network| {
-            // Networks are ordered by their first address, so a narrower one directly follows.
-            let narrower = blocked.range(network..).next().map(|(other, _)| *other);
-            let narrower = narrower.filter(|other| other.overlaps(network));
-            let wider = network.supernets().find(|wider| blocked.contains_key(wider));
-            Some((network, wider.or(narrower)?))
-        });
-        match overlapping.next() {
-            Some((network, other)) => Err(Failure::invalid("networks", format!(
-                    "{other} is also blocked and overlaps {network}; unblock it too"
-                ))),
-            None => Ok(blocked.len() < before),
-        }
-    })
-    .await
+    blocklist
+        .change_blocks(&intent, &summary, &note, |blocked, _| {
+            let before = blocked.len();
+            for network in &networks {
+                blocked.remove(network);
+            }
+            let mut overlapping = networks.iter().filter_map(|network| {
+                // Networks are ordered by their first address, so a narrower one directly follows.
+                let narrower = blocked.range(network..).next().map(|(other, _)| *other);
+                let narrower = narrower.filter(|other| other.overlaps(network));
+                let wider = network
+                    .supernets()
+                    .find(|wider| blocked.contains_key(wider));
+                Some((network, wider.or(narrower)?))
+            });
+            match overlapping.next() {
+                Some((network, other)) => Err(Failure::invalid(
+                    "networks",
+                    format!("{other} is also blocked and overlaps {network}; unblock it too"),
+                )),
+                None => Ok(blocked.len() < before),
+            }
+        })
+        .await
 }
 
 pub async fn list(
@@ -184,7 +198,9 @@ impl BlocklistHandle {
             if !change(&mut blocks.networks, now_ms())? {
                 return Ok(None);
             }
-            blocks.check_count().map_err(|error| too_many_blocks(&error))?;
+            blocks
+                .check_count()
+                .map_err(|error| too_many_blocks(&error))?;
             Ok(Some(Draft::new(blocks.body(), comment.clone())))
         };
         let (lock, mut latest) = (cache.lock().await, None);
@@ -195,8 +211,13 @@ impl BlocklistHandle {
         let written = written.await?;
         drop(lock);
         match written {
-            Some(written) => Ok(self.with_node_statuses(WriteResult::from(written).into_response(note)).await),
-            None => self.unchanged_response(latest.as_deref(), intent, note).await,
+            Some(written) => Ok(self
+                .with_node_statuses(WriteResult::from(written).into_response(note))
+                .await),
+            None => {
+                self.unchanged_response(latest.as_deref(), intent, note)
+                    .await
+            }
         }
     }
 
@@ -239,8 +260,8 @@ impl BlocklistHandle {
     /// elapsed.
     async fn local_blocks(&self, revision: Option<Revision>) -> v1::ListBlocksResponse {
         let mut status = self.status.subscribe();
-        let settled = status
-            .wait_for(|status| status.applied >= revision || status.problem.is_some());
+        let settled =
+            status.wait_for(|status| status.applied >= revision || status.problem.is_some());
         if let Some(blocker) = &self.blocker {
             // After a timeout, the response shows the older revision.
             let _ = tokio::time::timeout(APPLY_TIMEOUT, settled).await;
@@ -256,14 +277,15 @@ impl BlocklistHandle {
         since: Option<SystemTime>,
     ) -> v1::ListBlocksResponse {
         let blocks = self.fleet.blocks.unexpired();
-        let networks = blocks
-            .networks
-            .into_iter()
-            .map(|(network, provenance)| v1::BlockedNetwork {
-                network: network.to_string(),
-                provenance: Some(provenance.into()),
-                refused: rejected.get(&network).copied().unwrap_or_default(),
-            });
+        let networks =
+            blocks
+                .networks
+                .into_iter()
+                .map(|(network, provenance)| v1::BlockedNetwork {
+                    network: network.to_string(),
+                    provenance: Some(provenance.into()),
+                    refused: rejected.get(&network).copied().unwrap_or_default(),
+                });
         let status = self.status.borrow().clone();
         let node = since.map(|since| {
             let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -291,10 +313,7 @@ impl BlocklistHandle {
     }
 
     /// Queries the other load balancers for their status of `revision`, and sums their rejected requests per CIDR.
-    async fn query_peers(
-        &self,
-        revision: &str,
-    ) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
+    async fn query_peers(&self, revision: &str) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
         let requests = self
             .fleet
             .live_peers_with_haproxy()

@@ -1,5 +1,4 @@
 //! RPC handlers for the access keys of the ELB-compatible API. Responses never include a key's secret.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{RpcResult, WriteIntent, received, required};
 use hafleet_api::{Failure, v1};
@@ -34,7 +33,9 @@ pub async fn put(
     let is_valid_secret = request.secret.len() >= MIN_SECRET_LEN
         && request.secret.bytes().all(|byte| byte.is_ascii_graphic());
     if !is_valid_secret {
-        let problem = format!("a secret must have at least {MIN_SECRET_LEN} ASCII letters, digits or punctuation characters");
+        let problem = format!(
+            "a secret must have at least {MIN_SECRET_LEN} ASCII letters, digits or punctuation characters"
+        );
         Err(Failure::invalid("secret", problem))?;
     }
     let verified = credentials.verify_token_owner(&request.certificate);

@@ -1,5 +1,4 @@
 //! RPC handlers for the fleet's certificates. Responses never include a private key.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use hafleet_api::call::{RpcResult, WriteIntent, caller, received, required};
 use hafleet_api::convert::timestamp;
@@ -11,7 +10,7 @@ use hafleet_state::{Fleet, Permits};
 use tonic::{Request, Response, Status};
 
 use super::served::ServedCertificates;
-use super::writer::{CertificateChange, CertificateWriter, CertificateUsage};
+use super::writer::{CertificateChange, CertificateUsage, CertificateWriter};
 
 /// A parsed certificate bundle, or the parse error.
 pub type ParsedBundle = Result<Bundle, String>;
@@ -24,7 +23,10 @@ pub async fn list(
 ) -> RpcResult<v1::ListCertificatesResponse> {
     let usage = certificate_usage(writer, permits, &request).await?;
     let certificates = bundles(&writer.fleet)?.into_iter();
-    let conflicts = writer.fleet.open_conflicts(DocumentKind::Secrets).into_iter();
+    let conflicts = writer
+        .fleet
+        .open_conflicts(DocumentKind::Secrets)
+        .into_iter();
     let newest = writer.fleet.secrets.document();
     Ok(Response::new(v1::ListCertificatesResponse {
         revision: newest.map(|document| document.header().clone().into()),
@@ -43,11 +45,19 @@ pub async fn get(
     request: Request<v1::GetCertificateRequest>,
 ) -> RpcResult<v1::CertificateInfo> {
     let name: CertificateName = required("name", &request.get_ref().name)?;
-    let secrets = writer.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
+    let secrets = writer
+        .fleet
+        .secrets
+        .decrypt_newest()
+        .map_err(Failure::from)?;
     let pem = secrets.get(&name);
     let pem = pem.ok_or_else(|| Failure::UnknownCertificate(name.clone()))?;
     let usage = certificate_usage(writer, permits, &request).await?;
-    Ok(Response::new(certificate_info(&name, parse_bundle(pem), &usage)))
+    Ok(Response::new(certificate_info(
+        &name,
+        parse_bundle(pem),
+        &usage,
+    )))
 }
 
 pub async fn put(
@@ -105,7 +115,9 @@ async fn certificate_usage<T>(
 pub fn bundles(fleet: &Fleet) -> Result<Vec<(CertificateName, ParsedBundle)>, Failure> {
     let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
     let certificates = secrets.iter();
-    Ok(certificates.map(|(name, pem)| (name.clone(), parse_bundle(pem))).collect())
+    Ok(certificates
+        .map(|(name, pem)| (name.clone(), parse_bundle(pem)))
+        .collect())
 }
 
 /// Returns the certificates that HAProxy serves from local files.
@@ -130,7 +142,11 @@ fn parse_bundle(pem: &Confidential) -> ParsedBundle {
     Bundle::read([pem.expose()]).map_err(|error| error.to_string())
 }
 
-fn certificate_info(name: &CertificateName, bundle: ParsedBundle, usage: &CertificateUsage) -> v1::CertificateInfo {
+fn certificate_info(
+    name: &CertificateName,
+    bundle: ParsedBundle,
+    usage: &CertificateUsage,
+) -> v1::CertificateInfo {
     let base = v1::CertificateInfo {
         name: name.to_string(),
         used_by: usage.users_of(name),

@@ -12,9 +12,9 @@ use hafleet_haproxy::runtime::ServedCertificate;
 use hafleet_identity::Bundle;
 use hafleet_kit::block_in_place;
 use hafleet_model::expiry::{MAX_EXPIRY_WARNING, expiry_warning_period};
-use hafleet_model::report::{ExpiringCertificate, UncoveredHosts, CertificateWarnings};
+use hafleet_model::report::{CertificateWarnings, ExpiringCertificate, UncoveredHosts};
 use hafleet_model::{Document, DocumentKind, Secrets, Spec, with_causes};
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile, watch_for};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -57,7 +57,11 @@ impl LoadedCertificate {
         let expiry = self.not_after?;
         let lifetime = self.not_before.map(|start| expiry.duration_since(start));
         let lifetime = lifetime.and_then(|lifetime| Duration::try_from(lifetime).ok());
-        expiry.checked_sub(expiry_warning_period(lifetime.unwrap_or(Duration::MAX), MAX_EXPIRY_WARNING))
+        expiry
+            .checked_sub(expiry_warning_period(
+                lifetime.unwrap_or(Duration::MAX),
+                MAX_EXPIRY_WARNING,
+            ))
             .ok()
     }
 
@@ -66,7 +70,9 @@ impl LoadedCertificate {
     fn is_loaded_by(&self, certificate: &str) -> bool {
         let suffix = self.name.strip_prefix(certificate);
         suffix.is_some_and(|suffix| {
-            suffix.is_empty() || suffix.starts_with('/') || [".rsa", ".ecdsa", ".dsa"].contains(&suffix)
+            suffix.is_empty()
+                || suffix.starts_with('/')
+                || [".rsa", ".ecdsa", ".dsa"].contains(&suffix)
         })
     }
 
@@ -100,7 +106,9 @@ pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertifi
     let secrets = secrets.map_err(|error| with_causes(&error))?;
     let certificates = served.into_iter().map(|certificate| {
         let (name, is_managed) = inspector.certificate_name(&certificate.file);
-        let chain_expiry = is_managed.then(|| earliest_chain_expiry(&secrets, &name)).flatten();
+        let chain_expiry = is_managed
+            .then(|| earliest_chain_expiry(&secrets, &name))
+            .flatten();
         from_runtime(certificate, (name, is_managed), chain_expiry)
     });
     Ok(block_in_place(|| certificates.collect()))
@@ -111,13 +119,20 @@ fn from_runtime(
     (name, is_managed): (String, bool),
     chain_expiry: Option<Timestamp>,
 ) -> LoadedCertificate {
-    let expiry = certificate.not_after.as_deref().and_then(parse_openssl_time);
+    let expiry = certificate
+        .not_after
+        .as_deref()
+        .and_then(parse_openssl_time);
     LoadedCertificate {
         name,
         is_managed,
         names: certificate.names,
-        not_before: certificate.not_before.as_deref().and_then(parse_openssl_time),
-        not_after: expiry.map(|expiry| chain_expiry.map_or(expiry, |chain_expiry| chain_expiry.min(expiry))),
+        not_before: certificate
+            .not_before
+            .as_deref()
+            .and_then(parse_openssl_time),
+        not_after: expiry
+            .map(|expiry| chain_expiry.map_or(expiry, |chain_expiry| chain_expiry.min(expiry))),
     }
 }
 
@@ -127,7 +142,10 @@ fn from_runtime(
 fn earliest_chain_expiry(secrets: &Secrets, name: &str) -> Option<Timestamp> {
     let pem = secrets.get(&name.parse().ok()?)?;
     let bundle = Bundle::read([pem.expose()]).ok()?;
-    let chain = bundle.chain().iter().filter(|issuer| !issuer.is_self_issued);
+    let chain = bundle
+        .chain()
+        .iter()
+        .filter(|issuer| !issuer.is_self_issued);
     chain.map(|issuer| issuer.not_after).min()
 }
 
@@ -140,9 +158,15 @@ fn parse_openssl_time(text: &str) -> Option<Timestamp> {
 }
 
 /// Finds certificates that have expired or expire soon, and frontends of `spec` with hosts that no certificate covers.
-fn find_problems(served: &[LoadedCertificate], spec: Option<&Spec>, now: Timestamp) -> CertificateWarnings {
+fn find_problems(
+    served: &[LoadedCertificate],
+    spec: Option<&Spec>,
+    now: Timestamp,
+) -> CertificateWarnings {
     let truncate = |name: &str| name.chars().take(MAX_NAME_CHARS).collect::<String>();
-    let expiring = served.iter().filter(|certificate| certificate.expiry_warning_at() < Some(now));
+    let expiring = served
+        .iter()
+        .filter(|certificate| certificate.expiry_warning_at() < Some(now));
     let orders = spec.map_or(&[][..], |spec| &spec.certificates);
     let expiring = expiring.filter_map(|certificate| {
         let is_renewed = orders.iter().any(|order| order.name() == certificate.name);
@@ -159,10 +183,16 @@ fn find_problems(served: &[LoadedCertificate], spec: Option<&Spec>, now: Timesta
     let uncovered = spec.map(|spec| uncovered_frontends(served, spec));
     let mut uncovered = uncovered.unwrap_or_default();
     uncovered.truncate(MAX_REPORTED);
-    for host in uncovered.iter_mut().flat_map(|frontend| &mut frontend.hosts) {
+    for host in uncovered
+        .iter_mut()
+        .flat_map(|frontend| &mut frontend.hosts)
+    {
         *host = truncate(host);
     }
-    CertificateWarnings { ending: expiring, nameless: uncovered }
+    CertificateWarnings {
+        ending: expiring,
+        nameless: uncovered,
+    }
 }
 
 /// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
@@ -173,8 +203,14 @@ fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<Uncover
     let frontends = spec.frontends.iter().filter_map(|frontend| {
         let mut hosts = Vec::new();
         for tls in frontend.binds.iter().filter_map(|bind| bind.tls.as_ref()) {
-            let loaded_for = |name: &String| served.iter().filter(|certificate| certificate.is_loaded_by(name)).collect();
-            let bind_certificates: Vec<Vec<&LoadedCertificate>> = tls.certificates.iter().map(loaded_for).collect();
+            let loaded_for = |name: &String| {
+                served
+                    .iter()
+                    .filter(|certificate| certificate.is_loaded_by(name))
+                    .collect()
+            };
+            let bind_certificates: Vec<Vec<&LoadedCertificate>> =
+                tls.certificates.iter().map(loaded_for).collect();
             if bind_certificates.iter().any(Vec::is_empty) {
                 // HAProxy has not loaded this bind's certificates yet, or does not report them.
                 continue;
@@ -183,7 +219,12 @@ fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<Uncover
             let route_hosts = routes.filter_map(|route| route.host.as_ref());
             // HAProxy does not report a certificate's IP addresses.
             let route_hosts = route_hosts.filter(|host| host.parse::<IpAddr>().is_err());
-            let uncovered = route_hosts.filter(|host| !bind_certificates.iter().flatten().any(|certificate| certificate.covers(host)));
+            let uncovered = route_hosts.filter(|host| {
+                !bind_certificates
+                    .iter()
+                    .flatten()
+                    .any(|certificate| certificate.covers(host))
+            });
             hosts.extend(uncovered.cloned());
         }
         hosts.sort_unstable();
@@ -254,7 +295,8 @@ impl Reconcile for CertificateMonitor {
         match query_certificates(&self.renderer).await {
             Ok(served) => {
                 let problems = self.problems(&served);
-                self.cluster.update_report(|report| report.served = problems);
+                self.cluster
+                    .update_report(|report| report.served = problems);
                 self.certificates.send_replace(served.into());
             }
             // An unresponsive HAProxy is reported elsewhere. Keep the last known certificates.
@@ -263,7 +305,10 @@ impl Reconcile for CertificateMonitor {
         self.next_check = Instant::now() + MIN_CHECK_INTERVAL;
         if self.follow_ups_left > 0 {
             self.follow_ups_left -= 1;
-            return Outcome::defer(FOLLOW_UP_INTERVAL, "HAProxy may be about to load new certificates");
+            return Outcome::defer(
+                FOLLOW_UP_INTERVAL,
+                "HAProxy may be about to load new certificates",
+            );
         }
         Outcome::Done
     }
@@ -327,7 +372,9 @@ backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
         let spec = load(spec).unwrap().spec;
         let uncovered = |served: &[LoadedCertificate]| {
             let frontends = uncovered_frontends(served, &spec).into_iter();
-            frontends.flat_map(|frontend| frontend.hosts).collect::<Vec<_>>()
+            frontends
+                .flat_map(|frontend| frontend.hosts)
+                .collect::<Vec<_>>()
         };
         let shop = certificate("shop.pem", &["www.shop.example", "*.shop.example"]);
         let other = certificate("more/x.pem", &["x.other.example"]);
@@ -340,6 +387,10 @@ backends: [{name: site, servers: [{name: s1, address: 192.0.2.1, port: 80}]}]
             uncovered(&[shop.clone(), unrelated]),
             ["*.other.example", "a.b.shop.example"]
         );
-        assert_eq!(uncovered(&[shop]), [""; 0], "the second certificate is not loaded yet");
+        assert_eq!(
+            uncovered(&[shop]),
+            [""; 0],
+            "the second certificate is not loaded yet"
+        );
     }
 }

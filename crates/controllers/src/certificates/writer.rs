@@ -14,7 +14,9 @@ use hafleet_model::secrets::{AccessKey, CertificateName, Confidential, Intermedi
 use hafleet_model::spec::{Diagnostic, Frontend};
 use hafleet_model::{Document, Secrets, with_causes};
 use hafleet_state::Content as _;
-use hafleet_state::{Author, Draft, Fleet, KeyChoice, SealedSecrets, SealedBody, UpdateError, WriteResult};
+use hafleet_state::{
+    Author, Draft, Fleet, KeyChoice, SealedBody, SealedSecrets, UpdateError, WriteResult,
+};
 use jiff::Timestamp;
 
 /// The length limit of a generated revision comment, enough for about 100 node names.
@@ -72,7 +74,9 @@ impl CertificateWriter {
         let warnings = bundle_to_put
             .iter()
             .flat_map(|bundle| bundle.warnings(Timestamp::now()));
-        let warnings = warnings.map(|message| Diagnostic::new("", message)).collect();
+        let warnings = warnings
+            .map(|message| Diagnostic::new("", message))
+            .collect();
         let comment = match change {
             _ if !intent.comment.is_empty() => intent.comment.clone(),
             CertificateChange::Put { .. } => format!("put {name}"),
@@ -118,7 +122,10 @@ impl CertificateWriter {
         match (written, latest) {
             (Some(written), _) => Ok(written.into()),
             (None, Some(current)) => {
-                Ok(WriteResult::confirm_existing(&self.fleet.cluster, &current, &intent.author).await)
+                Ok(
+                    WriteResult::confirm_existing(&self.fleet.cluster, &current, &intent.author)
+                        .await,
+                )
             }
             (None, None) => Err(UpdateError::Contended(SealedSecrets::CONTENTION_MESSAGE).into()),
         }
@@ -152,8 +159,10 @@ impl CertificateWriter {
         let _lock = secrets.lock().await;
         let written = secrets.update(Author::from_intent(intent), |current| ready(draft(current)));
         written.await?.map(WriteResult::from).ok_or_else(|| {
-            invalid("the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
-                 put` creates the first key")
+            invalid(
+                "the fleet has no certificates, so there is no key to rotate; `hafleet certificate \
+                 put` creates the first key",
+            )
         })
     }
 
@@ -179,8 +188,10 @@ impl CertificateWriter {
         self.fleet.require(Capability::IntermediateCa)?;
         let current = self.fleet.secrets.decrypt_newest().map_err(Failure::from)?;
         let current = current.intermediate_ca();
-        let current = current.and_then(|key| IntermediateCa::from_secret(credentials.fleet(), key).ok());
-        let is_trusted = current.is_some_and(|current| credentials.trusts_intermediate_ca(&current));
+        let current =
+            current.and_then(|key| IntermediateCa::from_secret(credentials.fleet(), key).ok());
+        let is_trusted =
+            current.is_some_and(|current| credentials.trusts_intermediate_ca(&current));
         let change = CertificateChange::PutIntermediateCa {
             issuer: issuer.to_secret(),
             replace: replace || !is_trusted,
@@ -269,7 +280,9 @@ impl CertificateWriter {
                 if !secrets.remove_access_key(name) {
                     return Err(Failure::invalid(
                         "access_key_id",
-                        format!("access key {name} does not exist; see `hafleet compat elb key list`"),
+                        format!(
+                            "access key {name} does not exist; see `hafleet compat elb key list`"
+                        ),
                     ));
                 }
                 true

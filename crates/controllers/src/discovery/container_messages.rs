@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use hafleet_api::v1;
 use hafleet_api::v1::publish_found_request::Said;
-use hafleet_discovery::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
+use hafleet_discovery::{
+    Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
+};
 
 /// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -52,7 +54,10 @@ fn encode_server(found: DiscoveredServer) -> v1::FoundServer {
 }
 
 /// Decodes the result of the Docker source of `node`. The inner error is the failure that the node reported.
-pub fn decode_report(report: Said, node: &str) -> Result<Result<SourceResponse, SourceError>, InvalidContainerError> {
+pub fn decode_report(
+    report: Said,
+    node: &str,
+) -> Result<Result<SourceResponse, SourceError>, InvalidContainerError> {
     let servers = match report {
         Said::Found(servers) => servers,
         Said::Error(reason) => {

@@ -10,7 +10,7 @@ use hafleet_discovery::docker::{DockerEngine, DockerSource};
 use hafleet_discovery::source::SourceUpdate;
 use hafleet_discovery::{ResponseSender, Source as _, SourceSettings};
 use hafleet_model::{NodeId, Term};
-use hafleet_state::{Activation, Fleet, Outcome, Schedule, Peer, Reconcile, PeerCallError};
+use hafleet_state::{Activation, Fleet, Outcome, Peer, PeerCallError, Reconcile, Schedule};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

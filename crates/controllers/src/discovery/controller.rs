@@ -16,12 +16,15 @@ use hafleet_haproxy::elb::instances::{InvalidInstance, invalid_instances};
 use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::{AgentPorts, Document, DocumentKind, Endpoints, Header, NodeId, Term};
-use hafleet_state::{Fleet, LeaderTask, Outcome, Schedule, endpoints_equivalent, watch_for, revert_services_missing_certs};
+use hafleet_state::{
+    Fleet, LeaderTask, Outcome, Schedule, endpoints_equivalent, revert_services_missing_certs,
+    watch_for,
+};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::requests::{Approval, DiscoveryHandle, DiscoveryRequest, ApprovalError};
-use super::status::{address_conditions, source_conditions, list_response};
+use super::requests::{Approval, ApprovalError, DiscoveryHandle, DiscoveryRequest};
+use super::status::{address_conditions, list_response, source_conditions};
 use super::term_state::{TermState, inaccessible_sources};
 use crate::certificates::writer::{CertificateChange, CertificateWriter};
 use crate::conditions::ConditionReporter;
@@ -89,7 +92,11 @@ impl DiscoveryController {
 
     /// Creates the engine for `term` if necessary, and configures it with the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.term_state.as_ref().is_none_or(|term_state| term_state.term != term) {
+        if self
+            .term_state
+            .as_ref()
+            .is_none_or(|term_state| term_state.term != term)
+        {
             let name = self.fleet.name.as_str();
             self.term_state = Some(TermState::new(name, term, Arc::clone(&self.launch)));
         }
@@ -143,10 +150,13 @@ impl DiscoveryController {
                 let stored = store_certificates(writer, own_author, &decision).await;
                 let desired = match &stored {
                     Ok(()) => decision.endpoints,
-                    Err((missing, _)) => revert_services_missing_certs(decision.endpoints, missing, current),
+                    Err((missing, _)) => {
+                        revert_services_missing_certs(decision.endpoints, missing, current)
+                    }
                 };
                 *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
-                (newest.error.is_some() || !endpoints_equivalent(current, &desired)).then_some(desired)
+                (newest.error.is_some() || !endpoints_equivalent(current, &desired))
+                    .then_some(desired)
             }
         });
         let written = written.await?;
@@ -170,7 +180,10 @@ impl DiscoveryController {
     }
 
     fn publish_status(&mut self) {
-        let status = self.term_state.as_ref().map(|term_state| term_state.engine.status());
+        let status = self
+            .term_state
+            .as_ref()
+            .map(|term_state| term_state.engine.status());
         let status = status.unwrap_or_default();
         self.fitness
             .set_inaccessible(ResourceKind::Source, inaccessible_sources(&status));
@@ -206,10 +219,14 @@ impl LeaderTask for DiscoveryController {
     const NAME: &'static str = "discovery";
 
     async fn changed(&mut self) {
-        let engine = self.term_state.as_ref().map(|term_state| &term_state.engine);
+        let engine = self
+            .term_state
+            .as_ref()
+            .map(|term_state| &term_state.engine);
         let engine_changed = OptionFuture::from(engine.map(Engine::changed));
         let membership = &self.membership;
-        let membership_changed = |view: &Arc<View>| Some(MembershipSnapshot::from_view(view)) != *membership;
+        let membership_changed =
+            |view: &Arc<View>| Some(MembershipSnapshot::from_view(view)) != *membership;
         tokio::select! {
             Some(()) = engine_changed => {}
             () = watch_for(&mut self.view, membership_changed) => {}
@@ -232,7 +249,11 @@ impl LeaderTask for DiscoveryController {
             return Outcome::Failed(error);
         }
         let (pending, approver) = self.handle_requests();
-        if self.term_state.as_ref().is_none_or(|term_state| term_state.spec.is_none()) {
+        if self
+            .term_state
+            .as_ref()
+            .is_none_or(|term_state| term_state.spec.is_none())
+        {
             self.publish_status();
             return Outcome::Idle("the fleet has no spec yet");
         }

@@ -10,7 +10,7 @@ use hafleet_discovery::ec2::Ec2Source;
 use hafleet_discovery::etcd::{Etcd, EtcdSettings};
 use hafleet_discovery::file::FileSource;
 use hafleet_discovery::services::CertificateStore;
-use hafleet_discovery::{SourceFactory, Query, Source, SourceError, SourceSettings};
+use hafleet_discovery::{Query, Source, SourceError, SourceFactory, SourceSettings};
 use hafleet_identity::Bundle;
 use hafleet_model::RevisionId;
 use hafleet_model::secrets::{CertificateName, Confidential};
@@ -56,8 +56,9 @@ impl SourceFactory for Launcher {
             Query::Docker => {
                 return Err(SourceError::Unconfigured {
                     what: query.to_string(),
-                    reason: "every node reports its own containers, so the leader does not poll Docker"
-                        .to_owned(),
+                    reason:
+                        "every node reports its own containers, so the leader does not poll Docker"
+                            .to_owned(),
                 });
             }
         })
@@ -102,7 +103,10 @@ impl CertificateStore for FleetCertificates {
             let Ok(secrets) = self.cache.vault.read(document.as_deref()) else {
                 return false;
             };
-            *names = (revision_id, secrets.iter().map(|(name, _)| name.clone()).collect());
+            *names = (
+                revision_id,
+                secrets.iter().map(|(name, _)| name.clone()).collect(),
+            );
         }
         names.1.contains(name)
     }

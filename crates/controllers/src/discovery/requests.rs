@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hafleet_api::v1;
-use hafleet_discovery::{SourceResponse, SourceError};
+use hafleet_discovery::{SourceError, SourceResponse};
 use hafleet_model::{Header, NodeId};
 use tokio::sync::oneshot;
 
@@ -13,7 +13,6 @@ use crate::task_handle::TaskHandle;
 pub type DiscoveryHandle = Arc<TaskHandle<DiscoveryRequest, v1::ListSourcesResponse>>;
 
 /// A request that the controller handles in its next iteration.
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum DiscoveryRequest {
     /// Reports the containers of a node's Docker engine.
     Publish {
@@ -41,7 +40,6 @@ pub struct Approval {
 
 /// An error from approving held removals.
 #[derive(Debug, Clone)]
-#[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum ApprovalError {
     /// This node is not the leader, or lost leadership.
     NotLeader,

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, author, calling_node, audit_context, required};
+use hafleet_api::call::{RpcResult, audit_context, author, calling_node, required};
 use hafleet_api::{Failure, v1};
 use hafleet_state::Fleet;
 use tonic::{Request, Response};
 
 use super::container_messages::decode_report;
-use super::requests::{Approval, DiscoveryHandle, DiscoveryRequest as QueuedRequest, ApprovalError};
+use super::requests::{
+    Approval, ApprovalError, DiscoveryHandle, DiscoveryRequest as QueuedRequest,
+};
 use crate::task_handle::leader_not_ready;
 
 /// How long to wait for an approval to be written.
@@ -43,7 +45,8 @@ pub async fn confirm(
     let confirm = discovery.confirm(backend.clone(), expected, author);
     let confirmed = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
     let timed_out = |_| {
-        let message = "timed out writing the endpoints; check the result with `hafleet source list`";
+        let message =
+            "timed out writing the endpoints; check the result with `hafleet source list`";
         Failure::TimedOut(message.to_owned())
     };
     let confirmed = confirmed.map_err(timed_out)?.map_err(|error| match error {

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use hafleet_api::convert::timestamp;
 use hafleet_api::v1;
-use hafleet_discovery::guard::{DeferredRemoval, DeferralReason};
+use hafleet_discovery::guard::{DeferralReason, DeferredRemoval};
 use hafleet_discovery::{BackendState, BackendStatus, SourceStatus, Status};
-use hafleet_haproxy::elb::instances::{InvalidInstance, InstanceAddressError};
+use hafleet_haproxy::elb::instances::{InstanceAddressError, InvalidInstance};
 use hafleet_kit::abridged;
 use hafleet_model::report::NodeCondition;
 use tokio::time::Instant;
@@ -99,7 +99,10 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
 fn held_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match held.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
-        DeferralReason::Shrink { removed: going, total: of } => format!("{going} of {of} servers would be removed at once"),
+        DeferralReason::Shrink {
+            removed: going,
+            total: of,
+        } => format!("{going} of {of} servers would be removed at once"),
         DeferralReason::Flapping => "servers are flapping".to_owned(),
     };
     v1::HeldBack {
@@ -167,7 +170,9 @@ pub(crate) fn address_conditions(
     for instance in misplaced {
         let kind = match instance.error {
             InstanceAddressError::Loopback(_) => NodeCondition::Loopback,
-            InstanceAddressError::Forbidden(_) | InstanceAddressError::Unresolved => NodeCondition::Refused,
+            InstanceAddressError::Forbidden(_) | InstanceAddressError::Unresolved => {
+                NodeCondition::Refused
+            }
         };
         let name = format!("{} of {}", instance.instance, instance.balancer);
         let entry = (name, instance.error.to_string());

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use hafleet_discovery::{SourceResponse, BackendState, Engine, SourceFactory, SourceError, Status};
+use hafleet_discovery::{BackendState, Engine, SourceError, SourceFactory, SourceResponse, Status};
 use hafleet_haproxy::elb;
-use hafleet_model::{Digest, Document, Endpoints, NodeId, Spec, RevisionId, Term};
+use hafleet_model::{Digest, Document, Endpoints, NodeId, RevisionId, Spec, Term};
 use hafleet_state::SpecCache;
 
 use super::requests::ApprovalError;
@@ -84,7 +84,9 @@ impl TermState {
         };
         let to_set = |servers: &[String]| servers.iter().cloned().collect::<BTreeSet<_>>();
         if !expected.is_empty() && to_set(expected) != to_set(&removals) {
-            return Err(ApprovalError::Changed { removals: removals.len() });
+            return Err(ApprovalError::Changed {
+                removals: removals.len(),
+            });
         }
         self.engine.approve(backend);
         Ok(removals)
@@ -92,7 +94,11 @@ impl TermState {
 
     /// Removes the containers of nodes that are no longer members. The containers of a member that is only down are
     /// kept.
-    pub(super) fn forget_former_members(&mut self, endpoints: &Endpoints, members: &BTreeSet<NodeId>) {
+    pub(super) fn forget_former_members(
+        &mut self,
+        endpoints: &Endpoints,
+        members: &BTreeSet<NodeId>,
+    ) {
         let servers = endpoints.backends.values().flatten();
         let nodes = servers.filter_map(|server| server.source.strip_prefix("docker "));
         let nodes: BTreeSet<_> = nodes.filter_map(|node| NodeId::new(node).ok()).collect();

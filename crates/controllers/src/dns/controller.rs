@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::listeners::Listeners;
-use super::requests::{DnsHandle, Reply, DnsRequest, DnsRequestError};
+use super::requests::{DnsHandle, DnsRequest, DnsRequestError, Reply};
 use super::service_state::{ServiceState, drained_nodes};
 use super::status::{list_response, name_conditions};
 use crate::conditions::ConditionReporter;
@@ -112,7 +112,11 @@ impl DnsController {
 
     /// Creates the publisher for `term` if necessary, and loads the DNS settings of the current spec.
     fn prepare(&mut self, term: Term) -> Result<(), String> {
-        if self.term_state.as_ref().is_none_or(|term_state| term_state.term != term) {
+        if self
+            .term_state
+            .as_ref()
+            .is_none_or(|term_state| term_state.term != term)
+        {
             self.term_state = Some(TermState {
                 term,
                 is_confirmed: false,
@@ -124,7 +128,10 @@ impl DnsController {
             });
         }
         let document = self.spec.borrow_and_update().clone();
-        let loaded_revision = self.term_state.as_ref().and_then(|term_state| term_state.spec);
+        let loaded_revision = self
+            .term_state
+            .as_ref()
+            .and_then(|term_state| term_state.spec);
         let document = document.filter(|document| loaded_revision != Some(document.revision_id()));
         let Some(document) = document else {
             return Ok(());
@@ -160,8 +167,12 @@ impl DnsController {
         state: &ServiceState,
     ) -> BTreeMap<NodeId, NodeObservation> {
         let is_view_stale = async {
-            let confirmation = timeout(QUORUM_TIMEOUT, self.fleet.cluster.confirm_term(term_state.term));
-            let is_needed = !term_state.publication.records.is_empty() && state.has_unreachable_node();
+            let confirmation = timeout(
+                QUORUM_TIMEOUT,
+                self.fleet.cluster.confirm_term(term_state.term),
+            );
+            let is_needed =
+                !term_state.publication.records.is_empty() && state.has_unreachable_node();
             is_needed && state.has_majority && confirmation.await != Ok(true)
         };
         let (mut nodes, is_view_stale) =
@@ -175,7 +186,11 @@ impl DnsController {
     }
 
     /// Collects the publisher's input for this iteration.
-    async fn publication_input(&self, term_state: &TermState, state: &ServiceState) -> PublicationInput {
+    async fn publication_input(
+        &self,
+        term_state: &TermState,
+        state: &ServiceState,
+    ) -> PublicationInput {
         let nodes = self.evidence(term_state, state).await;
         PublicationInput {
             claimant: Claimant {
@@ -217,14 +232,18 @@ impl DnsController {
         self.handle
             .set_status(Some(list_response(&input.claimant, &input.nodes, round)));
         let report_result = self.report_rival(&mut term_state, rival).await;
-        self.serve_plans(&mut term_state.publisher, &input, plans).await;
+        self.serve_plans(&mut term_state.publisher, &input, plans)
+            .await;
         let is_uncertain = input
             .nodes
             .values()
             .any(|node| matches!(node.service_state(), PublicationState::Uncertain(_)));
         self.term_state = Some(term_state);
         let (delay, reason) = match is_uncertain || is_unconfirmed {
-            true => (next.min(RECHECK_DELAY), "the state of a node or the quorum is uncertain"),
+            true => (
+                next.min(RECHECK_DELAY),
+                "the state of a node or the quorum is uncertain",
+            ),
             false => (next, "the next DNS check is due soon"),
         };
         match report_result {
@@ -253,7 +272,9 @@ impl DnsController {
         };
         for reply in replies {
             match plan.clone() {
-                Some(plan) => drop(reply.send(plan.map_err(|error| DnsRequestError::Publisher(error.into())))),
+                Some(plan) => {
+                    drop(reply.send(plan.map_err(|error| DnsRequestError::Publisher(error.into()))))
+                }
                 None => self.handle.send(DnsRequest::Plan(reply)),
             }
         }
@@ -273,7 +294,11 @@ impl DnsController {
 
     /// Reports the term of a rival leader to the cluster, once per term. This node then either claims a higher term or
     /// follows the other leader.
-    async fn report_rival(&self, term_state: &mut TermState, rival: Option<Rival>) -> Result<(), String> {
+    async fn report_rival(
+        &self,
+        term_state: &mut TermState,
+        rival: Option<Rival>,
+    ) -> Result<(), String> {
         let Some(rival) = rival else {
             return Ok(());
         };
@@ -282,7 +307,10 @@ impl DnsController {
             true => rival.term,
             false => rival.term.next(),
         };
-        if term_state.reported_term.is_some_and(|reported| reported >= term) {
+        if term_state
+            .reported_term
+            .is_some_and(|reported| reported >= term)
+        {
             return Ok(());
         }
         let Rival {

@@ -63,7 +63,11 @@ impl Listeners {
         let candidate = candidate.map_err(|error| error.to_string())?;
         let publication = &candidate.spec.dns;
         let own_address = renderer.inspector.node().address;
-        Ok(Self::new(publication, candidate.rendered().listeners(), own_address))
+        Ok(Self::new(
+            publication,
+            candidate.rendered().listeners(),
+            own_address,
+        ))
     }
 
     /// Probes the nodes whose HAProxy state is unknown, and returns the evidence for all `nodes`.
@@ -81,7 +85,10 @@ impl Listeners {
 
     /// Concurrently probes all nodes whose HAProxy state is unknown. A node passes if any port responds. The result is
     /// empty if there are no ports to probe.
-    async fn probe(&self, nodes: &BTreeMap<NodeId, NodeServiceState>) -> BTreeMap<NodeId, ProbeResult> {
+    async fn probe(
+        &self,
+        nodes: &BTreeMap<NodeId, NodeServiceState>,
+    ) -> BTreeMap<NodeId, ProbeResult> {
         let unknown = nodes.iter().filter(|(_, node)| node.needs_probe);
         let probes = unknown.map(|(id, node)| async move {
             let probe = self.probe_at(node.data_address).await?;
@@ -91,12 +98,19 @@ impl Listeners {
     }
 
     async fn probe_at(&self, address: IpAddr) -> Option<ProbeResult> {
-        let probes = self.targets.iter().take(MAX_PROBED_PORTS).map(|(port, page)| {
-            let address = SocketAddr::new(address, *port);
-            probe(address, page.as_ref(), PROBE_TIMEOUT)
-        });
+        let probes = self
+            .targets
+            .iter()
+            .take(MAX_PROBED_PORTS)
+            .map(|(port, page)| {
+                let address = SocketAddr::new(address, *port);
+                probe(address, page.as_ref(), PROBE_TIMEOUT)
+            });
         let results = join_all(probes).await;
-        match (results.contains(&ProbeResult::Succeeded), results.is_empty()) {
+        match (
+            results.contains(&ProbeResult::Succeeded),
+            results.is_empty(),
+        ) {
             (true, _) => Some(ProbeResult::Succeeded),
             (false, false) => Some(ProbeResult::Failed),
             (false, true) => None,

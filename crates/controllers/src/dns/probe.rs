@@ -16,7 +16,11 @@ const MAX_STATUS_LINE_LEN: usize = 256;
 
 /// Probes `address` once: with an HTTP request for `page` if given, otherwise with a TCP connect. `limit` bounds the
 /// whole probe. Cancel-safe.
-pub(super) async fn probe(address: SocketAddr, page: Option<&HttpCheck>, limit: Duration) -> ProbeResult {
+pub(super) async fn probe(
+    address: SocketAddr,
+    page: Option<&HttpCheck>,
+    limit: Duration,
+) -> ProbeResult {
     let result = timeout(limit, connect_and_check(address, page)).await;
     match result {
         Ok(Some(())) => ProbeResult::Succeeded,
@@ -40,7 +44,8 @@ async fn connect_and_check(address: SocketAddr, page: Option<&HttpCheck>) -> Opt
 
 /// Requests `page`, and returns `Some` if the status is 2xx or 3xx.
 async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, page: &HttpCheck) -> Option<()> {
-    let has_status = |response: &[u8]| response.contains(&b'\n') || response.len() >= MAX_STATUS_LINE_LEN;
+    let has_status =
+        |response: &[u8]| response.contains(&b'\n') || response.len() >= MAX_STATUS_LINE_LEN;
     let line = hafleet_kit::http::get(
         stream,
         &page.host,
@@ -103,7 +108,10 @@ mod tests {
         for (response, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n", ProbeResult::Succeeded),
             ("HTTP/1.0 301 Moved\r\n\r\n", ProbeResult::Succeeded),
-            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", ProbeResult::Failed),
+            (
+                "HTTP/1.1 503 Service Unavailable\r\n\r\n",
+                ProbeResult::Failed,
+            ),
             ("SSH-2.0-OpenSSH_9.6\r\n", ProbeResult::Failed),
         ] {
             let address = listener(response).await;

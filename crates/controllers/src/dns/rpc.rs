@@ -1,9 +1,8 @@
 //! RPC handlers for DNS records. All of them run on the leader.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, author, audit_context, required};
+use hafleet_api::call::{RpcResult, audit_context, author, required};
 use hafleet_api::{Failure, v1};
 use hafleet_dns::publisher::OperationError;
 use hafleet_state::Fleet;
@@ -64,16 +63,24 @@ pub async fn release(
 }
 
 /// Awaits a request to the DNS controller with a timeout, and converts its error.
-async fn await_request<T>(request: impl Future<Output = Result<T, DnsRequestError>>) -> Result<T, Failure> {
+async fn await_request<T>(
+    request: impl Future<Output = Result<T, DnsRequestError>>,
+) -> Result<T, Failure> {
     let timed_out = |_| {
         let message = "timed out waiting for the DNS provider; check the result with `hafleet dns`";
         Failure::TimedOut(message.to_owned())
     };
     let result = tokio::time::timeout(PROVIDERS_TIMEOUT, request).await;
-    result.map_err(timed_out)?.map_err(|request_error| match request_error {
-        DnsRequestError::NotLeader => leader_not_ready(),
-        DnsRequestError::NothingPublished => Failure::invalid("name", "the spec has no DNS records"),
-        DnsRequestError::Publisher(OperationError::Provider(error)) => Failure::Internal(error.to_string()),
-        DnsRequestError::Publisher(error) => Failure::invalid("name", error.to_string()),
-    })
+    result
+        .map_err(timed_out)?
+        .map_err(|request_error| match request_error {
+            DnsRequestError::NotLeader => leader_not_ready(),
+            DnsRequestError::NothingPublished => {
+                Failure::invalid("name", "the spec has no DNS records")
+            }
+            DnsRequestError::Publisher(OperationError::Provider(error)) => {
+                Failure::Internal(error.to_string())
+            }
+            DnsRequestError::Publisher(error) => Failure::invalid("name", error.to_string()),
+        })
 }

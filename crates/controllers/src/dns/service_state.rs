@@ -103,7 +103,8 @@ impl NodeServiceState {
                 is_serving: health == DataPlaneHealth::Up
                     && !report.troubles.contains_key(&NodeCondition::Address),
                 has_spec,
-                is_drained,
+                // Once the agent has exited, the node stays unpublished until the agent is back.
+                is_drained: is_drained || (is_live && report.is_stopping),
                 probe: None,
             },
         }

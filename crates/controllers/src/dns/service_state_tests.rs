@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{LinkState, Role, LeadershipStatus};
+use hafleet_cluster::{LeadershipStatus, LinkState, Role};
 use hafleet_dns::service;
 use hafleet_model::report::{DataPlane, NodeReport};
 use hafleet_model::spec::NodeAddress;
@@ -58,7 +58,11 @@ fn state(others: Vec<Member>) -> ServiceState {
     ServiceState::from_view(&view, &[NodeId::new("drained").unwrap()].into())
 }
 
-fn standing(state: &ServiceState, id: &str, probe: impl Into<Option<ProbeResult>>) -> service::PublicationState {
+fn standing(
+    state: &ServiceState,
+    id: &str,
+    probe: impl Into<Option<ProbeResult>>,
+) -> service::PublicationState {
     let node = &state.nodes[&NodeId::new(id).unwrap()];
     node.with_probe(probe.into()).service_state()
 }
@@ -76,13 +80,19 @@ fn broken_link_counts_only_while_most_links_are_up() {
     );
 
     assert!(
-        matches!(standing(&majority, "a", None), service::PublicationState::Uncertain(_)),
+        matches!(
+            standing(&majority, "a", None),
+            service::PublicationState::Uncertain(_)
+        ),
         "the node is still live in gossip"
     );
 
     let minority = state(vec![suspect("a"), suspect("b")]);
     assert!(minority.has_majority);
-    assert_eq!(standing(&minority, "a", None), service::PublicationState::InService);
+    assert_eq!(
+        standing(&minority, "a", None),
+        service::PublicationState::InService
+    );
 }
 
 #[test]
@@ -93,13 +103,19 @@ fn quorum_decides_when_no_listener_can_be_probed() {
     };
     let majority = state(vec![dead(), member("b", Liveness::Live)]);
     let standing_of = |state: &ServiceState| standing(state, "a", None);
-    assert!(matches!(standing_of(&majority), service::PublicationState::OutOfService(_)));
+    assert!(matches!(
+        standing_of(&majority),
+        service::PublicationState::OutOfService(_)
+    ));
     let partitioned = Member {
         report: member("b", Liveness::Live).report,
         ..dead()
     };
     let minority = state(vec![dead(), partitioned]);
-    assert!(matches!(standing_of(&minority), service::PublicationState::Uncertain(_)));
+    assert!(matches!(
+        standing_of(&minority),
+        service::PublicationState::Uncertain(_)
+    ));
 }
 
 #[test]
@@ -116,8 +132,14 @@ fn agent_restart_does_not_take_node_out_of_service() {
     let report = Arc::make_mut(&mut with_spec.report);
     report.held.insert(DocumentKind::Spec, revision_id);
     let standing_of = |member: Member| standing(&state(vec![member]), "a", ProbeResult::Succeeded);
-    assert!(matches!(standing_of(with_spec), service::PublicationState::Uncertain(_)));
-    assert!(matches!(standing_of(waiting), service::PublicationState::OutOfService(_)));
+    assert!(matches!(
+        standing_of(with_spec),
+        service::PublicationState::Uncertain(_)
+    ));
+    assert!(matches!(
+        standing_of(waiting),
+        service::PublicationState::OutOfService(_)
+    ));
 }
 
 #[test]

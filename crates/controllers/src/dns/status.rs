@@ -7,7 +7,7 @@ use hafleet_api::{convert, v1};
 use hafleet_dns::lease::Claimant;
 use hafleet_dns::provider::Change;
 use hafleet_dns::publisher::{NamePlan, NameStatus, RoundReport};
-use hafleet_dns::record::{RoutingPolicy, RecordData};
+use hafleet_dns::record::{RecordData, RoutingPolicy};
 use hafleet_dns::service::{NodeObservation, PublicationState};
 use hafleet_dns::{Ownership, RecordSet};
 use hafleet_kit::abridged;
@@ -25,7 +25,10 @@ pub(super) fn list_response(
         term: claimant.term.0,
         has_majority: claimant.has_quorum,
         names: round.names.into_iter().map(name_message).collect(),
-        nodes: nodes.iter().map(|(id, node)| node_message(id, node)).collect(),
+        nodes: nodes
+            .iter()
+            .map(|(id, node)| node_message(id, node))
+            .collect(),
     }
 }
 
@@ -130,7 +133,8 @@ fn timestamp(at: SystemTime) -> pbjson_types::Timestamp {
 pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, String> {
     let names = round.names.iter();
     let affected = names.filter(|name| !name.held_back.is_empty() || !name.is_in_sync());
-    let (missing, outdated): (Vec<_>, Vec<_>) = affected.partition(|name| name.published.is_empty());
+    let (missing, outdated): (Vec<_>, Vec<_>) =
+        affected.partition(|name| name.published.is_empty());
     let describe = |names: Vec<&NameStatus>| {
         let reason = names.first()?.held_back.first();
         let reason = reason.map_or(

@@ -19,14 +19,14 @@ use std::time::Duration;
 use hafleet_cluster::{Cluster, Liveness, Role, View};
 use hafleet_identity::Credentials;
 use hafleet_model::report::NodeCondition;
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use jiff::Timestamp;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use features::FeatureCheck;
 use resources::{RequiredResources, Resource, ResourceKind};
-use rule::{JobFault, Job, FitnessRule};
+use rule::{FitnessRule, Job, JobFault};
 
 /// Reports from leader tasks and view changes wake the loop. The timer repeats the checks of the machine.
 pub const SCHEDULE: Schedule = Schedule::every_ms(3_000).backoff_ms(1_000, 5_000);
@@ -151,8 +151,13 @@ impl HostCheck {
     async fn check_storage(&mut self) -> Option<JobFault> {
         let mut check = self.pending_check.take().unwrap_or_else(|| {
             let data_dir = self.data_dir.clone();
-            #[expect(clippy::disallowed_methods, reason = "at most one check runs at a time")]
-            tokio::task::spawn_blocking(move || check_disk_space(&data_dir).or_else(|| check_descriptors(&data_dir)))
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "at most one check runs at a time"
+            )]
+            tokio::task::spawn_blocking(move || {
+                check_disk_space(&data_dir).or_else(|| check_descriptors(&data_dir))
+            })
         });
         match tokio::time::timeout(DISK_TIMEOUT, &mut check).await {
             Ok(result) => result.ok().flatten(),

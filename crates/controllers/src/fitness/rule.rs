@@ -111,7 +111,9 @@ impl JobFault {
 impl fmt::Display for JobFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Denied(reason) | Self::Hung(reason) | Self::Unreachable(reason) => f.write_str(reason),
+            Self::Denied(reason) | Self::Hung(reason) | Self::Unreachable(reason) => {
+                f.write_str(reason)
+            }
         }
     }
 }

@@ -50,7 +50,10 @@ fn denied_leader_steps_down_and_stays_unfit_during_hold() {
     assert_eq!(fixture.decide_at(3).as_deref(), Some("no credentials"));
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
-    assert!(fixture.decide_at(4).is_some(), "the hold outlasts the fault");
+    assert!(
+        fixture.decide_at(4).is_some(),
+        "the hold outlasts the fault"
+    );
     assert!(fixture.decide_at(602).is_some());
     assert_eq!(fixture.decide_at(603), None);
 }
@@ -126,7 +129,11 @@ fn hold_doubles_and_resets_after_healthy_period() {
 fn follower_is_unfit_only_while_its_store_fails() {
     let mut fixture = Fixture::denied_leader();
     fixture.leadership.is_leader = false;
-    assert_eq!(fixture.decide_at(0), None, "a follower needs no access to zones");
+    assert_eq!(
+        fixture.decide_at(0),
+        None,
+        "a follower needs no access to zones"
+    );
     let fault = JobFault::Denied("read-only".into());
     fixture.faults = [(Job::Storage, fault)].into();
     assert_eq!(fixture.decide_at(1).as_deref(), Some("read-only"));

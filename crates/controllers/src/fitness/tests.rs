@@ -1,6 +1,6 @@
 use std::time::{Duration, SystemTime};
 
-use hafleet_identity::{RootCa, IdentityFiles, IssueRequest};
+use hafleet_identity::{IdentityFiles, IssueRequest, RootCa};
 use hafleet_model::{FleetName, NodeId};
 
 use super::*;

@@ -55,7 +55,9 @@ impl MembersController {
         let dead = plan::dead_instances(&view);
         let terminated = self.terminations.terminated(dead).await;
         let removed = &self.fleet.overrides.newest().value.removed;
-        let is_clock_stable = self.clock.is_stable_for(self.retention, Instant::now(), now_ms());
+        let is_clock_stable = self
+            .clock
+            .is_stable_for(self.retention, Instant::now(), now_ms());
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
@@ -143,14 +145,22 @@ impl LeaderTask for MembersController {
             return Outcome::Done;
         };
         if !self.fleet.overrides.ensure_committed(&self.author()).await {
-            return Outcome::defer(UNCOMMITTED_RETRY_DELAY, "waiting for a quorum to store the last change");
+            return Outcome::defer(
+                UNCOMMITTED_RETRY_DELAY,
+                "waiting for a quorum to store the last change",
+            );
         }
         self.apply(&change, false).await
     }
 }
 
 /// Applies `change` to `stored`. Returns `None` if it is already in effect.
-fn rewrite(stored: &Overrides, change: &MembershipChange, author: &str, now_ms: i64) -> Option<OverridesUpdate> {
+fn rewrite(
+    stored: &Overrides,
+    change: &MembershipChange,
+    author: &str,
+    now_ms: i64,
+) -> Option<OverridesUpdate> {
     let mut overrides = stored.clone();
     let comment = match change {
         MembershipChange::Readmit { node } => {

@@ -59,7 +59,11 @@ impl TerminationTracker {
         let delay = match tokio::time::timeout(QUERY_TIMEOUT, self.query(&dead)).await {
             Ok((nodes, is_complete)) => {
                 self.terminated.extend(nodes);
-                if is_complete { POLL_INTERVAL } else { RETRY_DELAY }
+                if is_complete {
+                    POLL_INTERVAL
+                } else {
+                    RETRY_DELAY
+                }
             }
             Err(_) => {
                 tracing::warn!("timed out querying EC2 for terminated instances");
@@ -87,7 +91,12 @@ impl TerminationTracker {
                         let region = region.clone();
                         dead.get(&Ec2Instance { region, id }).cloned()
                     };
-                    terminated.extend(states.into_iter().filter_map(terminated_id).filter_map(node_for));
+                    terminated.extend(
+                        states
+                            .into_iter()
+                            .filter_map(terminated_id)
+                            .filter_map(node_for),
+                    );
                 }
                 Err(error) => {
                     is_complete = false;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, author, caller, audit_context, received, this_node};
+use hafleet_api::call::{RpcResult, audit_context, author, caller, received, this_node};
 use hafleet_api::overrides::OverrideWrite;
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
@@ -74,7 +74,9 @@ pub async fn leave<A: Admin>(
     match request_removal(fleet, client, &request).await {
         Ok(response) => {
             let stops_haproxy = request.stop_haproxy;
-            leaving.outcome.send_replace(Some(LeaveOutcome { stops_haproxy }));
+            leaving
+                .outcome
+                .send_replace(Some(LeaveOutcome { stops_haproxy }));
             let revision = response.revision.as_ref();
             audit.set_revision(revision.and_then(|info| info.revision.parse().ok()));
             Ok(Response::new(response))
@@ -113,11 +115,11 @@ async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let unfit = view.wait_for(|view| unfit_reason(view).is_some());
     let result = tokio::time::timeout(GOSSIP_TIMEOUT, unfit).await;
     result.map(drop).map_err(|_| {
-            Failure::TimedOut(format!(
-                "{node} has not announced that it is leaving and remains a member; run `hafleet \
+        Failure::TimedOut(format!(
+            "{node} has not announced that it is leaving and remains a member; run `hafleet \
                  node leave {node}` to remove it"
-            ))
-        })
+        ))
+    })
 }
 
 /// Waits until this node is not the leader, then requests that the leader record its removal.
@@ -128,12 +130,18 @@ async fn request_removal<A: Admin>(
 ) -> Result<v1::WriteOverrideResponse, Failure> {
     let mut view = fleet.cluster.view();
     let stepped_down = view.wait_for(|view| !view.leadership.is_leader());
-    if tokio::time::timeout(STEP_DOWN_TIMEOUT, stepped_down).await.is_err() {
+    if tokio::time::timeout(STEP_DOWN_TIMEOUT, stepped_down)
+        .await
+        .is_err()
+    {
         return Err(Failure::TimedOut(
             "this node is the leader and did not step down; try again".to_owned(),
         ));
     }
-    let generation = view.borrow().local_member().map(|generation| generation.report.generation);
+    let generation = view
+        .borrow()
+        .local_member()
+        .map(|generation| generation.report.generation);
     let request = v1::AcceptLeaveRequest {
         generation: generation.unwrap_or_default(),
         comment: leave.comment.clone(),

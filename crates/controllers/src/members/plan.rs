@@ -33,7 +33,10 @@ pub(crate) fn next_change(
     retention: Duration,
     now_ms: i64,
 ) -> Option<MembershipChange> {
-    let returned = view.members.iter().find(|member| has_returned(member, removed));
+    let returned = view
+        .members
+        .iter()
+        .find(|member| has_returned(member, removed));
     if let Some(returned) = returned {
         return Some(MembershipChange::Readmit {
             node: returned.report.id.clone(),

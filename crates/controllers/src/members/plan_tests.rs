@@ -145,7 +145,13 @@ fn only_dead_ec2_nodes_are_queried() {
     let instances = dead_instances(&view);
     let instances: Vec<_> = instances
         .iter()
-        .map(|(instance, node)| (instance.region.as_deref(), instance.id.as_str(), node.as_str()))
+        .map(|(instance, node)| {
+            (
+                instance.region.as_deref(),
+                instance.id.as_str(),
+                node.as_str(),
+            )
+        })
         .collect();
     assert_eq!(
         instances,

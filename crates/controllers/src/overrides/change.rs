@@ -12,7 +12,7 @@ use hafleet_model::overrides::{
 use hafleet_model::{DocumentKind, NodeId, Overrides, Revision};
 use hafleet_state::OverridesUpdate;
 
-use super::targets::{OverrideTargets, KnownServers, suggest};
+use super::targets::{KnownServers, OverrideTargets, suggest};
 
 /// The lifetime of an explicit `ready` override, which re-enables a server that was disabled before the agent adopted
 /// HAProxy.
@@ -33,7 +33,10 @@ pub(crate) fn rewrite(
         now_ms,
     };
     let is_changed = match &write.change {
-        OverrideChange::Drain { node, duration: ttl } => {
+        OverrideChange::Drain {
+            node,
+            duration: ttl,
+        } => {
             require_node(&active, node, targets)?;
             let provenance = context.provenance(*ttl);
             active.nodes.insert(node.clone(), NodeDrain { provenance });
@@ -54,12 +57,26 @@ pub(crate) fn rewrite(
             match state {
                 // There is no override to clear, but nodes keep the server disabled until they receive an explicit
                 // `ready`.
-                AdminState::Ready if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) => {
+                AdminState::Ready
+                    if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) =>
+                {
                     let ttl = existing.is_none().then_some(READY_OVERRIDE_TTL);
-                    context.set_server(&mut active, server, ServerSetting::State(Some(*state)), ttl)?
+                    context.set_server(
+                        &mut active,
+                        server,
+                        ServerSetting::State(Some(*state)),
+                        ttl,
+                    )?
                 }
-                AdminState::Ready => context.set_server(&mut active, server, ServerSetting::State(None), *ttl)?,
-                _ => context.set_server(&mut active, server, ServerSetting::State(Some(*state)), *ttl)?,
+                AdminState::Ready => {
+                    context.set_server(&mut active, server, ServerSetting::State(None), *ttl)?
+                }
+                _ => context.set_server(
+                    &mut active,
+                    server,
+                    ServerSetting::State(Some(*state)),
+                    *ttl,
+                )?,
             }
         }
         OverrideChange::Weight {
@@ -91,7 +108,9 @@ pub(crate) fn rewrite(
         }
         OverrideChange::Dismiss { kind, revision } => {
             let revision_ids = targets.conflicts.iter();
-            let revision_ids = revision_ids.filter(|(conflict_kind, revision_id)| conflict_kind == kind && revision_id.revision == *revision);
+            let revision_ids = revision_ids.filter(|(conflict_kind, revision_id)| {
+                conflict_kind == kind && revision_id.revision == *revision
+            });
             let revision_ids: Vec<_> = revision_ids.map(|(_, revision_id)| *revision_id).collect();
             if revision_ids.is_empty() {
                 return Err(unknown_conflict(*kind, *revision, targets));
@@ -168,7 +187,9 @@ impl WriteContext<'_> {
         };
         let (was_set, other_setting, is_set) = match setting {
             ServerSetting::State(state) => (
-                existing.as_ref().is_some_and(|existing| existing.state.is_some()),
+                existing
+                    .as_ref()
+                    .is_some_and(|existing| existing.state.is_some()),
                 weight.map(|weight| format!("weight {weight}")),
                 state.is_some(),
             ),
@@ -218,7 +239,11 @@ fn conflicting_expiry(path: &ServerPath, other: &str) -> Failure {
     )
 }
 
-fn require_node(active: &Overrides, node: &NodeId, targets: &OverrideTargets) -> Result<(), Failure> {
+fn require_node(
+    active: &Overrides,
+    node: &NodeId,
+    targets: &OverrideTargets,
+) -> Result<(), Failure> {
     if targets.node(node).is_some() || active.nodes.contains_key(node) {
         return Ok(());
     }
@@ -235,7 +260,10 @@ fn unknown_node(node: &NodeId, targets: &OverrideTargets) -> Failure {
 }
 
 fn unknown_conflict(kind: DocumentKind, revision: Revision, targets: &OverrideTargets) -> Failure {
-    let of_kind = targets.conflicts.iter().filter(|(conflict_kind, _)| *conflict_kind == kind);
+    let of_kind = targets
+        .conflicts
+        .iter()
+        .filter(|(conflict_kind, _)| *conflict_kind == kind);
     let revisions: Vec<_> = of_kind
         .map(|(_, revision_id)| revision_id.revision.to_string())
         .collect();
@@ -275,9 +303,7 @@ fn require_managed_weight(
     }
     Err(Failure::invalid(
         "server",
-        format!(
-            "{path} is defined in raw text or a template; change its weight there"
-        ),
+        format!("{path} is defined in raw text or a template; change its weight there"),
     ))
 }
 

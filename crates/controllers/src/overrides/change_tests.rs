@@ -86,11 +86,7 @@ fn forget_requires_dead_node_and_is_idempotent() {
         (5, RemovalReason::Forgotten)
     );
     assert_eq!(removal.provenance.author, "ada");
-    assert!(
-        apply(&update.overrides, &forget("n2"))
-            .unwrap()
-            .is_none()
-    );
+    assert!(apply(&update.overrides, &forget("n2")).unwrap().is_none());
     let live = apply(&Overrides::default(), &forget("n1")).unwrap_err();
     assert!(matches!(live, Failure::NodeLive(_)), "{live}");
     let unknown = apply(&Overrides::default(), &forget("n3")).unwrap_err();
@@ -128,15 +124,17 @@ fn dismiss_requires_conflict_and_is_idempotent() {
         write(OverrideChange::Dismiss { kind, revision }, "not needed")
     };
     let update = apply(&Overrides::default(), &dismiss(7)).unwrap().unwrap();
-    assert_eq!(
-        update.comment,
-        "dismiss the conflict spec 3.7: not needed"
-    );
-    let dismissal = update.overrides.dismissal(DocumentKind::Spec, conflict_id());
+    assert_eq!(update.comment, "dismiss the conflict spec 3.7: not needed");
+    let dismissal = update
+        .overrides
+        .dismissal(DocumentKind::Spec, conflict_id());
     assert_eq!(dismissal.unwrap().provenance.comment, "not needed");
     assert!(apply(&update.overrides, &dismiss(7)).unwrap().is_none());
     let error = apply(&Overrides::default(), &dismiss(8)).unwrap_err();
-    assert!(error.to_string().contains("known conflicts: 3.7"), "{error}");
+    assert!(
+        error.to_string().contains("known conflicts: 3.7"),
+        "{error}"
+    );
 }
 
 /// Returns overrides in which the server `name` is draining until `until_ms`.

@@ -10,8 +10,8 @@ use hafleet_cluster::{View, WriteError};
 use hafleet_kit::abridged;
 use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, with_causes};
 use hafleet_state::{
-    Author, Fleet, LeaderTask, Outcome, OverridesCache, OverridesUpdate, Schedule, UpdateError, now_ms,
-    wait_until,
+    Author, Fleet, LeaderTask, Outcome, OverridesCache, OverridesUpdate, Schedule, UpdateError,
+    now_ms, wait_until,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -134,7 +134,8 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let servers = servers.filter(|(_, server)| !server.provenance.is_active(now_ms));
     let rollout = stored.rollout.as_ref();
     let replaced = stale_rollout_reason(stored, spec);
-    let rollout = rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.is_active(now_ms));
+    let rollout =
+        rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.is_active(now_ms));
     let expired = nodes
         .map(|(node, _)| node.to_string())
         .chain(servers.map(|(path, _)| path.to_string()))
@@ -147,14 +148,19 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let mut overrides = stored.clone();
     let spec = spec.map(|spec| spec.revision_id().digest);
     match rollout {
-        Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => overrides.drop_rollout(),
+        Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => {
+            overrides.drop_rollout()
+        }
         Some(_) => overrides.roll_back(
             replaced.unwrap_or_else(|| "its time was over".to_owned()),
             now_ms,
         ),
         None => {}
     }
-    Some(OverridesUpdate::new(overrides.without_expired(now_ms), comment))
+    Some(OverridesUpdate::new(
+        overrides.without_expired(now_ms),
+        comment,
+    ))
 }
 
 #[cfg(test)]
@@ -219,7 +225,10 @@ mod tests {
             Some(update.overrides.tried.map(|tried| tried.reason))
         };
         assert_eq!(rollback_reason(later, "a"), None);
-        assert_eq!(rollback_reason(2, "a").unwrap().unwrap(), "its time was over");
+        assert_eq!(
+            rollback_reason(2, "a").unwrap().unwrap(),
+            "its time was over"
+        );
         assert_eq!(
             rollback_reason(later, "c").unwrap().unwrap(),
             "bob (admin) wrote spec 3.18"

@@ -1,5 +1,4 @@
 //! RPC handlers that list and change overrides.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::time::Duration;
 
@@ -19,7 +18,7 @@ use hafleet_state::{Author, Fleet, OverridesUpdate, WriteResult, now_ms};
 use tonic::{Request, Response};
 
 use super::change;
-use super::targets::{OverrideTargets, KnownNode, KnownServers};
+use super::targets::{KnownNode, KnownServers, OverrideTargets};
 
 /// How long to wait for a node to report its disabled servers.
 const GET_NODE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,7 +77,13 @@ pub async fn undrain(
 ) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
     audit.set_subject(request.node_id.as_str());
-    write_override(local, OverrideWrite::undrain(author, request)?, None, &audit).await
+    write_override(
+        local,
+        OverrideWrite::undrain(author, request)?,
+        None,
+        &audit,
+    )
+    .await
 }
 
 pub async fn state<A: Admin>(
@@ -127,7 +132,13 @@ pub async fn dismiss(
 ) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = received(request)?;
     audit.set_subject(request.revision.as_str());
-    write_override(local, OverrideWrite::dismiss(author, request)?, None, &audit).await
+    write_override(
+        local,
+        OverrideWrite::dismiss(author, request)?,
+        None,
+        &audit,
+    )
+    .await
 }
 
 /// Applies `write` to the overrides document. Fails unless this node is the leader.
@@ -160,7 +171,8 @@ pub(crate) async fn write_override(
     };
     let written = overrides.rewrite(Author::from_intent(intent), rewrite);
     if let Some(written) = written.await? {
-        let mut response: Response<v1::WriteOverrideResponse> = WriteResult::from(written).into_response(audit);
+        let mut response: Response<v1::WriteOverrideResponse> =
+            WriteResult::from(written).into_response(audit);
         response.get_mut().until = expiry_time(local, &write.change);
         return Ok(response);
     }
@@ -222,7 +234,11 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
 }
 
 /// Returns whether any live node keeps `server` disabled because it was disabled before the agent adopted HAProxy.
-async fn was_disabled_before_adoption<A: Admin>(fleet: &Fleet, client: &InProcessClient<A>, server: &ServerPath) -> bool {
+async fn was_disabled_before_adoption<A: Admin>(
+    fleet: &Fleet,
+    client: &InProcessClient<A>,
+    server: &ServerPath,
+) -> bool {
     let server = server.to_string();
     let nodes = fleet.live_peers_with_haproxy().into_iter();
     let requests = nodes.chain([fleet.node.clone()]).map(|node| async move {
@@ -241,7 +257,12 @@ async fn was_disabled_before_adoption<A: Admin>(fleet: &Fleet, client: &InProces
 /// configuration.
 fn known_servers(local: &LocalNode) -> KnownServers {
     let local_config = local.local_config.current();
-    let local_config = local_config.and_then(|local_config| local.renderer.read(local_config.spec(), SpecOrigin::Stored).ok());
+    let local_config = local_config.and_then(|local_config| {
+        local
+            .renderer
+            .read(local_config.spec(), SpecOrigin::Stored)
+            .ok()
+    });
     let mut known = KnownServers::default();
     for current in local.renderer.all_current().chain(local_config) {
         known.merge(KnownServers::from_rendered(current.rendered()));

@@ -36,7 +36,11 @@ impl OverrideTargets {
     }
 
     /// Returns whether the fleet has a live node other than `node` that is not in `removed`.
-    pub(crate) fn has_other_live_node(&self, node: &NodeId, removed: &BTreeMap<NodeId, Removal>) -> bool {
+    pub(crate) fn has_other_live_node(
+        &self,
+        node: &NodeId,
+        removed: &BTreeMap<NodeId, Removal>,
+    ) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|other| other.id != *node && other.is_live && !removed.contains_key(&other.id))
     }
@@ -102,12 +106,15 @@ impl KnownServers {
                 "" => format!(
                     "there is no backend {backend} with servers; servers from `server-template` lines are not supported"
                 ),
-                names => format!("there is no backend {backend} with servers; known backends: {names}"),
+                names => {
+                    format!("there is no backend {backend} with servers; known backends: {names}")
+                }
             });
         };
         let names = suggest(server, servers.iter().map(String::as_str));
         let exists = servers.contains(server);
-        (!exists).then(|| format!("backend {backend} has no server {server}; its servers are {names}"))
+        (!exists)
+            .then(|| format!("backend {backend} has no server {server}; its servers are {names}"))
     }
 }
 

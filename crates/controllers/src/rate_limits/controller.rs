@@ -15,7 +15,7 @@ use hafleet_dataplane::Renderer;
 use hafleet_haproxy::render::SharedRateLimit;
 use hafleet_haproxy::runtime::{ClientRates, keep_busiest};
 use hafleet_model::{NodeId, with_causes};
-use hafleet_state::{Activation, Outcome, Schedule, Peer, Reconcile};
+use hafleet_state::{Activation, Outcome, Peer, Reconcile, Schedule};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -34,7 +34,12 @@ pub struct FleetCounts(Arc<Mutex<BTreeMap<NodeId, (Instant, CountsByLimit)>>>);
 
 impl FleetCounts {
     /// Records the counts of `node`, and returns the sum of the other nodes' counts.
-    pub(crate) fn exchange(&self, node: NodeId, counts: CountsByLimit, now: Instant) -> CountsByLimit {
+    pub(crate) fn exchange(
+        &self,
+        node: NodeId,
+        counts: CountsByLimit,
+        now: Instant,
+    ) -> CountsByLimit {
         let mut by_node = self.0.lock();
         by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < COUNTS_TTL);
         let mut others = CountsByLimit::new();
@@ -165,6 +170,10 @@ mod tests {
         assert_eq!(exchange("n3", 3, 1), 120);
         assert_eq!(exchange("n1", 101, 1), 23);
         assert_eq!(exchange("n2", 20, 3), 104);
-        assert_eq!(exchange("n3", 3, 30), 0, "the other nodes' counts have expired");
+        assert_eq!(
+            exchange("n3", 3, 30),
+            0,
+            "the other nodes' counts have expired"
+        );
     }
 }

@@ -4,8 +4,8 @@ use hafleet_api::v1;
 
 use super::spec_notice;
 use crate::Session;
-use crate::fields::Fields;
 use crate::client::RequestError;
+use crate::fields::Fields;
 use crate::notice::Notice;
 
 type Admin = v1::admin_client::AdminClient<crate::Connection>;

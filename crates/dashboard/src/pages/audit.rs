@@ -5,12 +5,15 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 
 use crate::client::RequestError;
-use crate::page::{LiveParts, PageContext};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext};
 
 const MAX_RECORDS: u32 = 200;
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     if !context.has_role(Role::Operator) {
         let title = super::title("The audit log requires the operator or admin role", &[]);
         return Ok(("Audit".to_owned(), parts.live("summary", title)));

@@ -7,11 +7,11 @@ use hafleet_api::v1::{self, ServerState};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use super::matrix::{Cell, Matrix, Row, CellState};
-use crate::fields::{Fields, url_encode};
+use super::matrix::{Cell, CellState, Matrix, Row};
 use crate::client::{RequestError, Snapshot};
-use crate::page::{LiveParts, PageContext, duration_select};
+use crate::fields::{Fields, url_encode};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext, duration_select};
 
 /// Maximum number of table rows. Only a folded table can reach it.
 const MAX_ROWS: usize = 60;
@@ -21,7 +21,10 @@ const MAX_PICKER_BACKENDS: usize = 12;
 /// Server counts by backend name: the minimum and the maximum number that are up on any load balancer, and the total.
 type BackendCounts = BTreeMap<String, (usize, usize, usize)>;
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let snapshot = context.snapshot;
     let backends = count_servers(snapshot);
     let name = context.query.text("name").to_owned();
@@ -131,10 +134,14 @@ fn count_servers(snapshot: &Snapshot) -> BackendCounts {
 }
 
 /// Returns the backends whose names contain `substring`, least healthy first.
-fn search<'b>(backends: &'b BackendCounts, substring: &str) -> Vec<(&'b String, &'b (usize, usize, usize))> {
+fn search<'b>(
+    backends: &'b BackendCounts,
+    substring: &str,
+) -> Vec<(&'b String, &'b (usize, usize, usize))> {
     let matching = backends.iter().filter(|(name, _)| name.contains(substring));
     let mut matching: Vec<_> = matching.collect();
-    matching.sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
+    matching
+        .sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
     matching
 }
 
@@ -177,7 +184,10 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
         let unhealthy = others
             .into_iter()
             .filter(|(_, (min_up, _, total))| min_up < total);
-        listed = current.into_iter().chain(unhealthy.take(MAX_PICKER_BACKENDS - 1)).collect();
+        listed = current
+            .into_iter()
+            .chain(unhealthy.take(MAX_PICKER_BACKENDS - 1))
+            .collect();
     }
     html! {
         nav.picker #picker aria-label="Backends" {
@@ -216,12 +226,19 @@ fn health_summary(name: &str, matrix: &Matrix) -> String {
             let reachable = matrix.reachable_columns().count();
             let agreement = match matrix.node_ids.len() == reachable {
                 true => "and all load balancers agree".to_owned(),
-                false => format!("according to {reachable} of {} load balancers", matrix.node_ids.len()),
+                false => format!(
+                    "according to {reachable} of {} load balancers",
+                    matrix.node_ids.len()
+                ),
             };
             format!("{name}: {up} of {servers} up, {agreement}")
         }
         [(column, count)] => {
-            let lb = matrix.node_ids.get(**column).map(String::as_str).unwrap_or_default();
+            let lb = matrix
+                .node_ids
+                .get(**column)
+                .map(String::as_str)
+                .unwrap_or_default();
             format!(
                 "{name}: only {lb} reports {} DOWN",
                 formatting::plural(**count, "server")
@@ -305,7 +322,9 @@ fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Mark
 fn render_cell(cell: &Cell) -> Markup {
     match cell.state {
         CellState::Up => html! { td.cell { small { (cell.status) } (cell.sessions) } },
-        CellState::Transitioning => html! { td.cell.going { small { (cell.status) } (cell.sessions) } },
+        CellState::Transitioning => {
+            html! { td.cell.going { small { (cell.status) } (cell.sessions) } }
+        }
         CellState::Outlier => html! { td.cell.down.odd { (cell.status) } },
         CellState::Down => html! { td.cell.down { (cell.status) } },
         CellState::Overridden => html! { td.cell.hand { (cell.status) } },

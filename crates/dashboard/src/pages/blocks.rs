@@ -4,10 +4,13 @@ use hafleet_api::v1;
 use maud::{Markup, html};
 
 use crate::client::RequestError;
-use crate::page::{LiveParts, PageContext, with_commands};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext, with_commands};
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_blocks(v1::ListBlocksRequest::default()).await
     };
@@ -16,7 +19,10 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Re
         0 => "No clients are blocked".to_owned(),
         count => format!("{} blocked", formatting::plural_with_verb(count, "network")),
     };
-    let failing_nodes = response.nodes.iter().filter(|node| !node.problem.is_empty());
+    let failing_nodes = response
+        .nodes
+        .iter()
+        .filter(|node| !node.problem.is_empty());
     let mut facts: Vec<_> = failing_nodes
         .map(|node| html! { "not applied on " b { (node.node_id) } ": " (with_commands(&node.problem)) })
         .collect();

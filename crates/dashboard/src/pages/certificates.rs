@@ -6,8 +6,8 @@ use jiff::Timestamp;
 use maud::{Markup, html};
 
 use crate::client::RequestError;
-use crate::page::{LiveParts, PageContext};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext};
 
 /// The ID prefix of problems that concern these certificates.
 const PROBLEM_ID_PREFIX: &str = "certificate-";
@@ -36,7 +36,10 @@ impl Expiry {
     }
 }
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin
             .list_certificates(v1::ListCertificatesRequest {})
@@ -98,7 +101,8 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Re
         ("Used by", "less"),
         ("SHA-256", "minor"),
     ];
-    let hint = html! { "replace an uploaded certificate with " code { "hafleet certificate put FILE" } };
+    let hint =
+        html! { "replace an uploaded certificate with " code { "hafleet certificate put FILE" } };
     let body = html! {
         (parts.live("summary", super::title(&headline, &[hint])))
         (super::table("certificates", &columns, &parts.live("certificates", rows)))

@@ -42,7 +42,9 @@ pub(super) fn render<'a>(
     for node in nodes.clone() {
         let mut previous = None;
         for sample in node {
-            let Some(at) = sample_time(sample).filter(|at| (now - WINDOW_SECS..=now + STEP_SECS).contains(at)) else {
+            let Some(at) =
+                sample_time(sample).filter(|at| (now - WINDOW_SECS..=now + STEP_SECS).contains(at))
+            else {
                 continue;
             };
             let bucket = at.div_euclid(STEP_SECS);
@@ -59,7 +61,9 @@ pub(super) fn render<'a>(
     }
     let latest_samples = nodes.filter_map(|node| latest(node, now));
     let sum = |metric: fn(&v1::Activity) -> f64| {
-        let rates = latest_samples.clone().map(|sample| round_for_display(metric(sample)));
+        let rates = latest_samples
+            .clone()
+            .map(|sample| round_for_display(metric(sample)));
         rates.reduce(|first, second| first + second)
     };
     // Drop the newest point, for which some nodes have not reported yet.
@@ -72,7 +76,9 @@ pub(super) fn render<'a>(
             .map(|(at, point)| (at * STEP_SECS + WINDOW_SECS - now, metric(point)))
             .collect::<Vec<_>>()
     };
-    let response = |point: &Point| (point.response_time.1 > 0.0).then(|| point.response_time.0 / point.response_time.1);
+    let response = |point: &Point| {
+        (point.response_time.1 > 0.0).then(|| point.response_time.0 / point.response_time.1)
+    };
     let response = series(response);
     let last_response = response.iter().rev().find_map(|(_, value)| *value);
     html! {

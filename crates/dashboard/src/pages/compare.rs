@@ -8,8 +8,8 @@ use maud::{Markup, html};
 
 use crate::Session;
 use crate::client::RequestError;
-use crate::page::{LiveParts, PageContext};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext};
 
 /// Renders the diff between the query's `from` revision and `latest`, with a rollback form for admins.
 pub(super) async fn panel(
@@ -33,7 +33,11 @@ pub(super) async fn panel(
     let form = match context.has_role(Role::Admin) && info.revision != latest.revision {
         true => {
             let lost = find_losses(context.session, latest, earlier.spec).await;
-            Some(rollback_form(&info, latest, &parts.live("losses", loss_warning(&lost))))
+            Some(rollback_form(
+                &info,
+                latest,
+                &parts.live("losses", loss_warning(&lost)),
+            ))
         }
         false => None,
     };
@@ -72,7 +76,10 @@ fn loss_warning(lost: &[String]) -> Markup {
     }
 }
 
-async fn fetch_spec(session: &Session, revision: &str) -> Result<v1::GetSpecResponse, RequestError> {
+async fn fetch_spec(
+    session: &Session,
+    revision: &str,
+) -> Result<v1::GetSpecResponse, RequestError> {
     let request = v1::GetSpecRequest {
         revision: revision.to_owned(),
     };

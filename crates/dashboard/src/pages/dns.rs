@@ -4,10 +4,13 @@ use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};
 
 use crate::client::RequestError;
-use crate::page::{LiveParts, PageContext};
 use crate::formatting;
+use crate::page::{LiveParts, PageContext};
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_dns(v1::ListDnsRequest {}).await
     };
@@ -20,13 +23,17 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Re
     let headline = match (response.names.len(), held_back) {
         (0, _) => "The fleet publishes no DNS records".to_owned(),
         (total, 0) => format!("{} up to date", formatting::plural_with_verb(total, "name")),
-        (_, held_back) => format!("{} held back", formatting::plural_with_verb(held_back, "name")),
+        (_, held_back) => format!(
+            "{} held back",
+            formatting::plural_with_verb(held_back, "name")
+        ),
     };
     let unpublished = response
         .nodes
         .iter()
         .filter(|node| node.standing() != Standing::InService);
-    let unpublished = unpublished.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
+    let unpublished =
+        unpublished.map(|node| html! { b { (node.id) } " is out of service: " (node.reason) });
     let facts: Vec<_> = unpublished.collect();
     let rows = html! {
         tbody #names {

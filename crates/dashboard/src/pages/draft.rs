@@ -4,9 +4,9 @@ use hafleet_api::v1;
 use hafleet_model::spec::Diagnostic;
 
 use crate::Session;
-use crate::change::{spec_notice, canaries_run, format_warnings};
-use crate::fields::Fields;
+use crate::change::{canaries_run, format_warnings, spec_notice};
 use crate::client::RequestError;
+use crate::fields::Fields;
 use crate::notice::Notice;
 
 /// The text in the spec editor, with its plan or its errors.
@@ -90,7 +90,8 @@ impl Draft {
         let started = session.fleet.call(start).await?;
         let canaries = canaries_run(&started.rollout.unwrap_or_default());
         let warnings = format_warnings(&started.warnings);
-        let message = format!("{canaries} the canary spec; the other nodes keep the current spec.{warnings}");
+        let message =
+            format!("{canaries} the canary spec; the other nodes keep the current spec.{warnings}");
         Ok(Notice::success(message))
     }
 }

@@ -9,24 +9,29 @@ use pbjson_types::Timestamp;
 
 use super::rollout::RolloutPanel;
 use super::{charts, drain_confirmation};
-use crate::fields::url_encode;
 use crate::client::{Activities, RequestError, Snapshot};
-use crate::page::{LiveParts, PageContext, dialogs, with_commands};
+use crate::fields::url_encode;
 use crate::formatting;
+use crate::page::{LiveParts, PageContext, dialogs, with_commands};
 
 /// Maximum number of problems shown in full.
 const MAX_DETAILED_PROBLEMS: usize = 5;
 /// Maximum number of recent changes shown.
 const MAX_EVENTS: u32 = 8;
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let recent = recent_changes(context).await?;
     let rollout = RolloutPanel::load(context).await;
     let snapshot = context.snapshot;
     let activity = context.session.fleet.activity(snapshot).await;
     let may_drain = context.has_role(Role::Operator);
     let drain_dialogs = snapshot.status.nodes.iter().filter(|_| may_drain);
-    let drain_dialogs: Vec<_> = drain_dialogs.map(|node| drain_confirmation(node, snapshot)).collect();
+    let drain_dialogs: Vec<_> = drain_dialogs
+        .map(|node| drain_confirmation(node, snapshot))
+        .collect();
     let body = html! {
         (parts.live("summary", summary(snapshot)))
         (parts.live("rollout", rollout.render()))
@@ -72,7 +77,10 @@ fn summary(snapshot: &Snapshot) -> Markup {
     let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
         (0, warnings) => format!("{}, no client impact", warning_count(warnings)),
-        (critical, 0) => format!("{} with client impact", formatting::plural(critical, "problem")),
+        (critical, 0) => format!(
+            "{} with client impact",
+            formatting::plural(critical, "problem")
+        ),
         (critical, warnings) => format!(
             "{} with client impact, {warnings} more without",
             formatting::plural(critical, "problem")
@@ -102,7 +110,9 @@ fn summary(snapshot: &Snapshot) -> Markup {
         &[
             html! { b { (live) " of " (members().count()) } " nodes live, quorum is " (status.majority) },
             match leadership.leader.as_str() {
-                "" => html! { "no leader" @if !leadership.reason.is_empty() { ": " (leadership.reason) } },
+                "" => {
+                    html! { "no leader" @if !leadership.reason.is_empty() { ": " (leadership.reason) } }
+                }
                 leader => html! { "leader " b { (leader) } ", term " (leadership.term) },
             },
             match convergence {
@@ -188,7 +198,9 @@ fn next_step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
 }
 
 /// Returns the times and descriptions of recent spec revisions and overrides, newest first.
-async fn recent_changes(context: &PageContext<'_>) -> Result<Vec<(Timestamp, String)>, RequestError> {
+async fn recent_changes(
+    context: &PageContext<'_>,
+) -> Result<Vec<(Timestamp, String)>, RequestError> {
     let request = v1::ListSpecHistoryRequest { limit: MAX_EVENTS };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
@@ -226,7 +238,10 @@ async fn recent_changes(context: &PageContext<'_>) -> Result<Vec<(Timestamp, Str
         };
         let provenance = item.provenance?;
         let subject = format!("{} in {} {state}", item.server, item.backend);
-        Some((provenance.since?, describe_change(&subject, &provenance.author, &provenance.comment)))
+        Some((
+            provenance.since?,
+            describe_change(&subject, &provenance.author, &provenance.comment),
+        ))
     });
     let mut events: Vec<_> = specs.chain(nodes).chain(servers).collect();
     events.sort_by_key(|(at, _)| std::cmp::Reverse(at.seconds));

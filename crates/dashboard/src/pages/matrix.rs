@@ -65,7 +65,9 @@ pub(super) struct Row {
 
 impl Row {
     pub(super) fn has_outlier(&self) -> bool {
-        self.cells.iter().any(|cell| cell.state == CellState::Outlier)
+        self.cells
+            .iter()
+            .any(|cell| cell.state == CellState::Outlier)
     }
 
     fn has_state(&self, state: CellState) -> bool {
@@ -123,7 +125,10 @@ impl Matrix {
             }
         }
         let is_reachable = |node_id: &String| overview.nodes.iter().any(|node| node.id == *node_id);
-        let columns: Vec<_> = node_ids.iter().map(|node_id| (node_id, is_reachable(node_id))).collect();
+        let columns: Vec<_> = node_ids
+            .iter()
+            .map(|node_id| (node_id, is_reachable(node_id)))
+            .collect();
         let rows = servers
             .iter()
             .map(|(name, by_node)| build_row(name, by_node, &columns));
@@ -169,37 +174,57 @@ impl Matrix {
 
     /// Returns the column with the fewest servers up, or `None` if all have the same number.
     pub(super) fn weakest_column(&self) -> Option<usize> {
-        let weakest = self.reachable_columns().min_by_key(|column| self.up_count(*column))?;
-        let max_up = self.reachable_columns().map(|column| self.up_count(column)).max()?;
+        let weakest = self
+            .reachable_columns()
+            .min_by_key(|column| self.up_count(*column))?;
+        let max_up = self
+            .reachable_columns()
+            .map(|column| self.up_count(column))
+            .max()?;
         (self.up_count(weakest) < max_up).then_some(weakest)
     }
 }
 
-fn build_row(name: &str, by_node: &BTreeMap<&str, &ServerView>, columns: &[(&String, bool)]) -> Row {
+fn build_row(
+    name: &str,
+    by_node: &BTreeMap<&str, &ServerView>,
+    columns: &[(&String, bool)],
+) -> Row {
     let down_count = by_node
         .values()
         .filter(|server| server.status == "DOWN")
         .count();
     // In a tie, the load balancers that report DOWN are the outliers.
     let is_outlier = down_count < by_node.len() && down_count * 2 <= by_node.len();
-    let cells = columns.iter().map(|(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
-        Some(server) => Cell {
-            state: match CellState::from_status(&server.status) {
-                CellState::Down if is_outlier => CellState::Outlier,
-                state => state,
+    let cells = columns.iter().map(
+        |(node_id, is_reachable)| match by_node.get(node_id.as_str()) {
+            Some(server) => Cell {
+                state: match CellState::from_status(&server.status) {
+                    CellState::Down if is_outlier => CellState::Outlier,
+                    state => state,
+                },
+                status: server.status.clone(),
+                sessions: server.traffic.sessions,
             },
-            status: server.status.clone(),
-            sessions: server.traffic.sessions,
+            None => Cell {
+                state: if *is_reachable {
+                    CellState::Absent
+                } else {
+                    CellState::Unreachable
+                },
+                status: if *is_reachable { "–" } else { "?" }.to_owned(),
+                sessions: 0,
+            },
         },
-        None => Cell {
-            state: if *is_reachable { CellState::Absent } else { CellState::Unreachable },
-            status: if *is_reachable { "–" } else { "?" }.to_owned(),
-            sessions: 0,
-        },
-    });
+    );
     let sum = |metric: fn(&ServerView) -> u64| by_node.values().map(|server| metric(server)).sum();
     let mut reports: Vec<_> = by_node.iter().collect();
-    reports.sort_by_key(|(node_id, server)| (CellState::from_status(&server.status) == CellState::Up, **node_id));
+    reports.sort_by_key(|(node_id, server)| {
+        (
+            CellState::from_status(&server.status) == CellState::Up,
+            **node_id,
+        )
+    });
     let detail = reports.first().map(|(node_id, server)| match down_count {
         _ if server.detail.is_empty() => String::new(),
         count if count > 0 && count < by_node.len() => format!("{node_id}: {}", server.detail),
@@ -286,19 +311,41 @@ mod tests {
             .iter()
             .map(|row| row.cells.iter().map(|cell| cell.state).collect())
             .collect();
-        assert_eq!(states[0], [CellState::Up, CellState::Outlier, CellState::Up, CellState::Unreachable]);
+        assert_eq!(
+            states[0],
+            [
+                CellState::Up,
+                CellState::Outlier,
+                CellState::Up,
+                CellState::Unreachable
+            ]
+        );
         assert_eq!(
             states[1],
-            [CellState::Down, CellState::Down, CellState::Down, CellState::Unreachable]
+            [
+                CellState::Down,
+                CellState::Down,
+                CellState::Down,
+                CellState::Unreachable
+            ]
         );
         assert_eq!(
             states[2],
-            [CellState::Up, CellState::Overridden, CellState::Transitioning, CellState::Unreachable]
+            [
+                CellState::Up,
+                CellState::Overridden,
+                CellState::Transitioning,
+                CellState::Unreachable
+            ]
         );
         assert_eq!(matrix.rows[0].check_detail, "lb1: Layer4 timeout");
         assert_eq!(matrix.rows[1].check_detail, "Layer4 timeout");
         assert_eq!(
-            (matrix.weakest_column(), matrix.up_count(0), matrix.up_count(1)),
+            (
+                matrix.weakest_column(),
+                matrix.up_count(0),
+                matrix.up_count(1)
+            ),
             (Some(1), 2, 0)
         );
         assert!(matrix.rows[0].is_up() && !matrix.rows[1].is_up() && !matrix.is_folded);

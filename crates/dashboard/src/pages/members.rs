@@ -8,8 +8,8 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 
 use super::drain_confirmation;
-use crate::page::{LiveParts, Confirmation, PageContext, dialogs};
 use crate::formatting;
+use crate::page::{Confirmation, LiveParts, PageContext, dialogs};
 
 pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> (String, Markup) {
     let status = &context.snapshot.status;
@@ -80,7 +80,10 @@ fn is_live(node: &NodeStatus) -> bool {
 }
 
 /// Returns the actions that the user may take on `node`, each paired with the node's ID.
-fn node_confirmations<'a>(context: &PageContext<'_>, node: &'a NodeStatus) -> Vec<(&'a str, Confirmation)> {
+fn node_confirmations<'a>(
+    context: &PageContext<'_>,
+    node: &'a NodeStatus,
+) -> Vec<(&'a str, Confirmation)> {
     let (id, may_operate) = (node.id.as_str(), context.has_role(Role::Operator));
     let mut confirmations = Vec::new();
     if is_live(node) && may_operate && !node.witness && node.drained.is_none() {
@@ -150,6 +153,9 @@ mod tests {
             majority: 1,
             ..v1::FleetStatus::default()
         };
-        assert_eq!(member_summary(&status), "1 of 1 members are live, quorum is 1");
+        assert_eq!(
+            member_summary(&status),
+            "1 of 1 members are live, quorum is 1"
+        );
     }
 }

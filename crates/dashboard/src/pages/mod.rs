@@ -5,9 +5,9 @@ pub(crate) mod backends;
 pub(crate) mod blocks;
 pub(crate) mod certificates;
 mod charts;
+mod compare;
 pub(crate) mod dns;
 mod draft;
-mod compare;
 pub(crate) mod fleet;
 mod matrix;
 pub(crate) mod members;
@@ -21,8 +21,8 @@ use maud::{Markup, html};
 
 use crate::change::override_version;
 use crate::client::Snapshot;
-use crate::page::Confirmation;
 use crate::formatting;
+use crate::page::Confirmation;
 
 /// Renders a page's status headline, followed by the non-empty `facts`.
 fn title(headline: &str, facts: &[Markup]) -> Markup {
@@ -56,7 +56,11 @@ fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
 
 /// Returns the confirmation dialog for draining `node`.
 fn drain_confirmation(node: &v1::NodeStatus, snapshot: &Snapshot) -> Confirmation {
-    let stats = snapshot.overview.nodes.iter().find(|stats| stats.id == node.id);
+    let stats = snapshot
+        .overview
+        .nodes
+        .iter()
+        .find(|stats| stats.id == node.id);
     let connections = stats.map(|stats| {
         format!(
             " It currently has {} connections.",

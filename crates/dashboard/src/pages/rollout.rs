@@ -8,8 +8,8 @@ use maud::{Markup, html};
 use tokio::time::timeout;
 
 use crate::change::canaries_run;
-use crate::page::{Confirmation, PageContext};
 use crate::formatting;
+use crate::page::{Confirmation, PageContext};
 
 /// How long the page waits for the leader's traffic analysis.
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,7 +46,10 @@ impl RolloutPanel {
             Some(rollout) => allowed_actions(rollout, context),
             None => Vec::new(),
         };
-        Self { response, confirmations }
+        Self {
+            response,
+            confirmations,
+        }
     }
 
     /// Renders the canaries' and the baseline's metrics side by side. The panel is hidden if there is no rollout.
@@ -130,7 +133,10 @@ fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Conf
         id: format!("rollout-{action}"),
         label: label.to_owned(),
         action: "rollout",
-        fields: vec![("do", action.to_owned()), ("digest", rollout.digest.clone())],
+        fields: vec![
+            ("do", action.to_owned()),
+            ("digest", rollout.digest.clone()),
+        ],
         effect: html! { (effect) },
         has_duration: false,
     });
@@ -146,7 +152,10 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
     let waves = rollout.waves.join(", ");
     let next = match (rollout.waits.as_str(), &rollout.next) {
         ("", None) => String::new(),
-        ("", next) => format!(" The next wave starts at {}.", formatting::time(next.as_ref())),
+        ("", next) => format!(
+            " The next wave starts at {}.",
+            formatting::time(next.as_ref())
+        ),
         (reason, _) => format!(" Waiting: {reason}."),
     };
     format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
@@ -163,8 +172,12 @@ fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, St
     };
     [
         row("Requests", |traffic| (traffic.requests, 0)),
-        row("5xx responses", |traffic| (traffic.errors, traffic.requests)),
-        row("4xx responses", |traffic| (traffic.refused, traffic.requests)),
+        row("5xx responses", |traffic| {
+            (traffic.errors, traffic.requests)
+        }),
+        row("4xx responses", |traffic| {
+            (traffic.refused, traffic.requests)
+        }),
         row("Failed connections", |traffic| {
             (traffic.failed_connections, traffic.connections)
         }),
@@ -192,7 +205,8 @@ fn verdict(
         return format!("{} rejected the spec: {}", node.node_id, node.error);
     }
     let elapsed = comparison.lasted.as_ref();
-    let elapsed = formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
+    let elapsed =
+        formatting::format_seconds(elapsed.map_or(0, |elapsed| elapsed.seconds.unsigned_abs()));
     if !comparison.suspicion.is_empty() {
         let alarm = &comparison.suspicion;
         return format!("Rolled back until a retry confirms this alarm: {alarm}.");

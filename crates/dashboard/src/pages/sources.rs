@@ -5,10 +5,13 @@ use hafleet_identity::Role;
 use maud::{Markup, html};
 
 use crate::client::RequestError;
-use crate::page::{LiveParts, Confirmation, PageContext, dialogs};
 use crate::formatting;
+use crate::page::{Confirmation, LiveParts, PageContext, dialogs};
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_sources(v1::ListSourcesRequest {}).await
     };
@@ -25,7 +28,10 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Re
     let held: Vec<_> = held.collect();
     let headline = match (response.sources.len(), failing, held.len()) {
         (0, ..) => "No discovery sources: all servers are listed in the spec".to_owned(),
-        (total, 0, 0) => format!("{} up to date", formatting::plural_with_verb(total, "source")),
+        (total, 0, 0) => format!(
+            "{} up to date",
+            formatting::plural_with_verb(total, "source")
+        ),
         (_, failing, held) => format!(
             "Failing sources: {failing}; {} held back",
             formatting::plural_with_verb(held, "backend")

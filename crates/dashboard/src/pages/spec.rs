@@ -16,20 +16,23 @@ use maud::{Markup, html};
 use super::draft::Draft;
 use super::{compare, route};
 use crate::Session;
-use crate::fields::{Fields, url_encode};
-use crate::completion;
-use crate::client::RequestError;
-use crate::notice::Notice;
-use crate::page::{LiveParts, Tab, PageContext, layout};
 use crate::browser_session::BrowserSession;
+use crate::client::RequestError;
+use crate::completion;
+use crate::fields::{Fields, url_encode};
 use crate::formatting;
+use crate::notice::Notice;
+use crate::page::{LiveParts, PageContext, Tab, layout};
 
 /// Maximum number of revisions listed.
 const MAX_REVISIONS: u32 = 30;
 /// Blank editor rows below the text, for browsers in which no script resizes the editor.
 const SPARE_ROWS: usize = 8;
 
-pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> Result<(String, Markup), RequestError> {
+pub(crate) async fn page(
+    context: &PageContext<'_>,
+    parts: &mut LiveParts,
+) -> Result<(String, Markup), RequestError> {
     let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.get_spec(v1::GetSpecRequest::default()).await
     };
@@ -51,7 +54,9 @@ async fn render(
     parts: &mut LiveParts,
     draft: &Draft,
 ) -> Result<(String, Markup), RequestError> {
-    let request = v1::ListSpecHistoryRequest { limit: MAX_REVISIONS };
+    let request = v1::ListSpecHistoryRequest {
+        limit: MAX_REVISIONS,
+    };
     let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
         admin.list_spec_history(request).await
     };
@@ -263,7 +268,10 @@ fn apply_panel(draft: &Draft) -> Markup {
 }
 
 /// Handles `POST /spec`, which checks the posted spec, applies it, or starts a canary.
-pub(crate) async fn submit(Extension(browser): Extension<Arc<BrowserSession>>, body: Bytes) -> Response {
+pub(crate) async fn submit(
+    Extension(browser): Extension<Arc<BrowserSession>>,
+    body: Bytes,
+) -> Response {
     let session = &browser.session;
     let fields = Fields::parse(&body);
     let mut draft = Draft::from_form(&fields, session).await;
@@ -273,7 +281,8 @@ pub(crate) async fn submit(Extension(browser): Extension<Arc<BrowserSession>>, b
         // A draft started before the fleet had a spec has no base revision, so applying it would overwrite a spec
         // written in the meantime.
         let base = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
-        let concurrent_revision = base.filter(|base| draft.base_revision.is_empty() && !base.is_empty());
+        let concurrent_revision =
+            base.filter(|base| draft.base_revision.is_empty() && !base.is_empty());
         let result = match concurrent_revision {
             Some(base) => Err(RequestError {
                 current_revision: base.parse().ok(),
@@ -339,9 +348,15 @@ async fn draft_page(
 /// Handles `POST /spec/check`, which returns the updated errors, diff and plan while the user types.
 pub(crate) async fn check(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let draft = Draft::from_form(&Fields::parse(&body), &session).await;
-    let mut parts = vec![("findings", error_list(&draft)), ("lines", line_overlay(&draft))];
+    let mut parts = vec![
+        ("findings", error_list(&draft)),
+        ("lines", line_overlay(&draft)),
+    ];
     if !draft.has_errors() {
-        parts.extend([("difference", diff_panel(&draft)), ("plan", plan_panel(&draft))]);
+        parts.extend([
+            ("difference", diff_panel(&draft)),
+            ("plan", plan_panel(&draft)),
+        ]);
     }
     parts.push(("apply", apply_panel(&draft)));
     let parts = parts.into_iter().map(|(id, part)| (id, part.into_string()));

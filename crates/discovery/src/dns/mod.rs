@@ -4,8 +4,8 @@
 //! The next poll is due when the TTL expires, but after at least one second and at most one interval. NXDOMAIN and
 //! NODATA (RFC 2308) are valid responses without servers. Any other reply without records is an error.
 
-mod resolver;
 mod reply;
+mod resolver;
 mod srv;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,11 @@ use tokio::time::{sleep, timeout};
 
 use self::resolver::NameServers;
 use self::srv::SrvTarget;
-use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem, SourceError};
-use crate::schedule::PollSchedule;
 use crate::query::DnsQuery;
+use crate::response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
+};
+use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
@@ -122,7 +124,9 @@ async fn resolve_addresses(
 ) -> Result<Lookup, SourceError> {
     let records = servers.resolve(name, record_type).await?;
     let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
-    let discovered = ips.into_iter().map(|ip| discovered_server(ip.to_string(), ip));
+    let discovered = ips
+        .into_iter()
+        .map(|ip| discovered_server(ip.to_string(), ip));
     Ok(Lookup {
         response: SourceResponse {
             servers: discovered.collect(),
@@ -151,7 +155,9 @@ async fn resolve_srv(servers: &NameServers, name: &Name) -> Result<Lookup, Sourc
     let ttl = ttls.chain([records.ttl]).flatten().min();
     let mut response = SourceResponse::default();
     for srv_target in &selected {
-        let ips = addresses_by_target.get(&srv_target.target).map(|(ips, _)| ips);
+        let ips = addresses_by_target
+            .get(&srv_target.target)
+            .map(|(ips, _)| ips);
         add_target(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
     }
     Ok(Lookup { response, ttl })

@@ -45,7 +45,9 @@ pub(super) fn interpret(
     };
     match reply {
         Ok(message) => interpret_message(&message, name, record_type).map_err(malformed),
-        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => interpret_negative(&no_records).map_err(malformed),
+        Err(NetError::Dns(DnsError::NoRecordsFound(no_records))) => {
+            interpret_negative(&no_records).map_err(malformed)
+        }
         Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused))) => {
             Err(SourceError::Denied {
                 what: server.to_owned(),
@@ -81,7 +83,11 @@ fn interpret_negative(no_records: &NoRecords) -> Result<Reply, String> {
     }))
 }
 
-fn interpret_message(message: &Message, queried_name: &Name, record_type: RecordType) -> Result<Reply, String> {
+fn interpret_message(
+    message: &Message,
+    queried_name: &Name,
+    record_type: RecordType,
+) -> Result<Reply, String> {
     let is_nxdomain = match message.response_code {
         ResponseCode::NoError => false,
         ResponseCode::NXDomain => true,
@@ -112,11 +118,18 @@ fn interpret_message(message: &Message, queried_name: &Name, record_type: Record
         min_ttl = min_ttl.min(ttl);
         name = target;
     }
-    Err(format!("CNAME chain of {queried_name} is too long or loops"))
+    Err(format!(
+        "CNAME chain of {queried_name} is too long or loops"
+    ))
 }
 
 /// Handles a reply whose CNAME chain, if any, ends at `name` without records.
-fn interpret_chain_end(name: &Name, queried_name: &Name, is_nxdomain: bool, ttl: u32) -> Result<Reply, String> {
+fn interpret_chain_end(
+    name: &Name,
+    queried_name: &Name,
+    is_nxdomain: bool,
+    ttl: u32,
+) -> Result<Reply, String> {
     if is_nxdomain {
         return Ok(Reply::Resolved(Records {
             data: Vec::new(),
@@ -124,7 +137,9 @@ fn interpret_chain_end(name: &Name, queried_name: &Name, is_nxdomain: bool, ttl:
         }));
     }
     if name == queried_name {
-        return Err(format!("the records do not match the query for {queried_name}"));
+        return Err(format!(
+            "the records do not match the query for {queried_name}"
+        ));
     }
     Ok(Reply::Alias(name.clone(), seconds(ttl)))
 }

@@ -35,9 +35,15 @@ fn count_and_ttl(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {
 #[test]
 fn reply_has_the_lowest_ttl_of_its_records() {
     let records = [a_record("app.test.", 60, 1), a_record("App.Test.", 30, 2)];
-    assert_eq!(count_and_ttl(reply(ResponseCode::NoError, &records)), (2, Some(30)));
+    assert_eq!(
+        count_and_ttl(reply(ResponseCode::NoError, &records)),
+        (2, Some(30))
+    );
     let records = [a_record("x.test.", 60, 1), alias("app.test.", 5, "x.test.")];
-    assert_eq!(count_and_ttl(reply(ResponseCode::NoError, &records)), (1, Some(5)));
+    assert_eq!(
+        count_and_ttl(reply(ResponseCode::NoError, &records)),
+        (1, Some(5))
+    );
 }
 
 #[test]
@@ -45,7 +51,10 @@ fn unresolved_cname_is_followed_unless_nxdomain() {
     let records = [alias("app.test.", 5, "x.test.")];
     let expected = Reply::Alias(name("x.test."), Duration::from_secs(5));
     assert_eq!(reply(ResponseCode::NoError, &records), Ok(expected));
-    assert_eq!(count_and_ttl(reply(ResponseCode::NXDomain, &records)), (0, Some(5)));
+    assert_eq!(
+        count_and_ttl(reply(ResponseCode::NXDomain, &records)),
+        (0, Some(5))
+    );
 }
 
 #[test]
@@ -66,7 +75,14 @@ fn referral_is_an_error_but_nodata_is_not() {
         Query::query(name("app.test."), RecordType::A),
         ResponseCode::NoError,
     );
-    assert_eq!(count_and_ttl(interpret_negative(&no_records).map_err(|_| unreachable!())), (0, None));
+    assert_eq!(
+        count_and_ttl(interpret_negative(&no_records).map_err(|_| unreachable!())),
+        (0, None)
+    );
     no_records.ns = Some([].into());
-    assert!(interpret_negative(&no_records).unwrap_err().contains("referral"));
+    assert!(
+        interpret_negative(&no_records)
+            .unwrap_err()
+            .contains("referral")
+    );
 }

@@ -42,7 +42,10 @@ impl NameServers {
     ///
     /// # Errors
     /// Fails if the system's resolver configuration is unreadable or has no name servers.
-    pub(super) fn new(resolvers: &BTreeSet<Resolver>, time_limit: Duration) -> Result<Self, SourceError> {
+    pub(super) fn new(
+        resolvers: &BTreeSet<Resolver>,
+        time_limit: Duration,
+    ) -> Result<Self, SourceError> {
         let unconfigured = |error: NetError| SourceError::Unconfigured {
             what: "the system resolver".to_owned(),
             reason: format!("{error}: set `resolvers` or check /etc/resolv.conf"),
@@ -60,7 +63,10 @@ impl NameServers {
             .unwrap_or(u32::MAX)
             .saturating_mul(2);
         let server_timeout = (time_limit / divisor.max(1)).min(MAX_SERVER_TIMEOUT);
-        let servers: Result<_, _> = configs.into_iter().map(|server_config| name_server(server_config, server_timeout)).collect();
+        let servers: Result<_, _> = configs
+            .into_iter()
+            .map(|server_config| name_server(server_config, server_timeout))
+            .collect();
         Ok(Self {
             servers: servers.map_err(unconfigured)?,
             preferred: AtomicUsize::new(0),
@@ -71,7 +77,11 @@ impl NameServers {
     ///
     /// # Errors
     /// Returns the last server's error if no name server gives a usable reply.
-    pub(super) async fn resolve(&self, name: &Name, record_type: RecordType) -> Result<Records, SourceError> {
+    pub(super) async fn resolve(
+        &self,
+        name: &Name,
+        record_type: RecordType,
+    ) -> Result<Records, SourceError> {
         let mut current_name = name.clone();
         let mut ttls = Vec::new();
         for _ in 0..=MAX_CNAME_CHAIN {
@@ -102,7 +112,12 @@ impl NameServers {
         for offset in 0..self.servers.len() {
             let index = (preferred + offset) % self.servers.len();
             let server = &self.servers[index];
-            match reply::interpret(server.query(name, record_type).await, &server.name, name, record_type) {
+            match reply::interpret(
+                server.query(name, record_type).await,
+                &server.name,
+                name,
+                record_type,
+            ) {
                 Ok(reply) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok(reply);
@@ -118,7 +133,9 @@ impl NameServer {
     async fn query(&self, name: &Name, record_type: RecordType) -> Result<Message, NetError> {
         let mut options = DnsRequestOptions::default();
         options.use_edns = true;
-        let mut replies = self.pool.lookup(Query::query(name.clone(), record_type), options);
+        let mut replies = self
+            .pool
+            .lookup(Query::query(name.clone(), record_type), options);
         match replies.next().await {
             Some(reply) => reply.map(DnsResponse::into_message),
             None => Err(NetError::NoConnections),

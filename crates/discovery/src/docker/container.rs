@@ -8,8 +8,8 @@ use bollard::models::{
 };
 use hafleet_model::spec::Server;
 
-use crate::response::{Address, AddressKind, Readiness, DiscoveredServer, SkippedItem};
 use crate::mapping::{BACKEND_LABEL, NETWORK_LABEL};
+use crate::response::{Address, AddressKind, DiscoveredServer, Readiness, SkippedItem};
 
 /// The label that sets a container's TCP port.
 const PORT_LABEL: &str = "hafleet.port";
@@ -21,7 +21,9 @@ const WEIGHT_LABEL: &str = "hafleet.weight";
 const LABEL_PREFIX: &str = "hafleet.";
 
 /// Returns the container as a server, or the reason why it is unusable. Returns `None` if it is not running.
-pub(super) fn to_server(container: ContainerInspectResponse) -> Option<Result<DiscoveredServer, SkippedItem>> {
+pub(super) fn to_server(
+    container: ContainerInspectResponse,
+) -> Option<Result<DiscoveredServer, SkippedItem>> {
     let state = container.state.unwrap_or_default();
     if !state.running.unwrap_or(false) || state.restarting.unwrap_or(false) {
         return None;
@@ -79,7 +81,9 @@ fn addresses(
     selected_network: Option<&String>,
 ) -> Result<Vec<Address>, String> {
     let networks: BTreeMap<_, _> = networks.into_iter().collect();
-    if let Some(selected_network) = selected_network.filter(|selected_network| !networks.contains_key(*selected_network)) {
+    if let Some(selected_network) =
+        selected_network.filter(|selected_network| !networks.contains_key(*selected_network))
+    {
         let names: Vec<_> = networks.keys().map(String::as_str).collect();
         return Err(format!(
             "label {NETWORK_LABEL} is {selected_network:?}, but the container's networks are: {}",

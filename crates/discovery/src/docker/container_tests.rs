@@ -11,7 +11,11 @@ fn container(labels: &Value, state: &Value) -> Option<Result<DiscoveredServer, S
     )
 }
 
-fn in_networks(labels: &Value, state: &Value, networks: &Value) -> Option<Result<DiscoveredServer, SkippedItem>> {
+fn in_networks(
+    labels: &Value,
+    state: &Value,
+    networks: &Value,
+) -> Option<Result<DiscoveredServer, SkippedItem>> {
     let inspected = json!({
         "Id": "0123", "Name": "/web-1", "State": state, "Config": {"Labels": labels},
         "NetworkSettings": {"Networks": networks},
@@ -89,7 +93,11 @@ fn each_network_except_host_provides_an_address() {
     let server = in_networks(&labels(), &running(), &networks)
         .unwrap()
         .unwrap();
-    let ips: Vec<_> = server.addresses.iter().map(|address| address.ip.to_string()).collect();
+    let ips: Vec<_> = server
+        .addresses
+        .iter()
+        .map(|address| address.ip.to_string())
+        .collect();
     assert_eq!(ips, ["2001:db8::7", "192.0.2.8"]);
     let host = in_networks(&labels(), &running(), &json!({"host": {"IPAddress": ""}}));
     assert!(host.unwrap().unwrap_err().reason.contains("host"));

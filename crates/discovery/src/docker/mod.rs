@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::warn;
 
 pub use self::engine::DockerEngine;
-use crate::response::{SourceResponse, SourceError};
 use crate::mapping::BACKEND_LABEL;
+use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
@@ -70,7 +70,11 @@ impl DockerSource {
 
     /// Connects and sends responses until an error occurs. Returns `None` if only the event stream closed, because the
     /// next session will show whether the engine is still reachable.
-    async fn run_session(&self, sender: &ResponseSender, schedule: &mut PollSchedule) -> Option<SourceError> {
+    async fn run_session(
+        &self,
+        sender: &ResponseSender,
+        schedule: &mut PollSchedule,
+    ) -> Option<SourceError> {
         let docker = match self.engine.connect(self.request_timeout()).await {
             Ok(docker) => docker,
             Err(error) => return Some(error),
@@ -128,7 +132,10 @@ impl Source for DockerSource {
 
 fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + use<> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let since = now.unwrap_or_default().saturating_sub(EVENT_OVERLAP).as_secs();
+    let since = now
+        .unwrap_or_default()
+        .saturating_sub(EVENT_OVERLAP)
+        .as_secs();
     let filters = HashMap::from([
         ("type", vec!["container", "network"]),
         ("event", EVENTS.to_vec()),

@@ -65,7 +65,10 @@ impl Cluster {
         if let Some(member) = connection.member.upgrade() {
             return Ok(member);
         }
-        let Some(endpoint) = self.endpoints.get(connection.index % self.endpoints.len().max(1)) else {
+        let Some(endpoint) = self
+            .endpoints
+            .get(connection.index % self.endpoints.len().max(1))
+        else {
             let reason = "no members are configured: set `discovery.etcd.endpoints`";
             return Err(SourceError::unconfigured("etcd", reason.to_owned()));
         };
@@ -94,7 +97,11 @@ impl Cluster {
         }
     }
 
-    async fn connect(&self, endpoint: &str, request_timeout: Duration) -> Result<Member, SourceError> {
+    async fn connect(
+        &self,
+        endpoint: &str,
+        request_timeout: Duration,
+    ) -> Result<Member, SourceError> {
         let credentials = self.settings.load()?;
         let url = match endpoint.contains("://") {
             true => endpoint.to_owned(),
@@ -169,9 +176,18 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         code::INVALID_ARGUMENT
         | code::PERMISSION_DENIED
         | code::FAILED_PRECONDITION
-        | code::UNAUTHENTICATED => SourceError::Denied { what, reason: message },
-        code::RESOURCE_EXHAUSTED => SourceError::Throttled { what, reason: message },
-        code::OUT_OF_RANGE => SourceError::Malformed { what, reason: message },
+        | code::UNAUTHENTICATED => SourceError::Denied {
+            what,
+            reason: message,
+        },
+        code::RESOURCE_EXHAUSTED => SourceError::Throttled {
+            what,
+            reason: message,
+        },
+        code::OUT_OF_RANGE => SourceError::Malformed {
+            what,
+            reason: message,
+        },
         _ => SourceError::Unreachable {
             what,
             reason: with_causes(status),

@@ -11,8 +11,8 @@
 //! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
 
 mod cluster;
-mod prefix_source;
 mod keys;
+mod prefix_source;
 mod read;
 pub(crate) mod servers;
 mod settings;
@@ -74,7 +74,12 @@ impl Etcd {
     ) -> Box<dyn Source> {
         let prefix = format!("{}/", query.prefix.trim_end_matches('/'));
         let cluster = self.cluster(&query.endpoints);
-        Box::new(PrefixSource::new(cluster, prefix, settings, Box::new(parser)))
+        Box::new(PrefixSource::new(
+            cluster,
+            prefix,
+            settings,
+            Box::new(parser),
+        ))
     }
 
     /// Returns the cluster with these endpoints, reusing it if another source holds it.

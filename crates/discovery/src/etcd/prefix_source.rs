@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::cluster::{Cluster, Member};
 use super::keys::Keys;
 use super::{read, version2};
-use crate::response::{SourceResponse, SourceError};
+use crate::response::{SourceError, SourceResponse};
 use crate::source::{ResponseSender, Source, SourceSettings};
 
 /// The minimum time between two parses of the keys. The first change is sent immediately, and changes that follow
@@ -73,7 +73,11 @@ impl PrefixSource {
     }
 
     /// Connects to a member and watches the prefix until the member fails.
-    async fn run_session(&self, sender: &ResponseSender, retry: &mut Retry) -> Result<(), SourceError> {
+    async fn run_session(
+        &self,
+        sender: &ResponseSender,
+        retry: &mut Retry,
+    ) -> Result<(), SourceError> {
         let member = self.cluster.member(self.settings.timeout).await?;
         let mut publisher = Publisher::new(sender);
         loop {
@@ -111,7 +115,9 @@ impl PrefixSource {
                 .await;
         }
         self.publish(publisher, &keys, true);
-        let mut watch = member.with_timeout(self.watch(member, keys.revision())).await?;
+        let mut watch = member
+            .with_timeout(self.watch(member, keys.revision()))
+            .await?;
         let mut is_changed = false;
         let mut count = Box::pin(self.count_after_interval(member, publisher.sent_at));
         loop {
@@ -159,7 +165,9 @@ impl PrefixSource {
         if self.has_seen_v3_keys.load(Ordering::Relaxed) {
             return Ok(None);
         }
-        let keys = member.with_timeout(member.v2_client.read(&self.prefix)).await?;
+        let keys = member
+            .with_timeout(member.v2_client.read(&self.prefix))
+            .await?;
         match &keys {
             Some(keys) if keys.len() > 0 => self.has_seen_v2_keys.store(true, Ordering::Relaxed),
             None if self.has_seen_v2_keys.load(Ordering::Relaxed) => {
@@ -227,7 +235,11 @@ impl PrefixSource {
 
     /// Counts the keys nearly one interval after `sent_at`. An idle watch may be broken, so a quorum read of the key
     /// count checks that nothing was missed.
-    async fn count_after_interval(&self, member: &Member, sent_at: Instant) -> Result<(usize, i64), SourceError> {
+    async fn count_after_interval(
+        &self,
+        member: &Member,
+        sent_at: Instant,
+    ) -> Result<(usize, i64), SourceError> {
         let interval = self.settings.interval.mul_f64(rand::random_range(0.9..1.0));
         sleep_until(sent_at + interval).await;
         member.with_timeout(read::count(member, &self.prefix)).await
@@ -365,12 +377,18 @@ mod tests {
         let mut retry = Retry::new(3, Duration::from_secs(1));
         let mut delays = Vec::new();
         for _ in 0..4 {
-            assert_eq!((retry.record_failure(1.0), retry.record_failure(1.0)), (None, None));
+            assert_eq!(
+                (retry.record_failure(1.0), retry.record_failure(1.0)),
+                (None, None)
+            );
             delays.extend(retry.record_failure(1.0).map(|delay| delay.as_millis()));
         }
         assert_eq!(delays, [250, 500, 1000, 1000]);
         retry.reset();
-        assert_eq!((retry.record_failure(0.0), retry.record_failure(0.0)), (None, None));
+        assert_eq!(
+            (retry.record_failure(0.0), retry.record_failure(0.0)),
+            (None, None)
+        );
         assert_eq!(retry.record_failure(0.0), Some(Duration::from_millis(125)));
     }
 }

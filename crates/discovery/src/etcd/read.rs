@@ -45,11 +45,17 @@ pub(super) async fn count(member: &Member, prefix: &str) -> Result<(usize, i64),
 }
 
 /// Reads all pages, or returns `None` if the read must be retried with smaller pages.
-async fn read_pages(member: &Member, prefix: &str, page_size: i64) -> Result<Option<Keys>, SourceError> {
+async fn read_pages(
+    member: &Member,
+    prefix: &str,
+    page_size: i64,
+) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
     let (mut start_key, mut read_revision) = (prefix.as_bytes().to_vec(), 0);
     loop {
-        let options = range(prefix).with_limit(page_size).with_revision(read_revision);
+        let options = range(prefix)
+            .with_limit(page_size)
+            .with_revision(read_revision);
         let mut response = match client(member).get(start_key.clone(), Some(options)).await {
             Ok(response) => response,
             Err(error) if is_out_of_range(&error) => return Ok(None),
@@ -79,12 +85,15 @@ async fn read_pages(member: &Member, prefix: &str, page_size: i64) -> Result<Opt
 }
 
 /// Fails if `count` exceeds [`MAX_KEYS`].
-pub(super) fn check_key_limit(member: &Member, prefix: &str, count: usize) -> Result<(), SourceError> {
+pub(super) fn check_key_limit(
+    member: &Member,
+    prefix: &str,
+    count: usize,
+) -> Result<(), SourceError> {
     if count <= MAX_KEYS {
         return Ok(());
     }
-    let reason =
-        format!("{prefix} has more than {MAX_KEYS} keys: use a more specific prefix");
+    let reason = format!("{prefix} has more than {MAX_KEYS} keys: use a more specific prefix");
     Err(malformed(member, reason))
 }
 

@@ -6,7 +6,9 @@ use hafleet_model::spec::Server;
 use serde::Deserialize;
 
 use super::keys::Keys;
-use crate::response::{Address, AddressKind, SourceResponse, Readiness, DiscoveredServer, SkippedItem};
+use crate::response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceResponse,
+};
 
 /// The maximum length of a zone name.
 const MAX_ZONE_BYTES: usize = 128;
@@ -65,9 +67,7 @@ fn parse_server(name: &[u8], value: &[u8]) -> Result<DiscoveredServer, String> {
     }
     if let Some(weight) = weight.filter(|weight| *weight > Server::MAX_WEIGHT) {
         let max = Server::MAX_WEIGHT;
-        return Err(format!(
-            "weight {weight} is too large: use 0 to {max}"
-        ));
+        return Err(format!("weight {weight} is too large: use 0 to {max}"));
     }
     let is_valid_zone = |zone: &String| {
         (1..=MAX_ZONE_BYTES).contains(&zone.len()) && zone.chars().all(|c| c.is_ascii_graphic())

@@ -60,8 +60,12 @@ impl EtcdSettings {
             ("certificate", self.certificate.as_ref()),
             ("key", self.key.as_ref()),
         )?;
-        let identity = identity
-            .map(|(certificate, key)| Ok((read_secret("certificate", certificate)?, read_secret("key", key)?)));
+        let identity = identity.map(|(certificate, key)| {
+            Ok((
+                read_secret("certificate", certificate)?,
+                read_secret("key", key)?,
+            ))
+        });
         let ca = self.ca.as_ref().map(|file| read_secret("ca", file));
         Ok(EtcdCredentials {
             user: user.transpose()?,
@@ -121,8 +125,7 @@ impl EtcdCredentials {
         }
         if url.starts_with("https://") {
             let Some(ca) = &self.ca else {
-                let reason =
-                    "TLS requires a CA certificate: set `ca`";
+                let reason = "TLS requires a CA certificate: set `ca`";
                 return Err(SourceError::unconfigured(url, reason.to_owned()));
             };
             let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca.expose()));

@@ -38,12 +38,16 @@ fn password_excludes_trailing_newline() {
         ..EtcdSettings::default()
     };
     let credentials = settings.load().unwrap();
-    assert_eq!(credentials.user.as_ref().unwrap().1.expose(), "secret word ");
+    assert_eq!(
+        credentials.user.as_ref().unwrap().1.expose(),
+        "secret word "
+    );
     assert!(!format!("{credentials:?}").contains("secret word"));
 }
 
 #[test]
 fn tls_requires_a_ca() {
-    let error = EtcdCredentials::default().connect_options("https://192.0.2.1:2379", Duration::from_secs(1));
+    let error = EtcdCredentials::default()
+        .connect_options("https://192.0.2.1:2379", Duration::from_secs(1));
     assert!(error.unwrap_err().to_string().contains("`ca`"));
 }

@@ -167,7 +167,10 @@ impl V2Client {
     }
 
     /// Reads the body. Returns `None` if it is not a v2 API response.
-    async fn read_body(&self, response: Response<Incoming>) -> Result<Option<V2Response>, SourceError> {
+    async fn read_body(
+        &self,
+        response: Response<Incoming>,
+    ) -> Result<Option<V2Response>, SourceError> {
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES)
             .collect()
             .await;

@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::watch::DirectoryWatch;
-use crate::response::{SourceResponse, SourceError};
+use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
@@ -66,7 +66,10 @@ impl Source for FileSource {
     }
 }
 
-async fn read_with_timeout(path: &Path, time_limit: Duration) -> Result<SourceResponse, SourceError> {
+async fn read_with_timeout(
+    path: &Path,
+    time_limit: Duration,
+) -> Result<SourceResponse, SourceError> {
     let result = timeout(time_limit, read(path)).await;
     result.unwrap_or_else(|_| {
         Err(SourceError::Unreachable {

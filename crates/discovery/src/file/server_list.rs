@@ -8,7 +8,7 @@ use hafleet_model::endpoints::MAX_ENDPOINTS;
 use hafleet_model::spec::Server;
 use serde::Deserialize;
 
-use crate::response::{Address, AddressKind, Readiness, DiscoveredServer};
+use crate::response::{Address, AddressKind, DiscoveredServer, Readiness};
 
 /// An error in the contents of a server list.
 #[derive(Debug, thiserror::Error)]
@@ -45,9 +45,12 @@ impl TryFrom<u64> for Weight {
     fn try_from(number: u64) -> Result<Self, String> {
         let weight = u16::try_from(number).ok();
         let allowed = weight.filter(|weight| *weight <= Server::MAX_WEIGHT);
-        allowed
-            .map(Self)
-            .ok_or_else(|| format!("weight {number} is out of range: use 0 to {}", Server::MAX_WEIGHT))
+        allowed.map(Self).ok_or_else(|| {
+            format!(
+                "weight {number} is out of range: use 0 to {}",
+                Server::MAX_WEIGHT
+            )
+        })
     }
 }
 
@@ -62,7 +65,10 @@ pub(super) fn parse(content: &[u8]) -> Result<Vec<DiscoveredServer>, ListError> 
     }
     let servers: Vec<_> = entries.into_iter().map(to_server).collect();
     let mut ids = BTreeSet::new();
-    match servers.iter().find(|server| !ids.insert(server.id.as_str())) {
+    match servers
+        .iter()
+        .find(|server| !ids.insert(server.id.as_str()))
+    {
         Some(duplicate) => Err(ListError::Duplicate(duplicate.id.clone())),
         None => Ok(servers),
     }

@@ -6,7 +6,8 @@ fn error(content: &str) -> String {
 
 #[test]
 fn only_the_address_is_required() {
-    let servers = parse(br#"[{"address":"192.0.2.7"},{"address":"2001:db8::7","port":80}]"#).unwrap();
+    let servers =
+        parse(br#"[{"address":"192.0.2.7"},{"address":"2001:db8::7","port":80}]"#).unwrap();
     let ids: Vec<_> = servers.iter().map(|server| server.id.as_str()).collect();
     assert_eq!(ids, ["192.0.2.7", "[2001:db8::7]:80"]);
     assert_eq!((servers[0].port, servers[1].port), (None, Some(80)));
@@ -31,7 +32,11 @@ fn empty_list_is_valid_but_empty_file_is_not() {
 fn every_truncation_is_an_error() {
     let content = r#"[{"address":"192.0.2.7","port":8080},{"address":"192.0.2.8","name":"b"}]"#;
     for end in 0..content.len() {
-        assert!(error(&content[..end]).contains("line"), "{}", &content[..end]);
+        assert!(
+            error(&content[..end]).contains("line"),
+            "{}",
+            &content[..end]
+        );
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::response::SkippedItem;
 use crate::etcd::Keys;
 use crate::etcd::servers::excerpt;
+use crate::response::SkippedItem;
 
 /// The kind of a service. The order of the variants decides which service wins a name conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -73,7 +73,10 @@ impl<'a> Layout<'a> {
             let (Ok(key), value) = (std::str::from_utf8(key), std::str::from_utf8(value)) else {
                 let full_key = format!("{prefix}{}", String::from_utf8_lossy(key));
                 let reason = "key is not valid UTF-8".to_owned();
-                skipped.push(SkippedItem { name: full_key, reason });
+                skipped.push(SkippedItem {
+                    name: full_key,
+                    reason,
+                });
                 continue;
             };
             let mut parts = key.splitn(3, '/');
@@ -82,15 +85,20 @@ impl<'a> Layout<'a> {
             else {
                 continue;
             };
-            let raw = services.entry((section, name)).or_insert_with(|| RawService {
-                section,
-                name,
-                fields: BTreeMap::new(),
-                upstreams: BTreeMap::new(),
-            });
+            let raw = services
+                .entry((section, name))
+                .or_insert_with(|| RawService {
+                    section,
+                    name,
+                    fields: BTreeMap::new(),
+                    upstreams: BTreeMap::new(),
+                });
             if let Err(reason) = insert_field(raw, field, value) {
                 let full_key = format!("{prefix}{key}");
-                skipped.push(SkippedItem { name: full_key, reason });
+                skipped.push(SkippedItem {
+                    name: full_key,
+                    reason,
+                });
             }
         }
         Self {

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 
 use hafleet_model::endpoints::{Service, ServiceKind};
 
-use crate::response::{SourceResponse, SkippedItem};
 use crate::etcd::Keys;
+use crate::response::{SkippedItem, SourceResponse};
 
 pub use parser::CertificateStore;
 
@@ -27,7 +27,11 @@ use layout::Layout;
 use parser::ServiceParser;
 
 /// Parses the services under `prefix`, which ends in a slash.
-pub fn parse_keys(prefix: &str, keys: &Keys, certificates: &dyn CertificateStore) -> SourceResponse {
+pub fn parse_keys(
+    prefix: &str,
+    keys: &Keys,
+    certificates: &dyn CertificateStore,
+) -> SourceResponse {
     let Layout { services, skipped } = Layout::from_keys(prefix, keys);
     let mut response = SourceResponse {
         skipped,
@@ -45,12 +49,17 @@ pub fn parse_keys(prefix: &str, keys: &Keys, certificates: &dyn CertificateStore
                 response.services.push(parsed.service);
                 response.certificates.extend(parsed.certificate);
                 let warnings = parsed.warnings.into_iter();
-                response.skipped.extend(warnings.map(|(key, reason)| SkippedItem {
-                    name: format!("{service_key}/{key}"),
-                    reason,
-                }));
+                response
+                    .skipped
+                    .extend(warnings.map(|(key, reason)| SkippedItem {
+                        name: format!("{service_key}/{key}"),
+                        reason,
+                    }));
             }
-            Err(reason) => response.skipped.push(SkippedItem { name: service_key, reason }),
+            Err(reason) => response.skipped.push(SkippedItem {
+                name: service_key,
+                reason,
+            }),
         }
     }
     response

@@ -95,14 +95,16 @@ impl<'a> ServiceParser<'a> {
     /// Parses an optional key, and records an error if its value is invalid.
     fn optional_value<T>(&mut self, key: &str, parse: fn(&str) -> Result<T, String>) -> Option<T> {
         let result = parse(self.raw.field(key)?);
-        result.map_err(|reason| self.errors.push(format!("`{key}`: {reason}")))
+        result
+            .map_err(|reason| self.errors.push(format!("`{key}`: {reason}")))
             .ok()
     }
 
     /// Parses a required port.
     fn port(&mut self, key: &str) -> u16 {
         if self.raw.field(key).is_none() {
-            self.errors.push(format!("`{key}` is missing: set it to a port"));
+            self.errors
+                .push(format!("`{key}` is missing: set it to a port"));
         }
         self.optional_value(key, values::port).unwrap_or_default()
     }
@@ -113,7 +115,8 @@ impl<'a> ServiceParser<'a> {
             Ok(ServiceCertificate { name, pem, warning }) => {
                 let text = name.to_string();
                 self.certificate = pem.map(|pem| (name, pem));
-                self.warnings.extend(warning.map(|reason| ("cert".to_owned(), reason)));
+                self.warnings
+                    .extend(warning.map(|reason| ("cert".to_owned(), reason)));
                 Some(text)
             }
             Err(reason) => {
@@ -171,7 +174,11 @@ struct ServiceCertificate {
 /// Resolves the `cert` value of `service`, which is a PEM bundle or the name of a fleet certificate.
 ///
 /// An invalid bundle never replaces a certificate that the fleet already has.
-fn resolve_certificate(service: &str, cert: &str, certificates: &dyn CertificateStore) -> Result<ServiceCertificate, String> {
+fn resolve_certificate(
+    service: &str,
+    cert: &str,
+    certificates: &dyn CertificateStore,
+) -> Result<ServiceCertificate, String> {
     let name = |text: &str| CertificateName::new(text).map_err(|error| error.to_string());
     if !cert.contains("-----BEGIN ") {
         return existing_certificate(name(cert)?, certificates);
@@ -193,7 +200,10 @@ fn resolve_certificate(service: &str, cert: &str, certificates: &dyn Certificate
     }
 }
 
-fn existing_certificate(name: CertificateName, certificates: &dyn CertificateStore) -> Result<ServiceCertificate, String> {
+fn existing_certificate(
+    name: CertificateName,
+    certificates: &dyn CertificateStore,
+) -> Result<ServiceCertificate, String> {
     if !certificates.contains(&name) {
         return Err(format!(
             "the fleet has no certificate {name}: add it, or store the PEM in this key"

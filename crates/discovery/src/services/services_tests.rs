@@ -119,7 +119,10 @@ fn invalid_keys_are_skipped_but_the_service_is_kept() {
         ("services/shop/upstreams/b", "shop-2.internal"),
     ]);
     assert_eq!(names(&response), ["shop"]);
-    assert_eq!(response.services[0].upstreams, [([192, 0, 2, 7], 80).into()]);
+    assert_eq!(
+        response.services[0].upstreams,
+        [([192, 0, 2, 7], 80).into()]
+    );
     assert!(skip_reason(&response, "services/shop/certs").contains("unknown service key"));
     assert!(skip_reason(&response, "services/shop/upstreams/b").contains("not an IP address"));
 }
@@ -157,7 +160,9 @@ fn certificates_are_validated() {
     let name = CertificateName::new("etcd-a@b.pem").unwrap();
     assert_eq!(certificates, [(&name, &Confidential::new("in order"))]);
     assert!(skip_reason(&response, "services/broken").contains("`cert`: missing private key"));
-    assert!(skip_reason(&response, "services/held/cert").contains("keeping the previous certificate"));
+    assert!(
+        skip_reason(&response, "services/held/cert").contains("keeping the previous certificate")
+    );
     assert!(skip_reason(&response, "services/other").contains("no certificate unknown.pem"));
 }
 

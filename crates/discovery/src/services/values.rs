@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use crate::etcd::servers::{parse_address, excerpt};
+use crate::etcd::servers::{excerpt, parse_address};
 
 /// The maximum length of a domain name (RFC 1035, section 2.3.4).
 const MAX_DOMAIN_BYTES: usize = 253;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use hafleet_discovery::{
-    SourceResponse, ResponseSender, Engine, DiscoveredServer, SourceFactory, Query, Source, SourceError, SourceSettings,
+    DiscoveredServer, Engine, Query, ResponseSender, Source, SourceError, SourceFactory,
+    SourceResponse, SourceSettings,
 };
 use hafleet_model::spec::load;
 use hafleet_model::{AgentPorts, Endpoints};
@@ -49,11 +50,20 @@ pub(crate) async fn assert_agent_port_is_rejected(source: &str, servers: Vec<Dis
         engine.changed().await;
     };
     let socket_addr = initial.for_backend("web")[0].socket_addr();
-    engine.set_agents(AgentPorts::from_iter([("lb1".parse().unwrap(), socket_addr)]));
+    engine.set_agents(AgentPorts::from_iter([(
+        "lb1".parse().unwrap(),
+        socket_addr,
+    )]));
     let evaluation = engine.evaluate(&initial);
-    assert!(evaluation.endpoints.for_backend("web").is_empty(), "{evaluation:?}");
+    assert!(
+        evaluation.endpoints.for_backend("web").is_empty(),
+        "{evaluation:?}"
+    );
     let rejected = evaluation.rejected.first().unwrap();
-    assert!(rejected.reason.contains(&socket_addr.to_string()), "{rejected:?}");
+    assert!(
+        rejected.reason.contains(&socket_addr.to_string()),
+        "{rejected:?}"
+    );
     let skipped: Vec<_> = evaluation.skipped.values().flatten().collect();
     assert_eq!(skipped, [rejected]);
 }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_discovery::{SourceResponse, DiscoveredServer, Source, SourceSettings};
+use hafleet_discovery::{DiscoveredServer, Source, SourceResponse, SourceSettings};
 use tokio::time::{Instant, sleep};
 
 /// How long a test waits for an expected event. It allows for a busy machine.
@@ -72,7 +72,11 @@ pub(crate) async fn start<W: Fixture>() -> Option<W> {
         Ok(fixture) => Some(fixture),
         Err(reason) => {
             // Write to stderr directly, because the test harness captures `println!` in passing tests.
-            let _ = writeln!(std::io::stderr(), "skipped, {} is unavailable: {reason}", W::NAME);
+            let _ = writeln!(
+                std::io::stderr(),
+                "skipped, {} is unavailable: {reason}",
+                W::NAME
+            );
             None
         }
     }
@@ -89,7 +93,10 @@ pub(crate) fn parse_server_number(name: &str) -> u8 {
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting for {description}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for {description}"
+        );
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -17,7 +17,7 @@
 mod aws;
 mod backend;
 mod faults;
-mod suite;
-mod watcher;
 mod fixture;
 mod fixtures;
+mod suite;
+mod watcher;

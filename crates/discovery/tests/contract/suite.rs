@@ -3,9 +3,9 @@
 use std::thread;
 
 use crate::backend::assert_agent_port_is_rejected;
-use crate::watcher::{SourceWatcher, has_servers};
-use crate::fixture::{SETTINGS, Fixture, start};
+use crate::fixture::{Fixture, SETTINGS, start};
 use crate::fixtures::{DnsFixture, DockerFixture, Ec2Fixture, EtcdFixture, FileFixture};
+use crate::watcher::{SourceWatcher, has_servers};
 
 /// Generates one test per kind of source. The test runs each listed case with its own fixture, in a thread named after
 /// the case. The cases run concurrently, because they mostly wait for poll intervals.
@@ -85,8 +85,12 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
             .cloned()
     };
     let changed = watcher.wait_for(|update| {
-        let servers = update.result.as_ref().map(|response| response.servers.as_slice());
-        has_servers::<W>(update, &[1, 2]) && find_server(servers.unwrap(), 1) != find_server(&before, 1)
+        let servers = update
+            .result
+            .as_ref()
+            .map(|response| response.servers.as_slice());
+        has_servers::<W>(update, &[1, 2])
+            && find_server(servers.unwrap(), 1) != find_server(&before, 1)
     });
     let after = changed.await.result.unwrap().servers;
     assert_eq!(find_server(&after, 2), find_server(&before, 2));
@@ -161,7 +165,10 @@ async fn never_sends_a_partial_response<W: Fixture>(mut fixture: W) {
         fixture.interrupt().await;
     }
     for update in &watcher.history {
-        assert!(update.result.is_err() || has_servers::<W>(update, &all), "{update:?}");
+        assert!(
+            update.result.is_err() || has_servers::<W>(update, &all),
+            "{update:?}"
+        );
     }
     watcher.stop().await;
 }

@@ -1,14 +1,14 @@
 //! Runs a source and records its updates.
 
 use hafleet_discovery::source::SourceUpdate;
-use hafleet_discovery::{ResponseSender, DiscoveredServer, Source, SourceError};
+use hafleet_discovery::{DiscoveredServer, ResponseSender, Source, SourceError};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::fixture::{WAIT_TIMEOUT, SETTINGS, Fixture, wait_until};
+use crate::fixture::{Fixture, SETTINGS, WAIT_TIMEOUT, wait_until};
 
 /// A running source and the updates received from it so far.
 pub(crate) struct SourceWatcher {
@@ -53,7 +53,10 @@ impl SourceWatcher {
     }
 
     /// Waits for an update that satisfies `predicate`.
-    pub(crate) async fn wait_for(&mut self, predicate: impl Fn(&SourceUpdate) -> bool) -> SourceUpdate {
+    pub(crate) async fn wait_for(
+        &mut self,
+        predicate: impl Fn(&SourceUpdate) -> bool,
+    ) -> SourceUpdate {
         let wait = timeout(WAIT_TIMEOUT, async {
             loop {
                 let update = self.next().await;
@@ -69,8 +72,13 @@ impl SourceWatcher {
     }
 
     /// Waits for a response with exactly these servers.
-    pub(crate) async fn wait_for_servers<W: Fixture>(&mut self, numbers: &[u8]) -> Vec<DiscoveredServer> {
-        let update = self.wait_for(|update| has_servers::<W>(update, numbers)).await;
+    pub(crate) async fn wait_for_servers<W: Fixture>(
+        &mut self,
+        numbers: &[u8],
+    ) -> Vec<DiscoveredServer> {
+        let update = self
+            .wait_for(|update| has_servers::<W>(update, numbers))
+            .await;
         update.result.unwrap().servers
     }
 

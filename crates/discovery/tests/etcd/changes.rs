@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
+use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
 async fn reports_additions_changes_and_removals() {
@@ -53,7 +53,10 @@ async fn unchanged_response_is_repeated_once_per_interval() {
     let mut last = watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for _ in 0..4 {
         let update = watcher.next_after(last.count).await;
-        assert_eq!((update.count, &update.result), (last.count + 1, &last.result));
+        assert_eq!(
+            (update.count, &update.result),
+            (last.count + 1, &last.result)
+        );
         let gap = update.at - last.at;
         assert!(gap >= SETTINGS.interval.mul_f64(0.85), "{gap:?}");
         last = update;
@@ -97,7 +100,10 @@ async fn invalid_values_are_skipped() {
     let update = watcher.wait_for_servers(&["good=192.0.2.1:80"]).await;
     let skipped = update.result.unwrap().skipped;
     let skipped_keys: Vec<_> = skipped.iter().map(|item| item.name.as_str()).collect();
-    assert_eq!(skipped_keys, [format!("{PREFIX}bytes"), format!("{PREFIX}name")]);
+    assert_eq!(
+        skipped_keys,
+        [format!("{PREFIX}bytes"), format!("{PREFIX}name")]
+    );
     fixture.change("bytes", "192.0.2.2:80").await;
     watcher
         .wait_for_servers(&["bytes=192.0.2.2:80", "good=192.0.2.1:80"])
@@ -119,7 +125,11 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let mut watcher = SourceWatcher::servers(&fixture);
     let update = watcher
-        .wait_for(|update| update.as_ref().is_ok_and(|update| !update.servers.is_empty()))
+        .wait_for(|update| {
+            update
+                .as_ref()
+                .is_ok_and(|update| !update.servers.is_empty())
+        })
         .await;
     eprintln!("5,000 servers after {:?}", start.elapsed());
     assert_eq!(update.result.unwrap().servers.len(), 5_000);

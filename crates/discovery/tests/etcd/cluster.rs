@@ -2,8 +2,8 @@
 
 use hafleet_discovery::etcd::Etcd;
 
-use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
+use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
 async fn survives_a_leader_crash() {

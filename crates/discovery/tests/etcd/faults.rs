@@ -4,9 +4,9 @@ use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::query::EtcdQuery;
 use hafleet_discovery::{SourceError, SourceSettings};
 
-use crate::watcher::{SourceWatcher, SETTINGS};
+use crate::fixture::{EtcdFixture, PREFIX, WAIT_TIMEOUT};
 use crate::proxy::TcpProxy;
-use crate::fixture::{WAIT_TIMEOUT, EtcdFixture, PREFIX};
+use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
 async fn outage_at_startup_is_an_error_until_etcd_starts() {
@@ -56,7 +56,11 @@ async fn frozen_member_is_an_error_until_it_resumes() {
 }
 
 /// Starts a source that connects to the cluster through `proxy`.
-fn watch_through(proxy: &TcpProxy, fixture: &EtcdFixture, settings: SourceSettings) -> SourceWatcher {
+fn watch_through(
+    proxy: &TcpProxy,
+    fixture: &EtcdFixture,
+    settings: SourceSettings,
+) -> SourceWatcher {
     let query = EtcdQuery {
         endpoints: [format!("http://{}", proxy.address)].into(),
         prefix: PREFIX.to_owned(),

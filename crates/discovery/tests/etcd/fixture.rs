@@ -102,7 +102,11 @@ impl EtcdFixture {
     /// Starts a single member that requires mutual TLS.
     pub(crate) async fn with_tls() -> Self {
         let mut fixture = Self::stopped(1);
-        let addresses: Vec<_> = fixture.members.iter().map(|member| member.address).collect();
+        let addresses: Vec<_> = fixture
+            .members
+            .iter()
+            .map(|member| member.address)
+            .collect();
         write_certificates(fixture.dir.path(), &addresses);
         fixture.ca_file = Some(fixture.dir.path().join("ca.pem"));
         fixture.start_all().await;

@@ -9,9 +9,9 @@
 mod changes;
 mod cluster;
 mod faults;
-mod watcher;
+mod fixture;
 mod proxy;
 mod security;
 mod services;
 mod version2;
-mod fixture;
+mod watcher;

@@ -38,7 +38,8 @@ impl TcpProxy {
         let (state, state_receiver) = watch::channel(State::Open);
         let task = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (forward_state, mut close_state) = (state_receiver.clone(), state_receiver.clone());
+                let (forward_state, mut close_state) =
+                    (state_receiver.clone(), state_receiver.clone());
                 tokio::spawn(async move {
                     tokio::select! {
                         () = forward(client, upstream, forward_state) => {}
@@ -92,7 +93,10 @@ async fn pump(
         let Ok(count @ 1..) = from.read(&mut bytes).await else {
             return;
         };
-        let is_open = state_receiver.wait_for(|state| *state == State::Open).await.is_ok();
+        let is_open = state_receiver
+            .wait_for(|state| *state == State::Open)
+            .await
+            .is_ok();
         if !is_open || to.write_all(&bytes[..count]).await.is_err() {
             return;
         }

@@ -3,8 +3,8 @@
 use hafleet_discovery::SourceError;
 use hafleet_discovery::etcd::{Etcd, EtcdSettings};
 
-use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::{EtcdFixture, PREFIX};
+use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
 async fn requires_a_password_and_read_permission() {

@@ -6,8 +6,8 @@ use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::services::CertificateStore;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-use crate::watcher::{SourceWatcher, SETTINGS};
 use crate::fixture::EtcdFixture;
+use crate::watcher::{SETTINGS, SourceWatcher};
 
 /// An empty store that accepts every PEM.
 #[derive(Debug)]
@@ -29,7 +29,8 @@ async fn services_are_updated_as_their_keys_change() {
     let etcd = Etcd::new(fixture.settings());
     // Users often omit the trailing slash.
     let query = fixture.query("/haproxy-test");
-    let mut watcher = SourceWatcher::spawn(etcd.services(&query, SETTINGS, Arc::new(PermissiveStore)));
+    let mut watcher =
+        SourceWatcher::spawn(etcd.services(&query, SETTINGS, Arc::new(PermissiveStore)));
     let wait_for_names = async |watcher: &mut SourceWatcher, expected: &[&str]| {
         let names = watcher.wait_for(|result| {
             result.as_ref().is_ok_and(|response| {
@@ -62,7 +63,8 @@ async fn services_are_updated_as_their_keys_change() {
         )
         .await;
     let complete = watcher.wait_for(|result| {
-        result.as_ref()
+        result
+            .as_ref()
             .is_ok_and(|response| response.services.len() == 2 && !response.certificates.is_empty())
     });
     let response = complete.await.result.unwrap();

@@ -2,8 +2,8 @@
 
 use hafleet_discovery::SourceError;
 
-use crate::watcher::SourceWatcher;
 use crate::fixture::{EtcdFixture, PREFIX};
+use crate::watcher::SourceWatcher;
 
 #[tokio::test]
 async fn v2_keys_are_used_until_a_v3_key_exists() {
@@ -24,7 +24,8 @@ async fn v2_keys_are_used_until_a_v3_key_exists() {
     fixture.kill_all();
     fixture.disable_v2();
     fixture.start_all().await;
-    let is_refused = |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Denied { .. }));
+    let is_refused =
+        |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Denied { .. }));
     let error = watcher.wait_for(is_refused).await.result.unwrap_err();
     assert!(error.to_string().contains("--enable-v2"), "{error}");
 

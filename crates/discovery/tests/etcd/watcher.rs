@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::source::SourceUpdate;
-use hafleet_discovery::{SourceResponse, ResponseSender, Source, SourceError, SourceSettings};
+use hafleet_discovery::{ResponseSender, Source, SourceError, SourceResponse, SourceSettings};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::fixture::{WAIT_TIMEOUT, EtcdFixture, PREFIX};
+use crate::fixture::{EtcdFixture, PREFIX, WAIT_TIMEOUT};
 
 /// Short timings that keep the tests fast.
 pub(crate) const SETTINGS: SourceSettings = SourceSettings {
@@ -37,7 +37,11 @@ impl SourceWatcher {
         let stop = CancellationToken::new();
         let (sender, updates) = ResponseSender::new(stop.clone());
         let task = tokio::spawn(source.run(sender));
-        Self { updates, stop, task }
+        Self {
+            updates,
+            stop,
+            task,
+        }
     }
 
     /// Waits for a result that satisfies `predicate`, starting with the latest one.
@@ -45,8 +49,11 @@ impl SourceWatcher {
         &mut self,
         predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
     ) -> SourceUpdate {
-        let is_match =
-            |update: &Option<SourceUpdate>| update.as_ref().is_some_and(|update| predicate(&update.result));
+        let is_match = |update: &Option<SourceUpdate>| {
+            update
+                .as_ref()
+                .is_some_and(|update| predicate(&update.result))
+        };
         if let Ok(update) = timeout(WAIT_TIMEOUT, self.updates.wait_for(is_match)).await {
             return update.unwrap().clone().unwrap();
         }
@@ -66,8 +73,10 @@ impl SourceWatcher {
 
     /// Waits for a response that includes this server.
     pub(crate) async fn wait_for_server(&mut self, expected: &str) -> SourceUpdate {
-        let includes_server = |response: &SourceResponse| servers(response).iter().any(|server| server == expected);
-        self.wait_for(|result| result.as_ref().is_ok_and(includes_server)).await
+        let includes_server =
+            |response: &SourceResponse| servers(response).iter().any(|server| server == expected);
+        self.wait_for(|result| result.as_ref().is_ok_and(includes_server))
+            .await
     }
 
     /// Waits for an update whose count exceeds `count`.
@@ -75,7 +84,9 @@ impl SourceWatcher {
         let update = self
             .updates
             .wait_for(|update| update.as_ref().is_some_and(|update| update.count > count));
-        let update = timeout(WAIT_TIMEOUT, update).await.expect("the source should send another update");
+        let update = timeout(WAIT_TIMEOUT, update)
+            .await
+            .expect("the source should send another update");
         update.unwrap().clone().unwrap()
     }
 

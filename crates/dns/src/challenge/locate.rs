@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::ChallengeError;
 use crate::provider::ZoneExcerpt;
-use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType};
+use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy};
 
 /// The label that is prepended to the domain (RFC 8555, section 8.4).
 const CHALLENGE_LABEL: &str = "_acme-challenge";
@@ -59,7 +59,9 @@ impl ZoneView {
                 name = target.to_owned();
                 continue;
             }
-            return self.txt_set(&name).map(|txt_set| Location::Found(name, txt_set));
+            return self
+                .txt_set(&name)
+                .map(|txt_set| Location::Found(name, txt_set));
         }
         Err(ChallengeError::Conflict {
             name,
@@ -80,7 +82,8 @@ impl ZoneView {
             if !self.has_read(ancestor) {
                 return Ok([ancestor.to_owned()].into());
             }
-            if ancestor != self.apex && self.has_type(ancestor, &RecordType::Other("NS".to_owned())) {
+            if ancestor != self.apex && self.has_type(ancestor, &RecordType::Other("NS".to_owned()))
+            {
                 return Err(ChallengeError::OutsideZone {
                     name: name.to_owned(),
                     zone: self.apex.clone(),
@@ -132,7 +135,8 @@ impl ZoneView {
 
     fn txt_set(&self, name: &str) -> Result<Option<RecordSet>, ChallengeError> {
         let mut sets = self.sets.values();
-        let txt_set = sets.find(|set| set.key.name == name && set.key.record_type == RecordType::Txt);
+        let txt_set =
+            sets.find(|set| set.key.name == name && set.key.record_type == RecordType::Txt);
         match txt_set {
             Some(set) if !is_simple_txt(set) => Err(ChallengeError::Conflict {
                 name: name.to_owned(),

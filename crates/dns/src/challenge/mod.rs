@@ -5,8 +5,8 @@
 //! marker that names the fleet, so that a new leader can [sweep](ChallengeZone::sweep) the values that a failed leader
 //! left behind.
 
-mod owner;
 mod locate;
+mod owner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub use owner::ChallengeOwner;
 
 use crate::provider::{Change, ChangeId, Provider, ProviderError, ZoneLookup};
 use crate::record::{RecordData, RecordSet, RecordType};
-use locate::{ZoneView, Location, is_simple_txt, values};
+use locate::{Location, ZoneView, is_simple_txt, values};
 
 /// The TTL of new challenge records, in seconds.
 const TTL: u32 = 10;
@@ -120,7 +120,10 @@ impl ChallengeZone {
     ///
     /// # Errors
     /// Fails if a name cannot be validated in this zone. Transient errors are retried for up to about 20 s first.
-    pub async fn put(&self, challenges: &ChallengeDigests) -> Result<WrittenChallenges, ChallengeError> {
+    pub async fn put(
+        &self,
+        challenges: &ChallengeDigests,
+    ) -> Result<WrittenChallenges, ChallengeError> {
         let mut digests = challenges.values().flatten();
         if let Some(invalid) = digests.find(|value| !is_digest(value)) {
             let found = invalid.chars().take(100).collect();
@@ -128,7 +131,10 @@ impl ChallengeZone {
         }
         let batches = self.edit(challenges, Edit::Put).await?;
         let at = Instant::now();
-        Ok(WrittenChallenges { batches, written_at: at })
+        Ok(WrittenChallenges {
+            batches,
+            written_at: at,
+        })
     }
 
     /// Returns whether the records have reached all name servers, so that the CA can be asked to validate them. Poll
@@ -180,10 +186,14 @@ impl ChallengeZone {
         let records = self.provider.records().await?;
         let txt_sets = records.iter().filter(|set| is_simple_txt(set));
         let swept = txt_sets.filter_map(|set| {
-            let owned = values(set).iter().filter_map(|text| self.marked_digest(text));
+            let owned = values(set)
+                .iter()
+                .filter_map(|text| self.marked_digest(text));
             let stale: Vec<_> = owned.filter(|value| !keep.contains(*value)).collect();
             let mut remaining = values(set).clone();
-            stale.iter().for_each(|value| self.remove_digest(&mut remaining, value));
+            stale
+                .iter()
+                .for_each(|value| self.remove_digest(&mut remaining, value));
             (!stale.is_empty()).then(|| compare_and_swap(&set.key.name, Some(set), remaining))
         });
         let swept: Vec<_> = swept.take(MAX_NAMES_PER_BATCH).collect();
@@ -193,7 +203,11 @@ impl ChallengeZone {
         Ok(swept.len())
     }
 
-    async fn edit(&self, challenges: &ChallengeDigests, edit: Edit) -> Result<Vec<Batch>, ChallengeError> {
+    async fn edit(
+        &self,
+        challenges: &ChallengeDigests,
+        edit: Edit,
+    ) -> Result<Vec<Batch>, ChallengeError> {
         let entries: Vec<_> = challenges.iter().collect();
         let mut batches = Vec::new();
         for chunk in entries.chunks(MAX_NAMES_PER_BATCH) {
@@ -302,7 +316,7 @@ impl Retries {
     /// # Errors
     /// Returns `error` if it is permanent or no attempts remain.
     async fn wait_after(&mut self, error: ChallengeError) -> Result<(), ChallengeError> {
-        use ProviderError::{ServerError, Rejected, Throttled, Unreachable};
+        use ProviderError::{Rejected, ServerError, Throttled, Unreachable};
         self.remaining = self.remaining.saturating_sub(1);
         let (
             ChallengeError::Provider(
@@ -319,7 +333,11 @@ impl Retries {
 }
 
 /// Returns the changes that replace the TXT values at `name` with `after`, provided that the set still equals `before`.
-fn compare_and_swap(name: &str, before: Option<&RecordSet>, after: BTreeSet<String>) -> Vec<Change> {
+fn compare_and_swap(
+    name: &str,
+    before: Option<&RecordSet>,
+    after: BTreeSet<String>,
+) -> Vec<Change> {
     let ttl = match before.map(|set| &set.data) {
         Some(RecordData::Values { ttl, .. }) => *ttl,
         _ => TTL,

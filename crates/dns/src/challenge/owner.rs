@@ -23,7 +23,9 @@ impl ChallengeOwner {
     /// Returns the value that `text` marks, if `text` is one of this fleet's markers.
     pub(super) fn parse_marker<'a>(&self, text: &'a str) -> Option<&'a str> {
         let fingerprints = self.ca_fingerprints.iter().map(Some);
-        let prefixes = fingerprints.chain([None]).map(|fingerprint| self.marker_prefix(fingerprint));
+        let prefixes = fingerprints
+            .chain([None])
+            .map(|fingerprint| self.marker_prefix(fingerprint));
         prefixes
             .into_iter()
             .find_map(|prefix| text.strip_prefix(&prefix))
@@ -54,7 +56,10 @@ mod tests {
         assert_eq!(marker, "heritage=hafleet,fleet=shop,authority=a1,for=x_-Y");
         assert_eq!(shop.parse_marker(&marker), Some("x_-Y"));
         // The root CA was rotated.
-        assert_eq!(owner("shop", &["a2", "a1"]).parse_marker(&marker), Some("x_-Y"));
+        assert_eq!(
+            owner("shop", &["a2", "a1"]).parse_marker(&marker),
+            Some("x_-Y")
+        );
         let others = [
             owner("shop", &["a3"]).marker("x"),
             owner("site", &["a1"]).marker("x"),

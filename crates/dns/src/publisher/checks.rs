@@ -121,7 +121,9 @@ impl CheckReconciler {
     }
 
     fn record_sync(&mut self, desired: Vec<DesiredCheck>, result: CheckSyncResult) {
-        let is_complete = desired.iter().all(|check| result.ids.contains_key(&check.key));
+        let is_complete = desired
+            .iter()
+            .all(|check| result.ids.contains_key(&check.key));
         self.desired = desired;
         self.ids = Some(result.ids);
         self.synced_at = Some(Instant::now());
@@ -130,7 +132,9 @@ impl CheckReconciler {
             Some(error) => self.record_failure(error),
             None => self.record_success(),
         }
-        let delay = result.retry_after.or((!is_complete).then_some(INITIAL_BACKOFF));
+        let delay = result
+            .retry_after
+            .or((!is_complete).then_some(INITIAL_BACKOFF));
         if let Some(delay) = delay {
             let at = Instant::now() + delay;
             self.not_before = Some(self.not_before.map_or(at, |earlier| earlier.max(at)));
@@ -208,7 +212,8 @@ impl CheckReconciler {
             let ids = self.ids.as_ref();
             self.desired.contains(check) && ids.is_some_and(|ids| ids.contains_key(&check.key))
         };
-        !desired.is_empty() && (self.synced_at.is_none_or(is_stale) || !desired.iter().all(is_synced))
+        !desired.is_empty()
+            && (self.synced_at.is_none_or(is_stale) || !desired.iter().all(is_synced))
     }
 }
 

@@ -103,7 +103,9 @@ impl ZoneClients {
 
     /// Returns the error of a client that is backing off at `now`.
     pub(super) fn backoff_error(&self, now: Instant) -> Option<ProviderError> {
-        let mut backing_off = self.iter().filter(|client| client.retry.is_backing_off(now));
+        let mut backing_off = self
+            .iter()
+            .filter(|client| client.retry.is_backing_off(now));
         backing_off.find_map(|client| client.retry.last_failure().map(|(_, error)| error.clone()))
     }
 

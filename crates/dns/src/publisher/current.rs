@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::{FleetName, NodeId};
 
-use crate::record::{RoutingPolicy, RecordData, RecordSet};
-use crate::service::NodeObservation;
 use crate::desired::{HealthCheckIds, set_identifier};
+use crate::record::{RecordData, RecordSet, RoutingPolicy};
+use crate::service::NodeObservation;
 
 /// Returns the nodes that `sets` direct clients to, matched by address or by set identifier.
 pub(super) fn published_nodes(
@@ -40,7 +40,9 @@ pub(super) fn attached_checks(
     nodes: &BTreeMap<NodeId, NodeObservation>,
 ) -> HealthCheckIds {
     let mut checks = HealthCheckIds::default();
-    let by_identifier = nodes.keys().map(|id| (set_identifier(fleet, id.as_str()), id));
+    let by_identifier = nodes
+        .keys()
+        .map(|id| (set_identifier(fleet, id.as_str()), id));
     let by_identifier: BTreeMap<_, _> = by_identifier.collect();
     for set in sets {
         let Some(check) = set.health_check.clone() else {
@@ -83,7 +85,12 @@ mod tests {
     fn nodes_match_by_address_or_identifier_unless_weight_is_zero() {
         let fleet = FleetName::new("shop").unwrap();
         let weighted_set = |identifier: &str, last_octet: u8, weight| {
-            let set = RecordSet::simple("w.test", RecordType::A, 30, [format!("192.0.2.{last_octet}")]);
+            let set = RecordSet::simple(
+                "w.test",
+                RecordType::A,
+                30,
+                [format!("192.0.2.{last_octet}")],
+            );
             RecordSet {
                 key: set.key.with_identifier(identifier),
                 policy: RoutingPolicy::Weighted(weight),

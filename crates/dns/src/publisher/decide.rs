@@ -8,18 +8,21 @@ use hafleet_model::spec::{Drift, PublishedName, Routing};
 use tokio::time::Instant;
 
 use super::current::{attached_checks, published_nodes};
+use super::messages::{
+    describe_delegation, describe_drift, describe_lease_conflict, describe_rejection,
+    describe_repeated_drift, nodes_with_verb,
+};
 use super::name_state::{NameState, are_same_sets};
-use super::messages::{nodes_with_verb, describe_repeated_drift, describe_delegation, describe_drift, describe_rejection, describe_lease_conflict};
 use super::{PublicationInput, SpecZone};
-use crate::checks::{CheckKey, DesiredCheck, check_ids_for, uncheckable_nodes, desired_checks};
+use crate::capacity::{self, NameCapacity};
+use crate::checks::{CheckKey, DesiredCheck, check_ids_for, desired_checks, uncheckable_nodes};
+use crate::desired::{HealthCheckIds, desired_records};
 use crate::fence::Ownership;
 use crate::lease::{Lease, evaluate_lease, renewal_interval};
-use crate::plan::{self, CurrentRecords, AllowedAddresses};
+use crate::plan::{self, AllowedAddresses, CurrentRecords};
 use crate::provider::Change;
 use crate::record::{RecordData, RecordSet};
-use crate::capacity::{self, NameCapacity};
 use crate::service::{NodeObservation, NodeSelection, select_nodes};
-use crate::desired::{HealthCheckIds, desired_records};
 
 /// The inputs to the decisions for one zone.
 pub(super) struct DecisionContext<'a> {
@@ -122,9 +125,16 @@ impl DecisionContext<'_> {
         let decided_names = decisions.names.iter().map(|decision| decision.name.clone());
         let decided_names: BTreeSet<_> = decided_names.collect();
         if self.all_zones_open {
-            let owned = plan::owned_names(|ownership| self.input.claimant.owns(ownership), self.records);
-            let obsolete = owned.into_iter().filter(|name| !decided_names.contains(name));
-            decisions.names.extend(obsolete.map(|name| self.decide_obsolete_name(name)));
+            let owned = plan::owned_names(
+                |ownership| self.input.claimant.owns(ownership),
+                self.records,
+            );
+            let obsolete = owned
+                .into_iter()
+                .filter(|name| !decided_names.contains(name));
+            decisions
+                .names
+                .extend(obsolete.map(|name| self.decide_obsolete_name(name)));
         }
         decisions
     }
@@ -142,7 +152,8 @@ impl DecisionContext<'_> {
             previous = published_nodes(sets, fleet, nodes);
         }
         let mut selection = select_nodes(nodes, &previous, published.min_published);
-        let excluded = capacity::enforce_capacity(published, nodes, &previous, &mut selection, self.capacity);
+        let excluded =
+            capacity::enforce_capacity(published, nodes, &previous, &mut selection, self.capacity);
         let checks = self.usable_checks(published, &current);
         let wait_reason = self.missing_primary_check(published, &selection, &checks);
         let main_name = crate::record::normalize_name(&published.name);
@@ -163,7 +174,9 @@ impl DecisionContext<'_> {
             }
             let is_main = name == main_name;
             // An alias has to wait only while its target does not exist.
-            let wait_reason = wait_reason.clone().filter(|_| is_main || current.sets.is_empty());
+            let wait_reason = wait_reason
+                .clone()
+                .filter(|_| is_main || current.sets.is_empty());
             let spec_zone = SpecZone::from_record(published);
             let mut decision = self.decide_name(name, spec_zone, sets, &allowed, wait_reason);
             if is_main {
@@ -172,7 +185,8 @@ impl DecisionContext<'_> {
                     .held_back
                     .extend(self.capacity_message(published, &excluded));
                 if decision.lease.may_write() {
-                    let checks = desired_checks(published, nodes, &selection, &self.input.tls_ports);
+                    let checks =
+                        desired_checks(published, nodes, &selection, &self.input.tls_ports);
                     decisions.checks.extend(checks);
                     decision
                         .held_back
@@ -215,8 +229,7 @@ impl DecisionContext<'_> {
         let mut primary = primary.iter();
         let has_primary = primary.any(|id| selection.published.contains(id));
         (has_primary && checks.primaries.is_none()).then(|| {
-            "waiting for the primary nodes' health check, which Route 53 requires"
-                .to_owned()
+            "waiting for the primary nodes' health check, which Route 53 requires".to_owned()
         })
     }
 
@@ -236,7 +249,11 @@ impl DecisionContext<'_> {
     }
 
     /// Returns messages that explain missing health checks.
-    fn missing_check_messages(&self, published: &PublishedName, selection: &NodeSelection) -> Vec<String> {
+    fn missing_check_messages(
+        &self,
+        published: &PublishedName,
+        selection: &NodeSelection,
+    ) -> Vec<String> {
         let private_nodes = uncheckable_nodes(published, &self.input.nodes, selection);
         let private_nodes: Vec<_> = private_nodes.into_iter().cloned().collect();
         let message = (!private_nodes.is_empty()).then(|| {
@@ -249,7 +266,10 @@ impl DecisionContext<'_> {
         let error = self
             .checks_error
             .filter(|_| published.health_check.is_some());
-        message.into_iter().chain(error.map(str::to_owned)).collect()
+        message
+            .into_iter()
+            .chain(error.map(str::to_owned))
+            .collect()
     }
 
     /// Decides the action for one name or alias in the spec. If `wait_reason` is set, only removals are made.
@@ -312,7 +332,11 @@ impl DecisionContext<'_> {
                 &current,
             ),
         };
-        held_back.extend(state.repeated_repairs(self.now).map(describe_repeated_drift));
+        held_back.extend(
+            state
+                .repeated_repairs(self.now)
+                .map(describe_repeated_drift),
+        );
         let is_due = match lease {
             Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
             Lease::Acquirable => true,
@@ -350,8 +374,9 @@ impl DecisionContext<'_> {
     ) -> (Vec<Change>, bool) {
         let only_removals = changes.iter().collect::<BTreeSet<_>>() == removals.iter().collect();
         let target = plan::apply_changes(current.sets.clone(), &removals);
-        let removals_first = (changes.is_empty() || only_removals || state.needs_separate_removals(self.now))
-            && state.rejection(&target, self.now).is_none();
+        let removals_first =
+            (changes.is_empty() || only_removals || state.needs_separate_removals(self.now))
+                && state.rejection(&target, self.now).is_none();
         match removals_first && !removals.is_empty() {
             true => (removals, true),
             false => (changes, false),
@@ -415,9 +440,9 @@ impl DecisionContext<'_> {
     ) -> Option<Drift> {
         let is_drift = !changes.is_empty()
             && state.is_last_write(current.ownership.as_ref())
-            && state
-                .written_sets()
-                .is_some_and(|sets| are_same_sets(sets, desired) && !are_same_sets(sets, &current.sets));
+            && state.written_sets().is_some_and(|sets| {
+                are_same_sets(sets, desired) && !are_same_sets(sets, &current.sets)
+            });
         is_drift.then_some(self.input.publication.drift)
     }
 
@@ -461,7 +486,10 @@ impl DecisionContext<'_> {
 }
 
 /// Returns the addresses of `nodes`, formatted as record values.
-fn node_addresses(nodes: &BTreeSet<NodeId>, observations: &BTreeMap<NodeId, NodeObservation>) -> BTreeSet<String> {
+fn node_addresses(
+    nodes: &BTreeSet<NodeId>,
+    observations: &BTreeMap<NodeId, NodeObservation>,
+) -> BTreeSet<String> {
     let observations = nodes.iter().filter_map(|id| observations.get(id));
     let addresses = observations.flat_map(|node| node.addresses.values());
     addresses.map(ToString::to_string).collect()

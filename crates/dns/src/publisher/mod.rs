@@ -5,17 +5,17 @@
 //! [`RoundReport::next_round_in`]. Rounds are cancel-safe: the next round reads the zone to learn the outcome of an
 //! interrupted write.
 
-mod current;
 mod checks;
 mod clients;
+mod current;
 mod decide;
-mod reconciler;
+mod messages;
 mod name_state;
 mod operations;
-mod retry;
 mod read_back;
+mod reconciler;
+mod retry;
 mod status;
-mod messages;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,7 +114,11 @@ impl Publisher {
         let mut rival_lease = None;
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
-                reconciler.longest_lease(input, spec_names.get(zone).unwrap_or(&no_names), all_zones_open)
+                reconciler.longest_lease(
+                    input,
+                    spec_names.get(zone).unwrap_or(&no_names),
+                    all_zones_open,
+                )
             });
             rival_lease = join_all(leases).await.into_iter().flatten().max();
         }
@@ -183,8 +187,13 @@ impl Publisher {
         };
         let now = Instant::now();
         // A hosted zone that was deleted and created again has a new ID, so the name is looked up again before each retry.
-        let reconciler = entry.zone_id.as_ref().and_then(|zone| self.reconcilers.get(zone));
-        let is_stale = reconciler.is_some_and(|reconciler| reconciler.is_deleted() && !reconciler.retry.is_backing_off(now));
+        let reconciler = entry
+            .zone_id
+            .as_ref()
+            .and_then(|zone| self.reconcilers.get(zone));
+        let is_stale = reconciler.is_some_and(|reconciler| {
+            reconciler.is_deleted() && !reconciler.retry.is_backing_off(now)
+        });
         if (entry.zone_id.is_some() && !is_stale) || entry.retry.is_backing_off(now) {
             return;
         }
@@ -199,7 +208,8 @@ impl Publisher {
                 entry.retry.reset();
                 let spec_zone = entry.spec_zone.clone();
                 let seed = self.rng.next_u64();
-                let new_reconciler = || ZoneReconciler::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
+                let new_reconciler =
+                    || ZoneReconciler::new(Arc::clone(&provider), StdRng::seed_from_u64(seed));
                 let reconciler = self.reconcilers.entry(zone).or_insert_with(new_reconciler);
                 if reconciler.clients.register(spec_zone, provider) {
                     // The new client may have permissions that the others lack, so retry immediately.

@@ -73,7 +73,8 @@ impl NameState {
             .find(|(_, next)| Some(next) == ownership)
             .map(|(_, next)| next.clone());
         // A write can never be applied once the ownership that it expects has been replaced.
-        self.unresolved.retain(|(base, _)| base.as_ref() == ownership);
+        self.unresolved
+            .retain(|(base, _)| base.as_ref() == ownership);
         if let Some(next) = &applied {
             self.last_write = Some((next.clone(), started));
         }
@@ -149,7 +150,12 @@ impl NameState {
     }
 
     /// Records that the provider rejected `sets`, which are not retried before `until`.
-    pub(super) fn record_rejection(&mut self, sets: Vec<RecordSet>, reason: String, until: Instant) {
+    pub(super) fn record_rejection(
+        &mut self,
+        sets: Vec<RecordSet>,
+        reason: String,
+        until: Instant,
+    ) {
         self.rejections
             .retain(|(rejected, ..)| !are_same_sets(rejected, &sets));
         self.rejections.push((sets, reason, until));
@@ -171,7 +177,8 @@ impl NameState {
     /// Returns the provider's reason if it recently rejected `sets`.
     pub(super) fn rejection(&self, sets: &[RecordSet], now: Instant) -> Option<&str> {
         let mut rejections = self.rejections.iter();
-        let refused = rejections.find(|(refused, _, until)| now < *until && are_same_sets(refused, sets));
+        let refused =
+            rejections.find(|(refused, _, until)| now < *until && are_same_sets(refused, sets));
         refused.map(|(_, reason, _)| reason.as_str())
     }
 
@@ -257,7 +264,11 @@ mod tests {
         tokio::time::advance(Duration::from_secs(5)).await;
         state.observe(Some(&ownership(1)), started);
         tokio::time::advance(Duration::from_secs(60)).await;
-        assert_eq!(state.unchanged_for(), Duration::ZERO, "time without a read must not count");
+        assert_eq!(
+            state.unchanged_for(),
+            Duration::ZERO,
+            "time without a read must not count"
+        );
         state.observe(Some(&ownership(1)), Instant::now());
         assert_eq!(state.unchanged_for().as_secs(), 60);
         state.observe(Some(&ownership(2)), Instant::now());

@@ -18,9 +18,7 @@ use crate::record::normalize_name;
 pub enum OperationError {
     /// The name is not in the spec, or its zone was not found.
     #[error("{name} is not a DNS name in the spec, or its zone was not found")]
-    NoSuchName {
-        name: String,
-    },
+    NoSuchName { name: String },
     /// The name has records that hafleet must not modify.
     #[error(transparent)]
     Conflict(#[from] PlanError),
@@ -48,7 +46,11 @@ impl Publisher {
         let mut plans = Vec::new();
         for (zone, reconciler) in &mut self.reconcilers {
             reconciler.read().await?;
-            reconciler.decide(input, spec_names.get(zone).unwrap_or(&no_names), all_zones_open);
+            reconciler.decide(
+                input,
+                spec_names.get(zone).unwrap_or(&no_names),
+                all_zones_open,
+            );
             for decision in &reconciler.decisions.names {
                 let changes = match &decision.action {
                     Action::Skip => Vec::new(),
@@ -84,7 +86,10 @@ impl Publisher {
         let mut is_found = false;
         for (zone, reconciler) in &mut self.reconcilers {
             let spec_names = spec_names.get(zone).map(Vec::as_slice).unwrap_or_default();
-            if spec_names.iter().any(|spec_name| has_name(spec_name, &name)) {
+            if spec_names
+                .iter()
+                .any(|spec_name| has_name(spec_name, &name))
+            {
                 is_found = true;
                 reconciler.adopt(input, spec_names, &name).await?;
             }
@@ -124,7 +129,8 @@ impl Publisher {
 /// Returns whether `name` is the main name or an alias of `spec_name`.
 fn has_name(spec_name: &PublishedName, name: &str) -> bool {
     let mut aliases = spec_name.aliases.iter();
-    normalize_name(&spec_name.name) == name || aliases.any(|alias| normalize_name(&alias.name) == name)
+    normalize_name(&spec_name.name) == name
+        || aliases.any(|alias| normalize_name(&alias.name) == name)
 }
 
 impl ZoneReconciler {
@@ -178,7 +184,9 @@ impl ZoneReconciler {
         plan::diff_records(name, &adopted, &[], &input.claimant.fleet)?;
         self.records = None;
         let batch = plan::with_fence(name, &current, Vec::new(), &next).changes;
-        let spec_names = spec_names.iter().filter(|spec_name| has_name(spec_name, name));
+        let spec_names = spec_names
+            .iter()
+            .filter(|spec_name| has_name(spec_name, name));
         let spec_zone = spec_names.map(SpecZone::from_record).next();
         let provider = match &spec_zone {
             Some(spec_zone) => &self.clients.for_zone(spec_zone).provider,
@@ -218,7 +226,10 @@ impl ZoneReconciler {
             if let Some(holder) = holder.filter(|_| !lease.may_write()) {
                 return Err(OperationError::NotOwner {
                     name,
-                    reason: format!("{} holds the lease in term {}", holder.leader, holder.term.0),
+                    reason: format!(
+                        "{} holds the lease in term {}",
+                        holder.leader, holder.term.0
+                    ),
                 });
             }
             let batch = plan::release_changes(&name, &current, fleet)?.changes;

@@ -13,10 +13,10 @@ use tokio::time::Instant;
 use super::PublicationInput;
 use super::checks::CheckReconciler;
 use super::clients::ZoneClients;
-use super::decide::{Action, Decisions, DecisionContext};
+use super::decide::{Action, DecisionContext, Decisions};
 use super::name_state::NameState;
-use super::retry::RetryState;
 use super::read_back::LastRead;
+use super::retry::RetryState;
 use crate::lease::{Lease, renewal_interval};
 use crate::plan;
 use crate::provider::{ChangeId, ChangeStatus, Provider, ProviderError};
@@ -94,7 +94,9 @@ impl ZoneReconciler {
             Ok(()) => {
                 self.retry.reset();
                 let provider = Arc::clone(self.provider());
-                self.pending_changes.poll_due(&*provider, &mut self.names).await;
+                self.pending_changes
+                    .poll_due(&*provider, &mut self.names)
+                    .await;
             }
             Err(error) => self.back_off(&error),
         }
@@ -131,7 +133,10 @@ impl ZoneReconciler {
 
     /// Returns whether the provider last reported that the zone does not exist.
     pub(super) fn is_deleted(&self) -> bool {
-        matches!(self.retry.last_failure(), Some((_, ProviderError::InvalidZone { .. })))
+        matches!(
+            self.retry.last_failure(),
+            Some((_, ProviderError::InvalidZone { .. }))
+        )
     }
 
     /// Returns whether the fleet owned a name in the zone at the last decision.
@@ -210,7 +215,8 @@ impl ZoneReconciler {
         }
         let provider = Arc::clone(self.provider());
         let fleet = &input.claimant.fleet;
-        self.checks.spawn_if_needed(&provider, fleet, &self.decisions);
+        self.checks
+            .spawn_if_needed(&provider, fleet, &self.decisions);
         Ok(())
     }
 
@@ -296,7 +302,10 @@ impl ZoneReconciler {
 
     /// Returns whether the cached records are missing or stale, or another leader's lease may have expired.
     fn is_read_due(&self, input: &PublicationInput) -> bool {
-        self.records.is_none() || self.next_read_at(input).is_none_or(|at| Instant::now() >= at)
+        self.records.is_none()
+            || self
+                .next_read_at(input)
+                .is_none_or(|at| Instant::now() >= at)
     }
 
     fn next_read_at(&self, input: &PublicationInput) -> Option<Instant> {
@@ -358,7 +367,9 @@ impl ZoneReconciler {
             .chain(self.next_read_at(input))
             .chain(self.read_back_due(input))
             .chain(self.pending_changes.next_poll_at());
-        deadlines.min().map_or(now + MIN_ROUND_DELAY, |at| at.max(now + MIN_ROUND_DELAY))
+        deadlines
+            .min()
+            .map_or(now + MIN_ROUND_DELAY, |at| at.max(now + MIN_ROUND_DELAY))
     }
 }
 
@@ -411,7 +422,8 @@ impl PendingChanges {
         {
             let result = provider.status(&pending.id).await;
             pending.polls += 1;
-            pending.next_poll_at = Instant::now() + Backoff::new(INITIAL_POLL_DELAY, MAX_POLL_DELAY).delay(pending.polls);
+            pending.next_poll_at = Instant::now()
+                + Backoff::new(INITIAL_POLL_DELAY, MAX_POLL_DELAY).delay(pending.polls);
             if let Ok(status) = result {
                 for state in names.values_mut() {
                     state.record_status(&pending.id, status);
@@ -425,6 +437,9 @@ impl PendingChanges {
     }
 
     pub(super) fn next_poll_at(&self) -> Option<Instant> {
-        self.pending.iter().map(|pending| pending.next_poll_at).min()
+        self.pending
+            .iter()
+            .map(|pending| pending.next_poll_at)
+            .min()
     }
 }

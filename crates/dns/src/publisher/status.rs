@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::current::published_nodes;
 use super::decide::Decision;
-use super::reconciler::ZoneReconciler;
 use super::name_state::{NameState, are_same_sets};
+use super::reconciler::ZoneReconciler;
 use super::{PublicationInput, Publisher, SpecZone};
 use crate::fence::Ownership;
 use crate::lease::Lease;
@@ -100,7 +100,10 @@ impl Publisher {
         let mut report = RoundReport::default();
         let mut deadlines = Vec::new();
         for (zone, reconciler) in &self.reconcilers {
-            let zone_error = reconciler.retry.last_failure().map(|(_, error)| error.clone());
+            let zone_error = reconciler
+                .retry
+                .last_failure()
+                .map(|(_, error)| error.clone());
             let backoff_reason = zone_error.as_ref().map(ToString::to_string);
             let zone_error = zone_error.or_else(|| reconciler.clients.backoff_error(now));
             for entry in self
@@ -116,7 +119,11 @@ impl Publisher {
             let names = reconciler.name_statuses(input, zone);
             let unread = spec_names.get(zone).into_iter().flatten();
             let unread = unread
-                .filter(|record| !names.iter().any(|name| name.name == normalize_name(&record.name)))
+                .filter(|record| {
+                    !names
+                        .iter()
+                        .any(|name| name.name == normalize_name(&record.name))
+                })
                 .map(|record| unread_status(zone, record));
             let statuses = names.iter().cloned().chain(unread).collect::<Vec<_>>();
             for mut name in statuses {
@@ -130,7 +137,11 @@ impl Publisher {
                 .max_by_key(|rival| rival.term);
             deadlines.push(reconciler.next_round_at(input));
         }
-        for entry in self.spec_zones.iter().filter(|entry| entry.zone_id.is_none()) {
+        for entry in self
+            .spec_zones
+            .iter()
+            .filter(|entry| entry.zone_id.is_none())
+        {
             let zone_error = entry.retry.last_failure().map(|(_, error)| error.clone());
             let reason = zone_error.as_ref().map(ToString::to_string);
             let zone = &entry.spec_zone.zone;
@@ -138,7 +149,8 @@ impl Publisher {
                 .zone_errors
                 .extend(zone_error.map(|error| (zone.clone(), error)));
             let records = input.publication.records.iter();
-            for record in records.filter(|record| SpecZone::from_record(record) == entry.spec_zone) {
+            for record in records.filter(|record| SpecZone::from_record(record) == entry.spec_zone)
+            {
                 let mut name = unread_status(&record.zone, record);
                 name.held_back.extend(reason.clone());
                 report.names.push(name);

@@ -105,7 +105,9 @@ impl ZoneReconciler {
                     self.authorized.insert(provider.identity().to_owned());
                     true
                 }
-                (Err(ProviderError::Rejected { reason, .. }), _) => self.handle_rejection(&batch, reason).await?,
+                (Err(ProviderError::Rejected { reason, .. }), _) => {
+                    self.handle_rejection(&batch, reason).await?
+                }
                 // Permissions can be restricted to specific names.
                 (Err(error @ ProviderError::Denied { .. }), [attempt]) => {
                     denied.push((attempt.decision.clone(), error));
@@ -130,11 +132,16 @@ impl ZoneReconciler {
 
     /// Handles a rejected batch, which is caused by a concurrent writer or by one of its names. Returns whether the
     /// next batch can be sent without replanning.
-    async fn handle_rejection(&mut self, batch: &[Attempt], reason: String) -> Result<bool, ProviderError> {
+    async fn handle_rejection(
+        &mut self,
+        batch: &[Attempt],
+        reason: String,
+    ) -> Result<bool, ProviderError> {
         self.read().await?;
         let records = self.records.as_deref().unwrap_or_default();
-        let is_unchanged =
-            |attempt: &Attempt| plan::current_records(&attempt.decision.name, records) == attempt.decision.current;
+        let is_unchanged = |attempt: &Attempt| {
+            plan::current_records(&attempt.decision.name, records) == attempt.decision.current
+        };
         if !batch.iter().all(is_unchanged) {
             return Ok(false);
         }
@@ -162,7 +169,9 @@ impl ZoneReconciler {
         provider: &dyn Provider,
         batch: &[Attempt],
     ) -> Result<(), ProviderError> {
-        let changes = batch.iter().flat_map(|attempt| attempt.changes.changes.clone());
+        let changes = batch
+            .iter()
+            .flat_map(|attempt| attempt.changes.changes.clone());
         let mut changes: Vec<_> = changes.collect();
         // Providers apply changes in order, and an alias needs its target to exist.
         changes.sort_by_key(|change| match (change, &change.record().data) {
@@ -183,7 +192,8 @@ impl ZoneReconciler {
             Ok(id) => {
                 self.records = records.map(|records| plan::apply_changes(records, &changes));
                 if let Some(last_read) = &mut self.last_read {
-                    last_read.is_outdated |= !batch.iter().all(|attempt| attempt.decision.is_renewal());
+                    last_read.is_outdated |=
+                        !batch.iter().all(|attempt| attempt.decision.is_renewal());
                 }
                 let mut are_records_changed = false;
                 for attempt in batch {
@@ -219,7 +229,12 @@ impl ZoneReconciler {
     }
 
     /// Records a successful write to one name. Returns whether it changed more than the ownership record.
-    fn record_applied(&mut self, attempt: &Attempt, id: Option<&ChangeId>, sent_at: Instant) -> bool {
+    fn record_applied(
+        &mut self,
+        attempt: &Attempt,
+        id: Option<&ChangeId>,
+        sent_at: Instant,
+    ) -> bool {
         let Attempt { decision, next, .. } = attempt;
         let state = self.names.entry(decision.name.clone()).or_default();
         state.record_write(next.clone(), decision.resulting_sets(), sent_at);
@@ -240,9 +255,16 @@ impl ZoneReconciler {
 
     fn record_rejection(&mut self, decision: &Decision, reason: String) {
         let name = &decision.name;
-        tracing::warn!(name, why = reason, "DNS change rejected; continuing with other names");
+        tracing::warn!(
+            name,
+            why = reason,
+            "DNS change rejected; continuing with other names"
+        );
         let (delay, target) = match decision.is_removal() {
-            true => (REJECTED_REMOVAL_RETRY_DELAY, decision.resulting_sets().unwrap_or_default()),
+            true => (
+                REJECTED_REMOVAL_RETRY_DELAY,
+                decision.resulting_sets().unwrap_or_default(),
+            ),
             false => (REJECTED_RETRY_DELAY, decision.desired.clone()),
         };
         if target.iter().any(|set| set.health_check.is_some()) {
@@ -304,7 +326,10 @@ impl ZoneReconciler {
             ordered.extend(batches);
             for Attempt { decision, .. } in too_large {
                 let name = decision.name.clone();
-                self.record_rejection(&decision, plan::PlanError::BatchTooLarge { name }.to_string());
+                self.record_rejection(
+                    &decision,
+                    plan::PlanError::BatchTooLarge { name }.to_string(),
+                );
             }
         }
         ordered
@@ -315,7 +340,10 @@ impl ZoneReconciler {
         let Decision { name, current, .. } = &decision;
         let (changes, next) = match &decision.action {
             Action::Skip => return None,
-            Action::Release => (plan::release_changes(name, current, &claimant.fleet).ok()?, None),
+            Action::Release => (
+                plan::release_changes(name, current, &claimant.fleet).ok()?,
+                None,
+            ),
             Action::Write { changes, .. } => {
                 let next = self.next_ownership(current.ownership.as_ref(), claimant);
                 let changes = plan::with_fence(name, current, changes.clone(), &next);

@@ -6,7 +6,7 @@ use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::rdata::SOA;
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType as WireType};
 
-use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType};
+use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy};
 
 /// Builds the AXFR query for `zone` (RFC 5936 section 2.1).
 pub(super) fn request(zone: &Name) -> Message {
@@ -88,7 +88,10 @@ pub(super) fn convert_rdata(data: &RData) -> Option<(RecordType, String)> {
     Some(match data {
         RData::A(address) => (RecordType::A, address.to_string()),
         RData::AAAA(address) => (RecordType::Aaaa, address.to_string()),
-        RData::CNAME(name) => (RecordType::Cname, crate::record::normalize_name(&name.0.to_ascii())),
+        RData::CNAME(name) => (
+            RecordType::Cname,
+            crate::record::normalize_name(&name.0.to_ascii()),
+        ),
         RData::TXT(text) => {
             let parts = text.txt_data.iter();
             let quoted = parts.map(|part| format!("\"{}\"", String::from_utf8_lossy(part)));

@@ -73,7 +73,9 @@ impl Connection {
         if let Some(verifier) = &mut self.verifier
             && response.response_code != ResponseCode::NotAuth
         {
-            verifier.verify(&bytes).map_err(ConnectionError::Signature)?;
+            verifier
+                .verify(&bytes)
+                .map_err(ConnectionError::Signature)?;
         }
         Ok(response)
     }
@@ -159,7 +161,8 @@ mod tests {
         let secret = "c2VjcmV0";
         let key = UpdateKey::new("fleet", "HMAC-SHA256", secret).unwrap();
         assert_eq!(format!("{key:?}"), "UpdateKey(\"fleet.\")");
-        let key_error = |name, algorithm, secret| UpdateKey::new(name, algorithm, secret).unwrap_err();
+        let key_error =
+            |name, algorithm, secret| UpdateKey::new(name, algorithm, secret).unwrap_err();
         assert!(matches!(
             key_error("fleet", "hmac-md5", secret),
             KeyError::Algorithm(_)

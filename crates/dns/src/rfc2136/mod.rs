@@ -5,9 +5,9 @@
 //! update into the compare-and-swap that the fence needs, because the server checks and applies them atomically (RFC
 //! 2136 section 3.7). All messages use TCP.
 
-mod propagation;
-mod connection;
 mod axfr;
+mod connection;
+mod propagation;
 mod update;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,9 @@ use hickory_proto::rr::Name;
 use hickory_proto::rr::rdata::tsig::TsigError;
 use tokio::time::timeout;
 
+use crate::capacity::NameCapacity;
 use crate::provider::{Change, ChangeId, ChangeStatus, Provider, ProviderError};
 use crate::record::{RecordSet, normalize_name};
-use crate::capacity::NameCapacity;
 use connection::Connection;
 pub use connection::{KeyError, UpdateKey};
 
@@ -81,7 +81,9 @@ impl NameServer {
         request: impl Future<Output = Result<T, ProviderError>>,
     ) -> Result<T, ProviderError> {
         let result = timeout(REQUEST_TIMEOUT, request).await;
-        result.unwrap_or_else(|_| Err(self.unreachable_error(format!("no response within {REQUEST_TIMEOUT:?}"))))
+        result.unwrap_or_else(|_| {
+            Err(self.unreachable_error(format!("no response within {REQUEST_TIMEOUT:?}")))
+        })
     }
 
     async fn connect(&self) -> Result<Connection, ProviderError> {
@@ -108,14 +110,19 @@ impl NameServer {
             C::NXDomain | C::YXDomain | C::YXRRSet | C::NXRRSet | C::FormErr => {
                 ProviderError::Rejected { what, reason }
             }
-            C::NotAuth => match response.signature().and_then(|signature| signature.data.error) {
+            C::NotAuth => match response
+                .signature()
+                .and_then(|signature| signature.data.error)
+            {
                 Some(error) => ProviderError::Denied {
                     what,
                     reason: with_code(self.describe_tsig_error(error)),
                 },
                 None if self.key.is_none() => ProviderError::Denied {
                     what,
-                    reason: with_code(format!("{NO_KEY_HINT}, or check that the server is the primary for this zone")),
+                    reason: with_code(format!(
+                        "{NO_KEY_HINT}, or check that the server is the primary for this zone"
+                    )),
                 },
                 None => ProviderError::InvalidZone {
                     what,
@@ -130,14 +137,14 @@ impl NameServer {
                         "the key {} is not authorised; allow it to transfer and update the zone",
                         key.name()
                     ),
-                    None => {
-                        "the server requires a TSIG key; set `key` in `provider`".to_owned()
-                    }
+                    None => "the server requires a TSIG key; set `key` in `provider`".to_owned(),
                 }),
             },
             C::NotImp => ProviderError::Denied {
                 what,
-                reason: with_code("the server does not support dynamic updates or zone transfers".to_owned()),
+                reason: with_code(
+                    "the server does not support dynamic updates or zone transfers".to_owned(),
+                ),
             },
             C::ServFail => ProviderError::ServerError { what, reason },
             _ => ProviderError::Unreachable { what, reason },
@@ -155,8 +162,7 @@ impl NameServer {
                 format!("the secret of the key {key} does not match the server's")
             }
             TsigError::BadTime => {
-                "the clocks of this node and the server differ by more than five minutes"
-                    .to_owned()
+                "the clocks of this node and the server differ by more than five minutes".to_owned()
             }
             TsigError::BadTrunc | TsigError::Unknown(_) => {
                 format!("the server rejected the signature of the key {key}: {error:?}")
@@ -184,7 +190,8 @@ impl Provider for NameServer {
             let mut transfer = axfr::Transfer::default();
             while !transfer.is_complete() {
                 let response = connection.receive().await;
-                let response = response.map_err(|error| self.unreachable_error(error.to_string()))?;
+                let response =
+                    response.map_err(|error| self.unreachable_error(error.to_string()))?;
                 match response.response_code {
                     ResponseCode::NoError => transfer
                         .push_records(response.answers)
@@ -249,5 +256,6 @@ impl Provider for NameServer {
 
 /// Parses `name` as a fully qualified domain name.
 fn parse_fqdn(name: &str) -> Result<Name, String> {
-    Name::from_ascii(format!("{}.", normalize_name(name))).map_err(|error| format!("{name:?}: {error}"))
+    Name::from_ascii(format!("{}.", normalize_name(name)))
+        .map_err(|error| format!("{name:?}: {error}"))
 }

@@ -12,7 +12,7 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::connection::Connection;
-use super::{NameServer, parse_fqdn, axfr};
+use super::{NameServer, axfr, parse_fqdn};
 use crate::provider::ProviderError;
 
 const DNS_PORT: u16 = 53;
@@ -36,7 +36,10 @@ impl NameServer {
                 match timeout(QUERY_TIMEOUT, self.server_has(*address, txt_values)).await {
                     Ok(Ok(has_all)) => return Ok(has_all),
                     Ok(Err(error)) => last_error = format!("{name}, {address}: {error}"),
-                    Err(_) => last_error = format!("{name}, {address}: no response within {QUERY_TIMEOUT:?}"),
+                    Err(_) => {
+                        last_error =
+                            format!("{name}, {address}: no response within {QUERY_TIMEOUT:?}")
+                    }
                 }
             }
             Err(self.unreachable_error(last_error))
@@ -67,7 +70,10 @@ impl NameServer {
             });
         let mut servers = Vec::new();
         for name in names {
-            let glue = response.additionals.iter().filter(|record| record.name == name);
+            let glue = response
+                .additionals
+                .iter()
+                .filter(|record| record.name == name);
             let glue = glue.filter_map(|record| match &record.data {
                 RData::A(address) => Some(IpAddr::V4(address.0)),
                 RData::AAAA(address) => Some(IpAddr::V6(address.0)),

@@ -91,9 +91,9 @@ fn rrset_marker(name: &Name, wire_type: WireType, class: DNSClass) -> Record {
 
 fn wire_type(set: &RecordSet) -> Result<WireType, String> {
     match &set.key {
-        key if key.identifier.is_some() => {
-            Err(format!("{key}: set identifiers are only supported by Route 53"))
-        }
+        key if key.identifier.is_some() => Err(format!(
+            "{key}: set identifiers are only supported by Route 53"
+        )),
         key => match key.record_type {
             RecordType::A => Ok(WireType::A),
             RecordType::Aaaa => Ok(WireType::AAAA),
@@ -106,7 +106,10 @@ fn wire_type(set: &RecordSet) -> Result<WireType, String> {
 
 fn wire_records(name: &Name, set: &RecordSet) -> Result<Vec<Record>, String> {
     let RecordData::Values { ttl, values } = &set.data else {
-        return Err(format!("{}: alias records are only supported by Route 53", set.key));
+        return Err(format!(
+            "{}: alias records are only supported by Route 53",
+            set.key
+        ));
     };
     let record = |value: &String| {
         let data = parse_rdata(&set.key.record_type, value)
@@ -134,9 +137,14 @@ fn txt_strings(value: &str) -> Result<Vec<&[u8]>, String> {
         .and_then(|rest| rest.strip_suffix('"'))
         .ok_or("is not quoted")?;
     let strings: Vec<_> = inner.split("\" \"").map(str::as_bytes).collect();
-    match strings.iter().all(|string| string.len() <= MAX_TXT_STRING_LEN) {
+    match strings
+        .iter()
+        .all(|string| string.len() <= MAX_TXT_STRING_LEN)
+    {
         true => Ok(strings),
-        false => Err(format!("contains a string longer than {MAX_TXT_STRING_LEN} bytes")),
+        false => Err(format!(
+            "contains a string longer than {MAX_TXT_STRING_LEN} bytes"
+        )),
     }
 }
 
@@ -180,7 +188,8 @@ mod tests {
             },
             ..valid.clone()
         };
-        let wrong_family = RecordSet::simple("x.test", RecordType::A, 60, ["2001:db8::1".to_owned()]);
+        let wrong_family =
+            RecordSet::simple("x.test", RecordType::A, 60, ["2001:db8::1".to_owned()]);
         for set in [with_identifier, alias, wrong_family] {
             assert!(build_update(&zone(), &[Change::Create(set)]).is_err());
         }

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use aws_sdk_route53::Client;
 use aws_sdk_route53::config::retry::RetryConfig;
 use aws_sdk_route53::error::{ProvideErrorMetadata, SdkError};
-use hafleet_aws::connect::{loader, default_region};
-use hafleet_aws::{Reloadable, SourceError, ResponseInterceptor};
+use hafleet_aws::connect::{default_region, loader};
+use hafleet_aws::{Reloadable, ResponseInterceptor, SourceError};
 
 use super::Route53Settings;
 use crate::budget::Budget;
@@ -44,7 +44,8 @@ impl ApiClient {
     {
         self.budget.acquire().await;
         let result = Box::pin(request).await;
-        let result = result.map_err(|error| convert_sdk_error(&format!("{action} for {}", self.zone), &error));
+        let result = result
+            .map_err(|error| convert_sdk_error(&format!("{action} for {}", self.zone), &error));
         match result {
             Err(ProviderError::Throttled { .. }) => self.budget.record_throttling(),
             Err(ProviderError::Denied { .. }) => self.client.reject(),
@@ -79,7 +80,10 @@ where
         SdkError::ServiceError(service) => service.err().code(),
         _ => None,
     };
-    classify_error(code.unwrap_or_default(), SourceError::from_sdk_error(what, error))
+    classify_error(
+        code.unwrap_or_default(),
+        SourceError::from_sdk_error(what, error),
+    )
 }
 
 /// Refines a generic AWS error with Route 53's error `code` (Amazon Route 53 API Reference, `ChangeResourceRecordSets`,
@@ -117,18 +121,33 @@ mod tests {
     #[test]
     fn error_codes_are_classified() {
         use ProviderError as E;
-        assert!(matches!(error_for("InvalidChangeBatch", 400), E::Rejected { .. }));
+        assert!(matches!(
+            error_for("InvalidChangeBatch", 400),
+            E::Rejected { .. }
+        ));
         assert!(matches!(error_for("InvalidInput", 400), E::Rejected { .. }));
-        assert!(matches!(error_for("NoSuchHealthCheck", 404), E::Rejected { .. }));
+        assert!(matches!(
+            error_for("NoSuchHealthCheck", 404),
+            E::Rejected { .. }
+        ));
         assert!(matches!(
             error_for("PriorRequestNotComplete", 400),
             E::Throttled { .. }
         ));
         assert!(matches!(error_for("Throttling", 400), E::Throttled { .. }));
-        assert!(matches!(error_for("NoSuchHostedZone", 404), E::InvalidZone { .. }));
+        assert!(matches!(
+            error_for("NoSuchHostedZone", 404),
+            E::InvalidZone { .. }
+        ));
         assert!(matches!(error_for("AccessDenied", 403), E::Denied { .. }));
-        assert!(matches!(error_for("InternalFailure", 500), E::ServerError { .. }));
-        assert!(matches!(error_for("ServiceUnavailable", 503), E::ServerError { .. }));
+        assert!(matches!(
+            error_for("InternalFailure", 500),
+            E::ServerError { .. }
+        ));
+        assert!(matches!(
+            error_for("ServiceUnavailable", 503),
+            E::ServerError { .. }
+        ));
         assert!(matches!(error_for("", 400), E::Unreachable { .. }));
     }
 }

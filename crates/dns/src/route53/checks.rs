@@ -11,7 +11,7 @@ use hafleet_model::{Digest, FleetName};
 use super::api::ApiClient;
 use super::zone::Route53Zone;
 use crate::budget::Budget;
-use crate::checks::{CheckKey, CheckSyncResult, CheckTarget, HttpCheck, DesiredCheck};
+use crate::checks::{CheckKey, CheckSyncResult, CheckTarget, DesiredCheck, HttpCheck};
 use crate::provider::ProviderError;
 
 /// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
@@ -40,7 +40,10 @@ impl Route53Zone {
         let existing = self.list_fleet_checks(fleet).await?;
         let mut result = CheckSyncResult::default();
         for check in desired {
-            match self.ensure_check(fleet, check, &existing, &mut result).await {
+            match self
+                .ensure_check(fleet, check, &existing, &mut result)
+                .await
+            {
                 Ok(id) => result.ids.extend(id.map(|id| (check.key.clone(), id))),
                 Err(error) => {
                     // Any other error takes precedence over a rejection, which affects only one check.
@@ -74,14 +77,20 @@ impl Route53Zone {
             .filter(|candidate| candidate.caller_reference().starts_with(&reference_prefix))
             .filter_map(|candidate| Some((candidate, candidate.health_check_config()?)))
             .collect();
-        if let Some((found, _)) = candidates.iter().find(|(_, found)| is_same_config(found, &config)) {
+        if let Some((found, _)) = candidates
+            .iter()
+            .find(|(_, found)| is_same_config(found, &config))
+        {
             return Ok(Some(found.id().to_owned()));
         }
         let error = result.error.as_ref();
         if error.is_some_and(|error| !matches!(error, ProviderError::Rejected { .. })) {
             return Ok(None);
         }
-        if let Some((found, _)) = candidates.iter().find(|(_, found)| is_updatable_to(found, &config)) {
+        if let Some((found, _)) = candidates
+            .iter()
+            .find(|(_, found)| is_updatable_to(found, &config))
+        {
             return self.update_check(found, &config).await.map(Some);
         }
         if result.retry_after.is_none()
@@ -118,7 +127,10 @@ impl Route53Zone {
         Ok(())
     }
 
-    async fn list_fleet_checks(&self, fleet: &FleetName) -> Result<Vec<HealthCheck>, ProviderError> {
+    async fn list_fleet_checks(
+        &self,
+        fleet: &FleetName,
+    ) -> Result<Vec<HealthCheck>, ProviderError> {
         let prefix = self.zone_reference_prefix(fleet);
         let (mut checks, mut marker) = (Vec::new(), None);
         loop {
@@ -131,8 +143,7 @@ impl Route53Zone {
                 .await?;
             let page = response.health_checks().iter();
             checks.extend(
-                page
-                    .filter(|check| check.caller_reference().starts_with(&prefix))
+                page.filter(|check| check.caller_reference().starts_with(&prefix))
                     .cloned(),
             );
             if !response.is_truncated() {
@@ -141,7 +152,8 @@ impl Route53Zone {
             if response.next_marker.is_none() || response.next_marker == marker {
                 return Err(ProviderError::Unreachable {
                     what: self.checks.api.zone.clone(),
-                    reason: "the health check list is truncated but has no valid next marker".into(),
+                    reason: "the health check list is truncated but has no valid next marker"
+                        .into(),
                 });
             }
             marker = response.next_marker;
@@ -283,7 +295,11 @@ impl Route53Zone {
     }
 
     fn check_reference_prefix(&self, fleet: &FleetName, key: &CheckKey) -> String {
-        format!("{}{}-", self.zone_reference_prefix(fleet), short_digest(&key.to_string(), 12))
+        format!(
+            "{}{}-",
+            self.zone_reference_prefix(fleet),
+            short_digest(&key.to_string(), 12)
+        )
     }
 }
 
@@ -315,5 +331,6 @@ fn is_same_config(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> 
 /// Returns whether `existing` can be updated in place. The type and the interval are immutable (Amazon Route 53 API
 /// Reference, `UpdateHealthCheck`).
 fn is_updatable_to(existing: &HealthCheckConfig, desired: &HealthCheckConfig) -> bool {
-    existing.r#type() == desired.r#type() && existing.request_interval() == desired.request_interval()
+    existing.r#type() == desired.r#type()
+        && existing.request_interval() == desired.request_interval()
 }

@@ -7,7 +7,7 @@ use aws_sdk_route53::types::{
 };
 
 use crate::provider::Change;
-use crate::record::{RoutingPolicy, RecordData, RecordKey, RecordSet, RecordType, normalize_name};
+use crate::record::{RecordData, RecordKey, RecordSet, RecordType, RoutingPolicy, normalize_name};
 
 /// Converts a record set from the API. An alias that points to another zone or ignores its target's health gets
 /// [`RoutingPolicy::Other`], because hafleet never creates such aliases.
@@ -45,7 +45,11 @@ pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
             None => key,
         },
         data,
-        policy: if is_supported { routing_policy(set) } else { RoutingPolicy::Other },
+        policy: if is_supported {
+            routing_policy(set)
+        } else {
+            RoutingPolicy::Other
+        },
         health_check: set.health_check_id().map(str::to_owned),
     }
 }

@@ -10,7 +10,7 @@ use super::api::ApiClient;
 use super::checks::HealthCheckClient;
 use super::convert;
 use crate::checks::{CheckSyncResult, DesiredCheck};
-use crate::provider::{Change, ChangeId, ChangeStatus, ZoneExcerpt, Provider, ProviderError};
+use crate::provider::{Change, ChangeId, ChangeStatus, Provider, ProviderError, ZoneExcerpt};
 use crate::record::{RecordSet, normalize_name};
 
 /// A client for one hosted zone.
@@ -37,7 +37,12 @@ impl PageCursor {
 }
 
 impl Route53Zone {
-    pub(super) fn new(api: ApiClient, checks: HealthCheckClient, id: String, page_size: u16) -> Self {
+    pub(super) fn new(
+        api: ApiClient,
+        checks: HealthCheckClient,
+        id: String,
+        page_size: u16,
+    ) -> Self {
         Self {
             api,
             checks,
@@ -47,7 +52,10 @@ impl Route53Zone {
     }
 
     /// Returns the page that starts at `cursor`, and the cursor of the next page.
-    async fn list_page(&self, cursor: &PageCursor) -> Result<(Vec<RecordSet>, Option<PageCursor>), ProviderError> {
+    async fn list_page(
+        &self,
+        cursor: &PageCursor,
+    ) -> Result<(Vec<RecordSet>, Option<PageCursor>), ProviderError> {
         let request = self
             .api
             .client()
@@ -71,7 +79,9 @@ impl Route53Zone {
             .as_ref()
             .is_some_and(|next| next.name.is_none() || next == cursor)
         {
-            return Err(self.unreachable_error("the record set list is truncated but has no valid next marker"));
+            return Err(self.unreachable_error(
+                "the record set list is truncated but has no valid next marker",
+            ));
         }
         let sets = response.resource_record_sets.iter();
         let sets = sets.map(|set| convert::from_api_set(set, &self.id));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hafleet_dns::challenge::{ChallengeError, ChallengeZone, ChallengeOwner, ChallengeDigests};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
 use hafleet_dns::provider::Change;
 use hafleet_dns::{Provider, ProviderError, RecordData, RecordType, ZoneLookup};
 use hafleet_model::FleetName;
@@ -147,9 +147,15 @@ async fn sweep_removes_only_stale_values_of_own_fleet() {
     let other_fleet = challenge_zone(&server, "site").await;
     let stale = challenges(&[("example.com", &[1]), ("ns.example.com", &[2])]);
     old_leader.put(&stale).await.unwrap();
-    other_fleet.put(&challenges(&[("example.com", &[3])])).await.unwrap();
+    other_fleet
+        .put(&challenges(&[("example.com", &[3])]))
+        .await
+        .unwrap();
     let new_leader = challenge_zone(&server, "shop").await;
-    new_leader.put(&challenges(&[("example.com", &[4])])).await.unwrap();
+    new_leader
+        .put(&challenges(&[("example.com", &[4])]))
+        .await
+        .unwrap();
     let swept = new_leader.sweep(&[digest(4)].into()).await.unwrap();
     assert_eq!(swept, 2);
     let values = txt_values(&server).await;
@@ -166,7 +172,10 @@ async fn wildcard_shadowing_and_invalid_digests_are_rejected() {
     let zone = challenge_zone(&server, "shop").await;
     let error = zone.put(&challenges(&[("www.example.com", &[1])])).await;
     let error = error.unwrap_err();
-    assert!(matches!(error, ChallengeError::ShadowsWildcard { .. }), "{error}");
+    assert!(
+        matches!(error, ChallengeError::ShadowsWildcard { .. }),
+        "{error}"
+    );
     assert!(error.to_string().contains("certificate for *.example.com"));
     let wildcard_order = challenges(&[("example.com", &[1])]);
     zone.put(&wildcard_order).await.unwrap();

@@ -77,7 +77,9 @@ async fn records_can_be_created_read_and_deleted() {
 
     // A CNAME conflicts with existing records of any type.
     let conflicting = record_set("mail.example.com", RecordType::Cname, &["www.example.com"]);
-    assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
+    assert!(is_rejected(
+        &server.change(&[Change::Create(conflicting)]).await
+    ));
 }
 
 #[tokio::test]
@@ -85,7 +87,10 @@ async fn updates_are_atomic_compare_and_swap() {
     let knot = Knot::start();
     let server = name_server(&knot);
     let www = |address| record_set("www.example.com", RecordType::A, &[address]);
-    let first = [Change::Create(ownership_txt("1")), Change::Create(www("192.0.2.1"))];
+    let first = [
+        Change::Create(ownership_txt("1")),
+        Change::Create(www("192.0.2.1")),
+    ];
     server.change(&first).await.unwrap();
     let swap = |from, to, address| {
         [
@@ -104,9 +109,13 @@ async fn updates_are_atomic_compare_and_swap() {
         RecordType::A,
         &["192.0.2.2", "192.0.2.9"],
     );
-    assert!(is_rejected(&server.change(&[Change::Delete(mismatched)]).await));
+    assert!(is_rejected(
+        &server.change(&[Change::Delete(mismatched)]).await
+    ));
     let conflicting = record_set("www.example.com", RecordType::Cname, &["x.example.com"]);
-    assert!(is_rejected(&server.change(&[Change::Create(conflicting)]).await));
+    assert!(is_rejected(
+        &server.change(&[Change::Create(conflicting)]).await
+    ));
     let records = server.records().await.unwrap();
     assert!(records.contains(&www("192.0.2.2")) && records.contains(&ownership_txt("2")));
 }
@@ -118,7 +127,10 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     let unknown_key = UpdateKey::new("other", "hmac-sha256", TSIG_SECRET).unwrap();
     let cases = [
         (None, "requires a TSIG key"),
-        (Some(wrong_secret), "the secret of the key fleet does not match"),
+        (
+            Some(wrong_secret),
+            "the secret of the key fleet does not match",
+        ),
         (Some(unknown_key), "does not know the key other"),
     ];
     for (key, expected) in cases {
@@ -133,13 +145,19 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     }
     let wrong_zone = NameServer::new(knot.address(), "example.org", Some(key())).unwrap();
     let error = wrong_zone.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error:?}");
+    assert!(
+        matches!(error, ProviderError::InvalidZone { .. }),
+        "{error:?}"
+    );
     let error = error.to_string();
     assert!(error.contains("not the primary for this zone"), "{error}");
     let server = name_server(&knot);
     knot.stop();
     let error = server.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
+    assert!(
+        matches!(error, ProviderError::Unreachable { .. }),
+        "{error:?}"
+    );
 }
 
 fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
@@ -180,7 +198,12 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
         },
         nodes: (1..)
             .zip(up)
-            .map(|(last_octet, is_up)| (NodeId::new(format!("n{last_octet}")).unwrap(), node(last_octet, is_up)))
+            .map(|(last_octet, is_up)| {
+                (
+                    NodeId::new(format!("n{last_octet}")).unwrap(),
+                    node(last_octet, is_up),
+                )
+            })
             .collect(),
         publication: Publication {
             records: vec![record],
@@ -213,7 +236,9 @@ async fn addresses(knot: &Knot) -> Vec<String> {
 async fn records_are_published_fenced_and_released() {
     let mut knot = Knot::start();
     let (mut old, mut new) = (publisher(), publisher());
-    let round = old.run_round(&publication_input(&knot, "n1", 1, [true; 3])).await;
+    let round = old
+        .run_round(&publication_input(&knot, "n1", 1, [true; 3]))
+        .await;
     assert!(
         round.names.iter().all(|name| name.held_back.is_empty()),
         "{round:?}"
@@ -221,7 +246,9 @@ async fn records_are_published_fenced_and_released() {
     assert_eq!(addresses(&knot).await.len(), 3);
     let two_up = publication_input(&knot, "n2", 2, [false, true, true]);
     new.run_round(&two_up).await;
-    let round = old.run_round(&publication_input(&knot, "n1", 1, [true, false, true])).await;
+    let round = old
+        .run_round(&publication_input(&knot, "n1", 1, [true, false, true]))
+        .await;
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(addresses(&knot).await, ["192.0.2.2", "192.0.2.3"]);
 
@@ -229,12 +256,7 @@ async fn records_are_published_fenced_and_released() {
     knot.stop();
     let one_up = publication_input(&knot, "n2", 2, [false, true, false]);
     let round = new.run_round(&one_up).await;
-    assert!(
-        round.names[0]
-            .held_back
-            .concat()
-            .contains("is unreachable")
-    );
+    assert!(round.names[0].held_back.concat().contains("is unreachable"));
     knot.restart();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while addresses(&knot).await != ["192.0.2.2"] {
@@ -260,9 +282,14 @@ async fn corrected_key_is_used_in_the_next_round() {
     let knot = Knot::start();
     let mut publisher = publisher();
     let input = publication_input(&knot, "n1", 1, [true; 3]);
-    let round = publisher.run_round(&with_key(input.clone(), "updater")).await;
+    let round = publisher
+        .run_round(&with_key(input.clone(), "updater"))
+        .await;
     let reason = round.names[0].held_back.concat();
-    assert!(reason.contains("the key updater, or has not authorised it"), "{reason}");
+    assert!(
+        reason.contains("the key updater, or has not authorised it"),
+        "{reason}"
+    );
     assert_eq!(addresses(&knot).await, [""; 0]);
     publisher.run_round(&input).await;
     assert_eq!(addresses(&knot).await.len(), 3);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hafleet_dns::challenge::{ChallengeError, ChallengeZone, ChallengeOwner, ChallengeDigests};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
 use hafleet_dns::provider::Change;
 use hafleet_dns::zones::Providers;
 use hafleet_dns::{Provider as _, RecordSet, RecordType};
@@ -59,7 +59,10 @@ async fn challenges_are_written_and_removed_in_a_paginated_zone() {
     let mut formatted = records.iter().map(|set| format!("{set:?}"));
     assert!(formatted.any(|set| set.contains("of another") && set.contains(&"b".repeat(43))));
     let shadowing = zone.put(&challenges("x.shop.example.com", &['d'])).await;
-    assert!(matches!(shadowing, Err(ChallengeError::ShadowsWildcard { .. })));
+    assert!(matches!(
+        shadowing,
+        Err(ChallengeError::ShadowsWildcard { .. })
+    ));
 
     zone.remove(&www).await.unwrap();
     assert_eq!(zone.sweep(&Default::default()).await, Ok(1));

@@ -7,11 +7,16 @@ use hafleet_dns::publisher::RoundReport;
 use hafleet_dns::{Provider as _, PublicationInput, Publisher, RecordSet};
 use hafleet_model::spec::{DnsHealthCheck, Routing, TimeSpan};
 
-use crate::publishing::{id, published_name, node, publisher, publication_input};
 use crate::harness::{Harness, wait_for};
+use crate::publishing::{id, node, publication_input, published_name, publisher};
 
 async fn list_checks(harness: &Harness) -> Vec<HealthCheck> {
-    let response = harness.direct_client.list_health_checks().send().await.unwrap();
+    let response = harness
+        .direct_client
+        .list_health_checks()
+        .send()
+        .await
+        .unwrap();
     response.health_checks().to_vec()
 }
 
@@ -88,7 +93,8 @@ async fn health_checks_follow_published_nodes_and_spec() {
     let remaining = list_checks(&harness).await;
     assert_eq!(remaining.len(), 2);
     assert!(
-        remaining.iter()
+        remaining
+            .iter()
             .all(|check| created.iter().any(|old| old.id() == check.id()))
     );
 

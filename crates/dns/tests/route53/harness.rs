@@ -9,7 +9,7 @@ use hafleet_aws::StaticKey;
 use hafleet_dns::route53::{Route53, Route53Settings};
 use hafleet_dns::{Budget, RecordSet, RecordType};
 
-use crate::aws::{FaultProxy, ACCESS_KEY_ID, Moto};
+use crate::aws::{ACCESS_KEY_ID, FaultProxy, Moto};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -82,13 +82,19 @@ pub(crate) fn a_record(name: &str, value: &str) -> RecordSet {
 }
 
 /// Polls `condition` until it returns a value, and panics on timeout.
-pub(crate) async fn wait_for<T>(description: &str, mut condition: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn wait_for<T>(
+    description: &str,
+    mut condition: impl AsyncFnMut() -> Option<T>,
+) -> T {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         if let Some(value) = condition().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "timed out after {WAIT_TIMEOUT:?} waiting for {description}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out after {WAIT_TIMEOUT:?} waiting for {description}"
+        );
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

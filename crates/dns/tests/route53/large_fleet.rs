@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use hafleet_dns::{Provider as _, PublicationInput, Publisher, RecordData};
 use hafleet_model::spec::{DnsHealthCheck, NodeAddress, Routing, TimeSpan};
 
-use crate::publishing::{id, published_name, node, publisher, publication_input};
 use crate::harness::Harness;
+use crate::publishing::{id, node, publication_input, published_name, publisher};
 
 const NAME: &str = "each.example.com";
 
@@ -42,7 +42,10 @@ async fn fail_node(
     last_octet: u8,
 ) -> (usize, String) {
     let address = format!("192.0.2.{last_octet}");
-    assert!(values(harness).await.contains(&address), "{address} must be published initially");
+    assert!(
+        values(harness).await.contains(&address),
+        "{address} must be published initially"
+    );
     input
         .nodes
         .insert(id(&format!("n{last_octet}")), node(last_octet, false));
@@ -50,9 +53,15 @@ async fn fail_node(
     let round = publisher.run_round(input).await;
     let elapsed = started.elapsed();
     let remaining = values(harness).await;
-    assert!(!remaining.contains(&address), "{address} is still published");
+    assert!(
+        !remaining.contains(&address),
+        "{address} is still published"
+    );
     assert!(elapsed < MAX_REMOVAL_TIME, "{elapsed:?}");
-    println!("removed n{last_octet} in {elapsed:?}; {} addresses remain", remaining.len());
+    println!(
+        "removed n{last_octet} in {elapsed:?}; {} addresses remain",
+        remaining.len()
+    );
     let held_back = round.names.iter().flat_map(|name| name.held_back.clone());
     (remaining.len(), held_back.collect::<Vec<_>>().join("; "))
 }
@@ -89,7 +98,10 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
     fail_node(&harness, &mut publisher, &mut input, 10).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     let (_, held_back) = fail_node(&harness, &mut publisher, &mut input, 11).await;
-    assert!(held_back.contains("failed to update health checks"), "{held_back}");
+    assert!(
+        held_back.contains("failed to update health checks"),
+        "{held_back}"
+    );
 
     // There are more addresses than the limit of 400.
     input.publication.records[0].health_check = None;

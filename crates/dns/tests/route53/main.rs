@@ -12,7 +12,7 @@
 mod aws;
 mod challenges;
 mod checks;
+mod harness;
 mod large_fleet;
 mod provider;
 mod publishing;
-mod harness;

@@ -7,7 +7,7 @@ use hafleet_dns::{Budget, Ownership, Provider, ProviderError, RecordSet, RecordT
 use hafleet_model::{FleetName, NodeId, Term};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::aws::{AwsFault, ACCESS_KEY_ID};
+use crate::aws::{ACCESS_KEY_ID, AwsFault};
 use crate::harness::{Harness, a_record, wait_for};
 
 fn ownership(nonce: u64) -> RecordSet {
@@ -46,14 +46,20 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
         assert_eq!(route53.zone(name).await.unwrap().zone(), public);
     }
     let error = route53.zone("example.org").await.unwrap_err();
-    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error}");
+    assert!(
+        matches!(error, ProviderError::InvalidZone { .. }),
+        "{error}"
+    );
     let private = harness.create_zone("example.com", true).await;
     let error = route53.zone("example.com").await.unwrap_err().to_string();
     assert!(error.contains(&format!("{public} (public)")), "{error}");
     assert!(error.contains(&format!("{private} (private)")), "{error}");
     let missing = route53.zone("Z0NOTTHERE").await.unwrap();
     let error = missing.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::InvalidZone { .. }), "{error}");
+    assert!(
+        matches!(error, ProviderError::InvalidZone { .. }),
+        "{error}"
+    );
 }
 
 #[tokio::test]
@@ -101,7 +107,10 @@ async fn stale_ownership_rejects_the_whole_batch() {
     ];
     zone.change(&first).await.unwrap();
     zone.change(&fenced_write(1, "192.0.2.2")).await.unwrap();
-    let error = zone.change(&fenced_write(1, "192.0.2.3")).await.unwrap_err();
+    let error = zone
+        .change(&fenced_write(1, "192.0.2.3"))
+        .await
+        .unwrap_err();
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     assert!(
         error.to_string().contains("_hafleet.www.example.com"),
@@ -150,7 +159,10 @@ async fn throttling_codes_are_reported_as_throttled() {
         assert!(!errors.is_empty(), "{code}");
         for error in errors {
             let is_throttled = matches!(error, ProviderError::Throttled { .. });
-            assert!(is_throttled && error.to_string().contains(code), "{error:?}");
+            assert!(
+                is_throttled && error.to_string().contains(code),
+                "{error:?}"
+            );
         }
     }
 }
@@ -166,13 +178,19 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
         zone.change(&batch).await.map(|_| ()).unwrap_err(),
         zone.records().await.map(|_| ()).unwrap_err(),
     ] {
-        assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
+        assert!(
+            matches!(error, ProviderError::Unreachable { .. }),
+            "{error:?}"
+        );
     }
     harness.gate.set_fault(AwsFault::None);
     zone.change(&batch).await.unwrap();
     harness.gate.set_fault(AwsFault::CaptivePortal);
     let error = zone.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
+    assert!(
+        matches!(error, ProviderError::Unreachable { .. }),
+        "{error:?}"
+    );
 }
 
 /// Starts an endpoint that responds to every request with `body`. It delimits the response by closing the connection,
@@ -221,9 +239,19 @@ async fn truncated_response_is_an_error() {
         route53.zone("Z0123").await.unwrap()
     };
     let error = zone(truncated_list).await.records().await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
+    assert!(
+        matches!(error, ProviderError::Unreachable { .. }),
+        "{error:?}"
+    );
     assert!(error.to_string().contains("is truncated"), "{error}");
     let batch = [Change::Create(a_record("a.example.com", "192.0.2.1"))];
-    let error = zone(truncated_change).await.change(&batch).await.unwrap_err();
-    assert!(matches!(error, ProviderError::Unreachable { .. }), "{error:?}");
+    let error = zone(truncated_change)
+        .await
+        .change(&batch)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(error, ProviderError::Unreachable { .. }),
+        "{error:?}"
+    );
 }

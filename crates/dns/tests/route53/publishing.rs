@@ -53,7 +53,11 @@ pub(crate) fn published_name(text: &str, routing: Routing) -> PublishedName {
     }
 }
 
-pub(crate) fn publication_input(leader: &str, term: u64, records: Vec<PublishedName>) -> PublicationInput {
+pub(crate) fn publication_input(
+    leader: &str,
+    term: u64,
+    records: Vec<PublishedName>,
+) -> PublicationInput {
     PublicationInput {
         claimant: Claimant {
             fleet: FleetName::new("shop").unwrap(),
@@ -159,7 +163,8 @@ async fn stale_leader_changes_nothing() {
     harness.create_zone("example.com", false).await;
     let records = vec![published_name("www.example.com", Routing::Simple)];
     let (mut old, mut new) = (publisher(&harness), publisher(&harness));
-    old.run_round(&publication_input("n1", 1, records.clone())).await;
+    old.run_round(&publication_input("n1", 1, records.clone()))
+        .await;
     let mut current_input = publication_input("n2", 2, records.clone());
     current_input.nodes.insert(id("n1"), node(1, false));
     new.run_round(&current_input).await;

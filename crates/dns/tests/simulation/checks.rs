@@ -6,8 +6,8 @@ use std::time::Duration;
 use hafleet_dns::PublicationInput;
 use hafleet_model::spec::{DnsHealthCheck, NodeAddress, Routing, TimeSpan};
 
-use crate::rounds::{Harness, held_back, status_of, with_dead_node};
 use crate::fixtures::{id, publication_input};
+use crate::rounds::{Harness, held_back, status_of, with_dead_node};
 use crate::zone::{Faults, Zone};
 
 /// Enough time to sync health checks and attach them to the records.
@@ -35,8 +35,13 @@ async fn health_checks_never_delay_records() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     old.round(&with_checks(publication_input("a", 1))).await;
-    assert_eq!(zone.values("each.test").len(), 3, "records must be published before any check exists");
-    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME).await;
+    assert_eq!(
+        zone.values("each.test").len(),
+        3,
+        "records must be published before any check exists"
+    );
+    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+        .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
 
     // The check of a failed node is deleted after its record.
@@ -44,7 +49,10 @@ async fn health_checks_never_delay_records() {
     old.client.take_calls();
     old.round(&n1_dead).await;
     assert_eq!(old.client.take_calls(), ["change", "records"]);
-    assert_eq!(attached_check_ids(&zone), ["id of each.test n2", "id of each.test n3"]);
+    assert_eq!(
+        attached_check_ids(&zone),
+        ["id of each.test n2", "id of each.test n3"]
+    );
     old.run_for(&n1_dead, SYNC_TIME).await;
     assert!(old.client.take_calls().contains(&"drop_checks"));
 
@@ -83,7 +91,8 @@ async fn failed_check_sync_backs_off() {
 async fn new_leader_prunes_checks_that_its_spec_lacks() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME).await;
+    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+        .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
     new.run_for(&publication_input("b", 2), SYNC_TIME).await;
     let mut calls = new.client.take_calls();

@@ -16,7 +16,7 @@ use rand::{Rng as _, RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 use crate::fixtures::{nodes, publication_input};
-use crate::zone::{FaultyClient, Faults, SingleZone, Zone};
+use crate::zone::{Faults, FaultyClient, SingleZone, Zone};
 
 /// The default number of seeds. Each run has 2 to 5 leaders.
 const DEFAULT_SEEDS: u64 = 120;
@@ -69,7 +69,10 @@ fn superseded_leader_never_overwrites_its_successor() {
         "{} rounds, {} names written, {} rounds met a rival",
         total.rounds, total.writes, total.rival_rounds
     );
-    assert!(total.rival_rounds > 0, "no round met a rival, so the fence was not tested");
+    assert!(
+        total.rival_rounds > 0,
+        "no round met a rival, so the fence was not tested"
+    );
 }
 
 #[test]
@@ -81,7 +84,10 @@ fn invariant_checks_detect_provider_without_exact_deletes() {
     });
     let failing_seeds = failing_seeds.count();
     println!("{failing_seeds} of 40 seeds");
-    assert!(failing_seeds > 0, "the invariant checks detected no violation");
+    assert!(
+        failing_seeds > 0,
+        "the invariant checks detected no violation"
+    );
 }
 
 /// Returns whether the last leader's spec omits a name for this seed.

@@ -4,8 +4,8 @@
 
 mod checks;
 mod faults;
+mod fixtures;
 mod read_back;
 mod removals;
 mod rounds;
-mod fixtures;
 mod zone;

@@ -9,9 +9,9 @@ use hafleet_dns::{Budget, Provider, ProviderError, Publisher, RecordSet, RecordT
 use hafleet_model::spec::DnsProvider;
 use tokio::time::advance;
 
+use crate::fixtures::{publication_input, published_name};
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
-use crate::fixtures::{published_name, publication_input};
-use crate::zone::{FaultyClient, Faults, Zone};
+use crate::zone::{Faults, FaultyClient, Zone};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -106,10 +106,14 @@ async fn name_below_a_delegation_is_reported() {
 #[tokio::test(start_paused = true)]
 async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
     let zone = Arc::new(Zone::default());
-    let (mut successor, mut isolated) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let (mut successor, mut isolated) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     let mut outdated = publication_input("b", 3);
     outdated.claimant.has_quorum = false;
-    outdated.publication.records.push(published_name("removed.test"));
+    outdated
+        .publication
+        .records
+        .push(published_name("removed.test"));
     for _ in 0..12 {
         successor.round(&publication_input("a", 2)).await;
         isolated.round(&outdated).await;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use hafleet_dns::{PublicationInput, RecordSet, RecordType};
 use hafleet_model::spec::{NodeAddress, Routing};
 
+use crate::fixtures::{id, node, nodes, publication, publication_input, published_name};
 use crate::rounds::{Harness, held_back, status_of, with_dead_node};
-use crate::fixtures::{id, published_name, node, nodes, publication, publication_input};
 use crate::zone::REJECTED_ADDRESS;
 
 /// Returns an input with 120 nodes and only the name `each.test`.
@@ -26,7 +26,12 @@ fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationI
 
 /// Fails the node `last_octet` in the round that applies `input`, and asserts that the round removes it within
 /// `max_calls` calls.
-async fn assert_node_removed(harness: &mut Harness, input: PublicationInput, last_octet: u8, max_calls: usize) {
+async fn assert_node_removed(
+    harness: &mut Harness,
+    input: PublicationInput,
+    last_octet: u8,
+    max_calls: usize,
+) {
     let is_published = |harness: &Harness| {
         let values = harness.zone.values("each.test");
         values.contains(&format!("192.0.2.{last_octet}"))
@@ -34,7 +39,10 @@ async fn assert_node_removed(harness: &mut Harness, input: PublicationInput, las
     assert!(is_published(harness));
     harness.client.take_calls();
     harness.round(&with_failed_node(input, last_octet)).await;
-    assert!(!is_published(harness), "the node is still published after a round");
+    assert!(
+        !is_published(harness),
+        "the node is still published after a round"
+    );
     let mut calls = harness.client.take_calls();
     // The verification read does not delay the removal, so it does not count.
     calls.pop_if(|call| *call == "records");
@@ -189,7 +197,11 @@ async fn denied_name_does_not_block_other_names() {
         harness.zone.deny(name);
     }
     let round = harness.round(&with_dead_node(input, "n1")).await;
-    assert_eq!(round.zone_errors.len(), 1, "denial of all writes must be reported as a zone error");
+    assert_eq!(
+        round.zone_errors.len(),
+        1,
+        "denial of all writes must be reported as a zone error"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -221,7 +233,10 @@ async fn cname_conflict_blocks_only_that_name() {
         "{reason}"
     );
     assert_eq!(harness.zone.values("www.test").len(), 3);
-    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
+    assert_eq!(
+        harness.client.take_calls(),
+        ["records", "change", "records"]
+    );
 }
 
 #[tokio::test(start_paused = true)]

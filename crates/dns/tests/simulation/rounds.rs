@@ -10,8 +10,8 @@ use hafleet_model::Term;
 use hafleet_model::spec::{Drift, Publication, PublishedName};
 use tokio::time::{Instant, advance};
 
-use crate::fixtures::{id, published_name, nodes, publication, publication_input};
-use crate::zone::{FaultyClient, REJECTED_ADDRESS, Faults, SingleZone, Zone};
+use crate::fixtures::{id, nodes, publication, publication_input, published_name};
+use crate::zone::{Faults, FaultyClient, REJECTED_ADDRESS, SingleZone, Zone};
 
 pub(crate) struct Harness {
     pub(crate) zone: Arc<Zone>,
@@ -49,7 +49,11 @@ impl Harness {
     }
 
     /// Runs rounds as they become due for `duration`, and returns the last report.
-    pub(crate) async fn run_for(&mut self, input: &PublicationInput, duration: Duration) -> RoundReport {
+    pub(crate) async fn run_for(
+        &mut self,
+        input: &PublicationInput,
+        duration: Duration,
+    ) -> RoundReport {
         let deadline = Instant::now() + duration;
         loop {
             let round = self.round(input).await;
@@ -62,7 +66,11 @@ impl Harness {
 }
 
 pub(crate) fn status_of<'a>(round: &'a RoundReport, name: &str) -> &'a NameStatus {
-    round.names.iter().find(|status| status.name == name).unwrap()
+    round
+        .names
+        .iter()
+        .find(|status| status.name == name)
+        .unwrap()
 }
 
 pub(crate) fn held_back(round: &RoundReport) -> String {
@@ -75,7 +83,9 @@ pub(crate) fn held_back(round: &RoundReport) -> String {
 }
 
 pub(crate) fn with_dead_node(mut input: PublicationInput, node_id: &str) -> PublicationInput {
-    input.nodes.insert(id(node_id), crate::fixtures::node(9, false));
+    input
+        .nodes
+        .insert(id(node_id), crate::fixtures::node(9, false));
     input
 }
 
@@ -84,7 +94,10 @@ async fn all_names_are_published_in_one_write() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     let round = harness.round(&input).await;
-    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
+    assert_eq!(
+        harness.client.take_calls(),
+        ["records", "change", "records"]
+    );
     let all = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     assert_eq!(harness.zone.values("www.test"), all);
     assert_eq!(harness.zone.values("shop.test"), ["www.test"]);
@@ -135,7 +148,10 @@ async fn lost_response_is_resolved_by_reading() {
         ..Faults::default()
     });
     let round = harness.round(&input).await;
-    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
+    assert_eq!(
+        harness.client.take_calls(),
+        ["records", "change", "records"]
+    );
     assert_eq!((held_back(&round).as_str(), round.rival), ("", None));
     harness.round(&input).await;
     assert_eq!(harness.client.take_calls(), [""; 0]);
@@ -157,7 +173,11 @@ async fn rejected_record_does_not_block_other_names() {
     input.publication.records[4].addresses = vec![hafleet_model::spec::NodeAddress::Private];
     for (id, node) in &mut input.nodes {
         let private = hafleet_model::spec::NodeAddress::Private;
-        let address = if id.as_str() == "n2" { REJECTED_ADDRESS } else { "10.0.0.1" };
+        let address = if id.as_str() == "n2" {
+            REJECTED_ADDRESS
+        } else {
+            "10.0.0.1"
+        };
         node.addresses.insert(private, address.parse().unwrap());
         let public = hafleet_model::spec::NodeAddress::Public;
         node.addresses.insert(public, "192.0.2.77".parse().unwrap());
@@ -199,7 +219,10 @@ async fn throttling_backs_off_and_coalesces_changes() {
     harness.client.set_faults(Faults::default());
     advance(round.next_round_in).await;
     harness.round(&with_dead_node(input, "n2")).await;
-    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
+    assert_eq!(
+        harness.client.take_calls(),
+        ["records", "change", "records"]
+    );
     assert_eq!(harness.zone.values("www.test"), ["192.0.2.1", "192.0.2.3"]);
 }
 
@@ -208,8 +231,11 @@ async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
     let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     old.round(&publication_input("a", 1)).await;
-    new.round(&with_dead_node(publication_input("b", 2), "n1")).await;
-    let round = old.round(&with_dead_node(publication_input("a", 1), "n2")).await;
+    new.round(&with_dead_node(publication_input("b", 2), "n1"))
+        .await;
+    let round = old
+        .round(&with_dead_node(publication_input("a", 1), "n2"))
+        .await;
     assert_eq!(old.client.take_calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
@@ -231,7 +257,9 @@ async fn superseded_leader_does_not_recreate_a_released_name() {
     new.round(&fewer_names).await;
     assert_eq!(zone.values("each.test"), [""; 0]);
     for _ in 0..3 {
-        let round = old.round(&with_dead_node(publication_input("a", 1), "n2")).await;
+        let round = old
+            .round(&with_dead_node(publication_input("a", 1), "n2"))
+            .await;
         assert_eq!(round.rival.unwrap().term, Term(2));
         advance(Duration::from_secs(60)).await;
     }
@@ -312,7 +340,10 @@ async fn drift_is_repaired_or_reported_within_a_minute() {
         let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let is_in_sync = harness.zone.values("www.test").len() == 3;
         assert_eq!(is_in_sync, is_repaired);
-        assert_eq!(held_back(&round).contains("modified externally"), !is_repaired);
+        assert_eq!(
+            held_back(&round).contains("modified externally"),
+            !is_repaired
+        );
         // A node failure changes the desired records, so they are written under either policy.
         harness.round(&with_dead_node(input.clone(), "n1")).await;
         assert_eq!(harness.zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
@@ -397,7 +428,10 @@ async fn cancelled_round_forces_a_read() {
     harness.client.set_faults(Faults::default());
     harness.client.take_calls();
     harness.round(&n1_dead).await;
-    assert_eq!(harness.client.take_calls(), ["records", "change", "records"]);
+    assert_eq!(
+        harness.client.take_calls(),
+        ["records", "change", "records"]
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -8,8 +8,10 @@ use std::time::Duration;
 use async_trait::async_trait;
 use hafleet_dns::checks::{CheckSyncResult, DesiredCheck};
 use hafleet_dns::provider::{Change, ChangeId, ChangeStatus, ZoneExcerpt};
-use hafleet_dns::record::{RoutingPolicy, RecordKey};
-use hafleet_dns::{Ownership, Provider, ProviderError, RecordData, RecordSet, RecordType, ZoneLookup};
+use hafleet_dns::record::{RecordKey, RoutingPolicy};
+use hafleet_dns::{
+    Ownership, Provider, ProviderError, RecordData, RecordSet, RecordType, ZoneLookup,
+};
 use hafleet_model::spec::DnsProvider;
 use hafleet_model::{FleetName, Term};
 use rand::rngs::StdRng;
@@ -113,10 +115,11 @@ impl State {
                 reason: format!("AccessDenied: {name}"),
             });
         }
-        self.apply(batch).map_err(|reason| ProviderError::Rejected {
-            what: "zone".into(),
-            reason,
-        })?;
+        self.apply(batch)
+            .map_err(|reason| ProviderError::Rejected {
+                what: "zone".into(),
+                reason,
+            })?;
         self.busy_until = Some(now + busy);
         Ok(())
     }
@@ -125,7 +128,8 @@ impl State {
         let mut updated = self.records.clone();
         for change in batch {
             let set = change.record();
-            if matches!(&set.data, RecordData::Values { values, .. } if values.contains(REJECTED_ADDRESS)) {
+            if matches!(&set.data, RecordData::Values { values, .. } if values.contains(REJECTED_ADDRESS))
+            {
                 return Err(format!("{} has an invalid value", set.key));
             }
             match change {
@@ -164,7 +168,8 @@ impl State {
                 continue;
             }
             if !self.owners.insert(ownership.to_string()) {
-                self.violations.push(format!("{name}: duplicate ownership {ownership}"));
+                self.violations
+                    .push(format!("{name}: duplicate ownership {ownership}"));
             }
             let highest = self.terms.entry(name.clone()).or_default();
             if ownership.term < *highest {
@@ -177,7 +182,8 @@ impl State {
                 keys.any(|key| key.name == name)
             };
             if has_records(before) && !has_records(&self.records) {
-                self.violations.push(format!("{name}: emptied by {ownership}"));
+                self.violations
+                    .push(format!("{name}: emptied by {ownership}"));
             }
             self.writes.push(format!("{name} {ownership}"));
         }
@@ -185,7 +191,10 @@ impl State {
 }
 
 /// Validates a changed set against the other records in the zone.
-fn validate_set(changed: &RecordSet, updated: &BTreeMap<RecordKey, RecordSet>) -> Result<(), String> {
+fn validate_set(
+    changed: &RecordSet,
+    updated: &BTreeMap<RecordKey, RecordSet>,
+) -> Result<(), String> {
     let key = &changed.key;
     let Some(set) = updated.get(key) else {
         return Ok(());
@@ -358,7 +367,9 @@ impl Provider for FaultyClient {
                 sleep(late).await;
                 let _ = zone.state().apply(&batch);
             });
-            return Err(unreachable_error("no response; the change is applied later"));
+            return Err(unreachable_error(
+                "no response; the change is applied later",
+            ));
         }
         self.zone.state().submit(batch, faults.busy)?;
         if self.happens(faults.lost) {

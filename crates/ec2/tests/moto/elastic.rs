@@ -36,18 +36,35 @@ async fn stale_client_cannot_steal_reassociated_address() {
     let [primary, secondary] = &first[..] else {
         panic!("{first:?}")
     };
-    assert!(primary.is_primary && primary.public.is_some(), "{primary:?}");
-    assert!(!secondary.is_primary && secondary.public.is_none(), "{secondary:?}");
+    assert!(
+        primary.is_primary && primary.public.is_some(),
+        "{primary:?}"
+    );
+    assert!(
+        !secondary.is_primary && secondary.public.is_none(),
+        "{secondary:?}"
+    );
     let association = ec2.associate(&unassociated, secondary).await.unwrap();
     let associated = describe(&ec2, &id).await;
     assert_eq!(associated.association, association);
     assert_eq!(association.unwrap().instance.as_ref(), Some(&nodes[0]));
-    let public = |addresses: Vec<PrivateAddress>| addresses.last().and_then(|address| address.public);
-    assert_eq!(public(private_addresses(&ec2, &nodes[0]).await), Some(associated.address));
-    assert_eq!(first[0], private_addresses(&ec2, &nodes[0]).await[0], "the primary address is unchanged");
+    let public =
+        |addresses: Vec<PrivateAddress>| addresses.last().and_then(|address| address.public);
+    assert_eq!(
+        public(private_addresses(&ec2, &nodes[0]).await),
+        Some(associated.address)
+    );
+    assert_eq!(
+        first[0],
+        private_addresses(&ec2, &nodes[0]).await[0],
+        "the primary address is unchanged"
+    );
 
     // One leader moves the address while another leader, which read the same state, is paused.
-    let (second, third) = (private_addresses(&ec2, &nodes[1]).await, private_addresses(&ec2, &nodes[2]).await);
+    let (second, third) = (
+        private_addresses(&ec2, &nodes[1]).await,
+        private_addresses(&ec2, &nodes[2]).await,
+    );
     ec2.dry_run_move(&associated, &second[1]).await.unwrap();
     assert_eq!(
         cloud.associated_instance(&id).as_ref(),
@@ -56,7 +73,12 @@ async fn stale_client_cannot_steal_reassociated_address() {
     );
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(cloud.associated_instance(&id), None);
-    assert!(ec2.associate(&associated, &second[1]).await.unwrap().is_some());
+    assert!(
+        ec2.associate(&associated, &second[1])
+            .await
+            .unwrap()
+            .is_some()
+    );
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(ec2.associate(&associated, &third[1]).await, Ok(None));
     assert_eq!(cloud.associated_instance(&id).as_ref(), Some(&nodes[1]));
@@ -73,10 +95,18 @@ async fn denial_names_permission_and_moves_are_not_retried() {
     });
     let target = private_addresses(&ec2, &node).await.remove(0);
     let unassociated = describe(&ec2, &id).await;
-    assert!(ec2.associate(&unassociated, &target).await.unwrap().is_some());
+    assert!(
+        ec2.associate(&unassociated, &target)
+            .await
+            .unwrap()
+            .is_some()
+    );
     let associated = describe(&ec2, &id).await;
     cloud.proxy().set_fault(AwsFault::DisassociateDenied);
-    for result in [ec2.dry_run_move(&associated, &target).await, ec2.disassociate(&associated).await] {
+    for result in [
+        ec2.dry_run_move(&associated, &target).await,
+        ec2.disassociate(&associated).await,
+    ] {
         let error = result.unwrap_err();
         assert!(matches!(error, SourceError::Denied { .. }), "{error:?}");
         let fragment = "the permission ec2:DisassociateAddress is missing";

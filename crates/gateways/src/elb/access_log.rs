@@ -88,7 +88,10 @@ impl LogRecord {
                 let mut listeners = listeners.filter(|listener| listener.port == port);
                 let is_tls = listeners.any(|listener| listener.protocol.is_tls());
                 let scheme = if is_tls { "https" } else { "http" };
-                let host = http.host.rsplit_once(':').map_or(&*http.host, |(host, _)| host);
+                let host = http
+                    .host
+                    .rsplit_once(':')
+                    .map_or(&*http.host, |(host, _)| host);
                 let backend_status = if has_server { http.status } else { 0 };
                 (
                     [
@@ -211,7 +214,8 @@ impl AccessLogs {
             let result = tokio::task::spawn_blocking(move || {
                 append(&lines)?;
                 // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
-                file::open_or_create(&checkpoint_file, file::PRIVATE)?.write_all_at(last.as_bytes(), 0)
+                file::open_or_create(&checkpoint_file, file::PRIVATE)?
+                    .write_all_at(last.as_bytes(), 0)
             });
             let error = result.await.map_err(io::Error::other).flatten().err();
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
@@ -298,7 +302,10 @@ mod tests {
         let connect_failed = RECORD.replace("\"connect\":1,", "\"connect\":-1,");
         let connect_failed = connect_failed.replace(":200,", ":503,");
         let connect_failed = entry(&connect_failed);
-        assert!(connect_failed.contains(" - -1 -1 -1 503 0 90 300 "), "{connect_failed}");
+        assert!(
+            connect_failed.contains(" - -1 -1 -1 503 0 90 300 "),
+            "{connect_failed}"
+        );
         let (tcp_fields, _) = RECORD.split_once(",\"request\"").unwrap();
         let connection = entry(&format!("{tcp_fields}}}"));
         let expected_suffix = r#" 0.001000 0.000000 0.000000 - - 90 300 "- - - " "-" - -"#;

@@ -7,8 +7,8 @@ use hafleet_model::spec::load_balancer::{AccessLog, Attributes, InstanceCheck};
 use serde_json::{Value, json};
 
 use super::FleetSnapshot;
-use super::response::ElbError;
 use super::form::Form;
+use super::response::ElbError;
 
 /// The only key that AWS defines for `AdditionalAttributes`. The value is only stored: HAProxy always rejects desync
 /// requests.
@@ -63,7 +63,11 @@ pub(super) fn configure_health_check(
     Ok(response)
 }
 
-pub(super) fn modify(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+pub(super) fn modify(
+    form: &Form,
+    _: &FleetSnapshot,
+    balancer: &mut LoadBalancer,
+) -> Result<Value, ElbError> {
     let form = form.nested("LoadBalancerAttributes");
     let attributes = &mut balancer.attributes;
     let set = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
@@ -76,7 +80,10 @@ pub(super) fn modify(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer
         Ok(())
     };
     set(&mut attributes.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
-    set(&mut attributes.connection_draining, "ConnectionDraining.Enabled")?;
+    set(
+        &mut attributes.connection_draining,
+        "ConnectionDraining.Enabled",
+    )?;
     let draining = "ConnectionDraining.Timeout";
     number(&mut attributes.draining_timeout, draining, 1..=3600)?;
     let idle = "ConnectionSettings.IdleTimeout";
@@ -100,7 +107,8 @@ pub(super) fn modify(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer
             bucket.clone_into(&mut log.bucket);
         }
         if log_form.has("S3BucketPrefix") {
-            log_form.text("S3BucketPrefix")
+            log_form
+                .text("S3BucketPrefix")
                 .unwrap_or_default()
                 .clone_into(&mut log.prefix);
         }
@@ -125,7 +133,9 @@ pub(super) fn modify(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer
                 DESYNC_MODES.join(", ")
             ))
         })?;
-        attributes.additional.insert(key.to_owned(), value.to_owned());
+        attributes
+            .additional
+            .insert(key.to_owned(), value.to_owned());
     }
     Ok(json!({
         "LoadBalancerName": balancer.name,

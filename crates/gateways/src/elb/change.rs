@@ -13,9 +13,9 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::FleetSnapshot;
-use super::response::ElbError;
 use super::describe::{LIMITS, unknown_action};
 use super::form::Form;
+use super::response::ElbError;
 use super::{attributes, instances, listener_policies};
 
 /// AWS's limit on tags per load balancer.
@@ -51,13 +51,21 @@ pub(super) fn apply_action(
     let Some(handler) = action_handler(action) else {
         return Err(unknown_action(action));
     };
-    handler(form, fleet, find(balancers, form.required("LoadBalancerName")?)?)
+    handler(
+        form,
+        fleet,
+        find(balancers, form.required("LoadBalancerName")?)?,
+    )
 }
 
 /// Validates the load balancers that are new or modified in `after`.
-pub(super) fn validate_changed(before: &[LoadBalancer], after: &[LoadBalancer]) -> Result<(), ElbError> {
+pub(super) fn validate_changed(
+    before: &[LoadBalancer],
+    after: &[LoadBalancer],
+) -> Result<(), ElbError> {
     let mut changed = after.iter().filter(|balancer| !before.contains(balancer));
-    let diagnostic = changed.find_map(|balancer| validate_load_balancer(balancer).into_iter().next());
+    let diagnostic =
+        changed.find_map(|balancer| validate_load_balancer(balancer).into_iter().next());
     let Some(diagnostic) = diagnostic else {
         return Ok(());
     };
@@ -70,7 +78,10 @@ pub(super) fn validate_changed(before: &[LoadBalancer], after: &[LoadBalancer]) 
 
 /// Rejects the first use of an `except_*` field while an outdated agent is live. That agent would reject this spec and
 /// all later ones.
-pub(super) fn check_agent_support(fleet: &FleetSnapshot, after: &[LoadBalancer]) -> Result<(), ElbError> {
+pub(super) fn check_agent_support(
+    fleet: &FleetSnapshot,
+    after: &[LoadBalancer],
+) -> Result<(), ElbError> {
     let has_exclusions = |balancer: &LoadBalancer| {
         let lists = [
             &balancer.except_instances,
@@ -117,7 +128,10 @@ fn action_handler(action: &str) -> Option<ActionHandler> {
     })
 }
 
-fn find<'a>(balancers: &'a mut [LoadBalancer], name: &str) -> Result<&'a mut LoadBalancer, ElbError> {
+fn find<'a>(
+    balancers: &'a mut [LoadBalancer],
+    name: &str,
+) -> Result<&'a mut LoadBalancer, ElbError> {
     let balancer = balancers.iter_mut().find(|balancer| balancer.name == name);
     balancer.ok_or_else(|| ElbError::balancer_not_found(name))
 }
@@ -141,7 +155,11 @@ pub(super) fn account_limit(name: &str) -> usize {
         .map_or(0, |(_, max)| *max)
 }
 
-fn create(form: &Form, fleet: &FleetSnapshot, balancers: &mut Vec<LoadBalancer>) -> Result<Value, ElbError> {
+fn create(
+    form: &Form,
+    fleet: &FleetSnapshot,
+    balancers: &mut Vec<LoadBalancer>,
+) -> Result<Value, ElbError> {
     let name = form.required("LoadBalancerName")?;
     let listeners = parse_listeners(form, fleet)?;
     if listeners.is_empty() {
@@ -170,7 +188,12 @@ fn create(form: &Form, fleet: &FleetSnapshot, balancers: &mut Vec<LoadBalancer>)
     let response = json!({"DNSName": fleet.dns_name(&balancer)});
     if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
         // Creation is idempotent, even if listeners have been added since.
-        let has_listener = |requested: &Listener| existing.listeners.iter().any(|item| is_same_listener(item, requested));
+        let has_listener = |requested: &Listener| {
+            existing
+                .listeners
+                .iter()
+                .any(|item| is_same_listener(item, requested))
+        };
         if balancer.listeners.iter().all(has_listener) && existing.scheme == balancer.scheme {
             return Ok(response);
         }
@@ -227,11 +250,14 @@ fn parse_listener(form: &Form, fleet: &FleetSnapshot) -> Result<Listener, ElbErr
         protocol: client_protocol,
         instance_port: form.required_value("InstancePort")?,
         instance_protocol: None,
-        certificate: certificate.filter(|_| client_protocol.is_tls()).map(str::to_owned),
+        certificate: certificate
+            .filter(|_| client_protocol.is_tls())
+            .map(str::to_owned),
         policies: Vec::new(),
     };
     // Omit the instance protocol if it is the default, as a handwritten spec would.
-    let explicit_protocol = instance_protocol.filter(|protocol| *protocol != listener.instance_protocol());
+    let explicit_protocol =
+        instance_protocol.filter(|protocol| *protocol != listener.instance_protocol());
     Ok(Listener {
         instance_protocol: explicit_protocol,
         ..listener
@@ -274,9 +300,11 @@ fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), E
             );
             Err(ElbError::new(400, "DuplicateListener", message))
         }
-        None if balancer.listeners.len() >= account_limit("classic-listeners") => Err(ElbError::invalid_configuration(
-            "there are as many listeners as a load balancer may have",
-        )),
+        None if balancer.listeners.len() >= account_limit("classic-listeners") => {
+            Err(ElbError::invalid_configuration(
+                "there are as many listeners as a load balancer may have",
+            ))
+        }
         None => {
             balancer.listeners.push(listener);
             Ok(())
@@ -295,7 +323,11 @@ fn create_listeners(
     Ok(json!({}))
 }
 
-fn delete_listeners(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+fn delete_listeners(
+    form: &Form,
+    _: &FleetSnapshot,
+    balancer: &mut LoadBalancer,
+) -> Result<Value, ElbError> {
     let ports = form.strings("LoadBalancerPorts");
     let listeners = &mut balancer.listeners;
     listeners.retain(|listener| !ports.contains(&listener.port.to_string()));
@@ -408,7 +440,9 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
     let (old_indices, new_indices) = (by_name(before), by_name(after));
     let mut edits = Vec::new();
     for old in before {
-        let new = new_indices.get(&old.name).and_then(|index| after.get(*index));
+        let new = new_indices
+            .get(&old.name)
+            .and_then(|index| after.get(*index));
         let Some(new) = new else {
             edits.push(edit(Action::Remove, &old.name, Map::new()));
             continue;
@@ -428,7 +462,10 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         let name = old.get("name").and_then(Value::as_str).unwrap_or_default();
         edits.push(edit(Action::Set, name, changed.collect()));
     }
-    for new in after.iter().filter(|new| !old_indices.contains_key(&new.name)) {
+    for new in after
+        .iter()
+        .filter(|new| !old_indices.contains_key(&new.name))
+    {
         let mut fields = fields(new);
         fields.shift_remove("name");
         edits.push(edit(Action::Add, &new.name, fields));

@@ -6,9 +6,9 @@ use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::load;
 
 use super::*;
-use crate::elb::response::{ElbResponse, NAMESPACE};
 use crate::elb::describe;
 use crate::elb::instances::check_addresses;
+use crate::elb::response::{ElbResponse, NAMESPACE};
 
 fn snapshot(text: &str) -> FleetSnapshot {
     FleetSnapshot {
@@ -73,7 +73,9 @@ fn is_implemented(action: &str, query: &str) -> bool {
     );
     let form = Form::parse(query, b"").unwrap();
     let result = match action {
-        "DescribeInstanceHealth" => describe::requested_balancer(&form, &fleet).map(|_| Value::default()),
+        "DescribeInstanceHealth" => {
+            describe::requested_balancer(&form, &fleet).map(|_| Value::default())
+        }
         _ if action.starts_with("Describe") => describe::describe(action, &form, &fleet),
         _ => {
             let mut balancers = fleet.spec().load_balancers.clone();
@@ -124,7 +126,10 @@ fn create_is_idempotent_and_can_be_described() {
     let fleet = snapshot("version: 1");
     let register = "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId=i-0123456789abcdef0";
     let (balancers, response) = run(&fleet, &[CREATE, CREATE, register]).unwrap();
-    assert_eq!(response["Instances"][0]["InstanceId"], "i-0123456789abcdef0");
+    assert_eq!(
+        response["Instances"][0]["InstanceId"],
+        "i-0123456789abcdef0"
+    );
     assert_eq!(balancers.len(), 1);
     let edits = edits(&[], &balancers);
     assert_eq!(edits.len(), 1);
@@ -150,7 +155,10 @@ fn invalid_requests_return_aws_error_codes() {
     let code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
     let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     assert_eq!(code(&["Action=Fly&LoadBalancerName=x"]), "InvalidAction");
-    assert_eq!(code(&[&query("ConfigureHealthCheck")]), "LoadBalancerNotFound");
+    assert_eq!(
+        code(&[&query("ConfigureHealthCheck")]),
+        "LoadBalancerNotFound"
+    );
     let other = CREATE.replace("8080", "8081");
     assert_eq!(code(&[CREATE, &other]), "DuplicateLoadBalancerName");
     let add_listener = other.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
@@ -164,7 +172,8 @@ fn invalid_requests_return_aws_error_codes() {
     run(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
     let unknown = query("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(code(&[CREATE, &unknown]), "InvalidInstance");
-    let policy = query("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
+    let policy =
+        query("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
     assert_eq!(code(&[CREATE, &policy]), "PolicyNotFound");
     assert_eq!(
         code(&[CREATE, &policy.replace("=80", "=81")]),
@@ -273,10 +282,17 @@ fn excluded_instances_and_zones_can_be_restored() {
     let deregister = query(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
     let (balancers, response) = run(&fleet, &[&deregister]).unwrap();
     assert_eq!(balancers[0].except_instances, ["i-000000a1"]);
-    assert_eq!(response, json!({"Instances": [{"InstanceId": "i-000000a2"}]}));
+    assert_eq!(
+        response,
+        json!({"Instances": [{"InstanceId": "i-000000a2"}]})
+    );
     let register = query(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
     let (balancers, _) = run(&fleet, &[&deregister, &register]).unwrap();
-    assert_eq!(balancers, fleet.spec().load_balancers, "the instance is managed by its group again");
+    assert_eq!(
+        balancers,
+        fleet.spec().load_balancers,
+        "the instance is managed by its group again"
+    );
 
     let zone = |action: &str, zone: &str| {
         query(&format!(

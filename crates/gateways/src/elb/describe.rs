@@ -5,8 +5,8 @@ use hafleet_model::spec::load_balancer::{Listener, Policy, SECURITY_POLICIES};
 use serde_json::{Value, json};
 
 use super::FleetSnapshot;
-use super::response::ElbError;
 use super::form::Form;
+use super::response::ElbError;
 use super::{attributes, policies, security};
 
 /// The default and maximum number of load balancers per page.
@@ -20,15 +20,23 @@ pub(super) const LIMITS: [(&str, usize); 3] = [
     ("classic-registered-instances", 1_000),
 ];
 
-pub(super) fn describe(action: &str, form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
+pub(super) fn describe(
+    action: &str,
+    form: &Form,
+    fleet: &FleetSnapshot,
+) -> Result<Value, ElbError> {
     match action {
         "DescribeLoadBalancers" => describe_balancers(form, fleet),
         "DescribeLoadBalancerAttributes" => {
             let balancer = requested_balancer(form, fleet)?;
-            Ok(json!({"LoadBalancerAttributes": attributes::describe_attributes(&balancer.attributes)}))
+            Ok(
+                json!({"LoadBalancerAttributes": attributes::describe_attributes(&balancer.attributes)}),
+            )
         }
         "DescribeLoadBalancerPolicies" => describe_policies(form, fleet),
-        "DescribeLoadBalancerPolicyTypes" => policies::describe_types(&form.strings("PolicyTypeNames")),
+        "DescribeLoadBalancerPolicyTypes" => {
+            policies::describe_types(&form.strings("PolicyTypeNames"))
+        }
         "DescribeTags" => describe_tags(form, fleet),
         "DescribeAccountLimits" => {
             let limits = LIMITS.map(|(name, max)| json!({"Name": name, "Max": max.to_string()}));
@@ -45,20 +53,26 @@ pub(super) fn unknown_action(action: &str) -> ElbError {
 }
 
 /// Returns the load balancer named by the request's `LoadBalancerName`.
-pub(super) fn requested_balancer<'k>(form: &Form, fleet: &'k FleetSnapshot) -> Result<&'k LoadBalancer, ElbError> {
+pub(super) fn requested_balancer<'k>(
+    form: &Form,
+    fleet: &'k FleetSnapshot,
+) -> Result<&'k LoadBalancer, ElbError> {
     find(fleet, form.required("LoadBalancerName")?)
 }
 
 fn find<'k>(fleet: &'k FleetSnapshot, name: &str) -> Result<&'k LoadBalancer, ElbError> {
     let mut balancers = fleet.spec().load_balancers.iter();
-    balancers.find(|balancer| balancer.name == name)
+    balancers
+        .find(|balancer| balancer.name == name)
         .ok_or_else(|| ElbError::balancer_not_found(name))
 }
 
 fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
     let names = form.strings("LoadBalancerNames");
     if !names.is_empty() {
-        let descriptions = names.iter().map(|name| Ok(describe_balancer(fleet, find(fleet, name)?)));
+        let descriptions = names
+            .iter()
+            .map(|name| Ok(describe_balancer(fleet, find(fleet, name)?)));
         let descriptions = descriptions.collect::<Result<Vec<_>, ElbError>>()?;
         return Ok(json!({"LoadBalancerDescriptions": descriptions}));
     }
@@ -76,7 +90,10 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
     sorted.retain(|balancer| balancer.name.as_str() > marker);
     let page = sorted.get(..size.min(sorted.len())).unwrap_or_default();
     let next = (sorted.len() > size).then(|| page.last().map(|last| last.name.clone()));
-    let page: Vec<_> = page.iter().map(|balancer| describe_balancer(fleet, balancer)).collect();
+    let page: Vec<_> = page
+        .iter()
+        .map(|balancer| describe_balancer(fleet, balancer))
+        .collect();
     Ok(json!({"LoadBalancerDescriptions": page, "NextMarker": next.flatten()}))
 }
 
@@ -112,8 +129,8 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
         ![Policy::APP_COOKIE, Policy::LB_COOKIE].contains(&policy.policy_type.as_str())
     });
     let backend_servers = balancer.instance_policies.iter();
-    let backend_servers =
-        backend_servers.map(|entry| json!({"InstancePort": entry.instance_port, "PolicyNames": entry.policies}));
+    let backend_servers = backend_servers
+        .map(|entry| json!({"InstancePort": entry.instance_port, "PolicyNames": entry.policies}));
     json!({
         "LoadBalancerName": balancer.name,
         "DNSName": name,

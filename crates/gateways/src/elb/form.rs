@@ -62,10 +62,9 @@ impl Form {
     /// Returns the parameters under `name`, with that prefix removed.
     pub(super) fn nested(&self, name: &str) -> Self {
         let prefix = format!("{name}.");
-        let nested = self
-            .0
-            .iter()
-            .filter_map(|(key, value)| Some((key.strip_prefix(&prefix)?.to_owned(), value.clone())));
+        let nested = self.0.iter().filter_map(|(key, value)| {
+            Some((key.strip_prefix(&prefix)?.to_owned(), value.clone()))
+        });
         Self(nested.collect())
     }
 
@@ -83,7 +82,8 @@ impl Form {
     pub(super) fn strings(&self, name: &str) -> Vec<String> {
         let members = self.nested(&format!("{name}.member"));
         let indices = members.indices().into_iter();
-        let values = indices.filter_map(|index| members.text(&index.to_string()).map(str::to_owned));
+        let values =
+            indices.filter_map(|index| members.text(&index.to_string()).map(str::to_owned));
         values.collect()
     }
 

@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::spec::LoadBalancer;
-use hafleet_query::{GatheredParts, RowKind, ServerState, PartRequest};
+use hafleet_query::{GatheredParts, PartRequest, RowKind, ServerState};
 use serde_json::{Value, json};
 
-use super::response::ElbError;
 use super::describe::{invalid_instance, requested_balancer};
 use super::form::Form;
-use super::instances::{requested_ids, ec2_ids};
+use super::instances::{ec2_ids, requested_ids};
+use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
 /// Returns the request for the statistics that each node must supply to determine instance health in `backends`.
@@ -68,10 +68,12 @@ impl InstanceHealth {
                 "Instance has not passed the configured HealthyThreshold number of health checks consecutively.",
             ),
             ServerState::Untested => Self::registering(),
-            ServerState::Draining | ServerState::Stopping | ServerState::Maintenance => Self::out_of_service(
-                "ELB",
-                format!("Instance is {server} in HAProxy, by hand or by its own word."),
-            ),
+            ServerState::Draining | ServerState::Stopping | ServerState::Maintenance => {
+                Self::out_of_service(
+                    "ELB",
+                    format!("Instance is {server} in HAProxy, by hand or by its own word."),
+                )
+            }
             ServerState::Unknown => Self::new(
                 "Unknown",
                 "ELB",
@@ -107,7 +109,9 @@ impl<'a> ServerStats<'a> {
             .collect();
         let unknown_reason = match missing.is_empty() {
             false => Some(format!("no answer without {}", missing.join("; "))),
-            true if gathered.parts.is_empty() => Some("no load balancer runs an HAProxy".to_owned()),
+            true if gathered.parts.is_empty() => {
+                Some("no load balancer runs an HAProxy".to_owned())
+            }
             true => None,
         };
         Self {
@@ -133,7 +137,8 @@ impl<'a> ServerStats<'a> {
     /// Returns the worst state of a registered instance across all nodes and backends.
     fn state(&self, instance: &str) -> InstanceHealth {
         let servers = self.servers(instance);
-        let is_reported = |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
+        let is_reported =
+            |state: &ServerState| servers.iter().any(|(reported, _)| reported == state);
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => InstanceHealth::from_server_state(state),
@@ -167,7 +172,11 @@ fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
 }
 
 /// Handles `DescribeInstanceHealth`.
-pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbError> {
+pub(super) async fn describe(
+    agent: &dyn Elb,
+    form: &Form,
+    fleet: &FleetSnapshot,
+) -> Result<Value, ElbError> {
     let balancer = requested_balancer(form, fleet)?;
     let listeners = balancer.listeners.iter();
     let backends: BTreeSet<_> = listeners
@@ -210,14 +219,18 @@ pub(super) async fn describe(agent: &dyn Elb, form: &Form, fleet: &FleetSnapshot
     }
     // EC2 may have a more specific reason for an instance being out of service.
     let unhealthy = states.iter().filter(|(id, state)| {
-        state.state == "OutOfService" && registered.contains(id) && !is_excluded(fleet, balancer, id)
+        state.state == "OutOfService"
+            && registered.contains(id)
+            && !is_excluded(fleet, balancer, id)
     });
     let unhealthy = ec2_ids(unhealthy.map(|(id, _)| id.clone()));
     if !unhealthy.is_empty()
         && let Some(ec2_states) = agent.instance_states(&unhealthy).await
     {
         for (id, state) in &mut states {
-            let ec2_state = unhealthy.get(id).map(|id| ec2_states.get(id).map(String::as_str));
+            let ec2_state = unhealthy
+                .get(id)
+                .map(|id| ec2_states.get(id).map(String::as_str));
             if let Some(explained) = ec2_state.and_then(from_ec2_state) {
                 *state = explained;
             }

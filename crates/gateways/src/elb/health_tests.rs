@@ -115,7 +115,8 @@ impl Elb for MockAgent {
 /// Returns the state and description of `instances`, or of all registered instances if the list is empty.
 async fn health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, ElbError> {
     let members = instances.iter().enumerate();
-    let members = members.map(|(index, id)| format!("Instances.member.{}.InstanceId={id}&", index + 1));
+    let members =
+        members.map(|(index, id)| format!("Instances.member.{}.InstanceId={id}&", index + 1));
     let form = format!("LoadBalancerName=shop&{}", members.collect::<String>());
     let form = Form::parse(&form, b"").unwrap();
     let response = describe(agent, &form, &agent.snapshot().unwrap()).await?;
@@ -150,7 +151,14 @@ async fn registered_instances_use_aws_states_and_descriptions() {
     let states = health(&agent, &[]).await.unwrap();
     assert_eq!(
         states,
-        ["InService N/A", failed, not_passed, registering, zone_disabled, zone_draining]
+        [
+            "InService N/A",
+            failed,
+            not_passed,
+            registering,
+            zone_disabled,
+            zone_draining
+        ]
     );
     agent.ec2 = Some(&[("i-000000a2", "stopped"), ("i-000000a3", "running")]);
     let states = health(&agent, &[]).await.unwrap();
@@ -160,7 +168,14 @@ async fn registered_instances_use_aws_states_and_descriptions() {
     );
     assert_eq!(
         states,
-        ["InService N/A", stopped, not_passed, terminated, zone_disabled, zone_draining]
+        [
+            "InService N/A",
+            stopped,
+            not_passed,
+            terminated,
+            zone_disabled,
+            zone_draining
+        ]
     );
 }
 

@@ -6,9 +6,9 @@ use hafleet_model::spec::load_balancer::certificate_name;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::response::ElbError;
 use super::describe::arn;
 use super::form::Form;
+use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
 pub(super) const VERSION: &str = "2010-05-08";
@@ -57,7 +57,9 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
                 return Err(not_found(name));
             }
             let result = agent.remove_certificate(name).await;
-            result.map_err(|failure| explain_conflict(&fleet, name, iam_error(failure, "DeleteConflict")))?;
+            result.map_err(|failure| {
+                explain_conflict(&fleet, name, iam_error(failure, "DeleteConflict"))
+            })?;
             Ok(json!({}))
         }
         _ => {
@@ -87,7 +89,10 @@ fn certificates(pem: &str) -> impl Iterator<Item = &str> {
 fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbError {
     let mut balancers = fleet.spec().load_balancers.iter();
     let balancer = balancers.find(|balancer| {
-        let mut used = balancer.listeners.iter().flat_map(|listener| &listener.certificate);
+        let mut used = balancer
+            .listeners
+            .iter()
+            .flat_map(|listener| &listener.certificate);
         used.any(|used| certificate_name(used) == name)
     });
     match balancer {

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use hafleet_haproxy::elb::instances::{AddressContext as Places, InstanceAddressError, invalid_instances};
+use hafleet_haproxy::elb::instances::{
+    AddressContext as Places, InstanceAddressError, invalid_instances,
+};
 use hafleet_model::Spec;
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::Instance;
 use serde_json::{Value, json};
 
-use super::response::ElbError;
-use super::change::{add_unique, account_limit, remove_all};
+use super::change::{account_limit, add_unique, remove_all};
 use super::describe::{invalid_instance, requested_balancer};
 use super::form::Form;
+use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
 /// Returns the instance IDs in the request.
@@ -32,9 +34,15 @@ pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String>
 
 /// Checks that the instances being registered exist in EC2. If EC2 does not respond, they are accepted: the load
 /// balancer's discovery sources then fail too, which `hafleet status` reports.
-pub(super) async fn check_exist_in_ec2(agent: &dyn Elb, fleet: &FleetSnapshot, form: &Form) -> Result<(), ElbError> {
+pub(super) async fn check_exist_in_ec2(
+    agent: &dyn Elb,
+    fleet: &FleetSnapshot,
+    form: &Form,
+) -> Result<(), ElbError> {
     let existing = fleet.instances(requested_balancer(form, fleet)?);
-    let new = requested_ids(form)?.into_iter().filter(|id| !existing.contains(id));
+    let new = requested_ids(form)?
+        .into_iter()
+        .filter(|id| !existing.contains(id));
     let new = ec2_ids(new);
     if new.is_empty() {
         return Ok(());
@@ -99,9 +107,14 @@ pub(super) fn deregister(
     let discovered = fleet.discovered(balancer).map(|endpoint| &endpoint.name);
     let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
     let discovered: BTreeSet<_> = discovered.collect();
-    let newly_excluded = ids.into_iter().filter(|id| discovered.contains(id)).collect();
+    let newly_excluded = ids
+        .into_iter()
+        .filter(|id| discovered.contains(id))
+        .collect();
     // Drop the exclusions of instances that are no longer discovered.
-    balancer.except_instances.retain(|id| discovered.contains(id));
+    balancer
+        .except_instances
+        .retain(|id| discovered.contains(id));
     add_unique(&mut balancer.except_instances, newly_excluded);
     Ok(describe_instances(balancer, fleet))
 }

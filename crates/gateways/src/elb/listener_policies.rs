@@ -7,9 +7,9 @@ use hafleet_model::spec::load_balancer::{
 use serde_json::{Value, json};
 
 use super::FleetSnapshot;
-use super::response::ElbError;
 use super::change::requested_listener;
 use super::form::Form;
+use super::response::ElbError;
 use super::{policies, security};
 
 pub(super) fn create_app_cookie(
@@ -43,7 +43,11 @@ pub(super) fn create_lb_cookie(
     )
 }
 
-pub(super) fn create(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+pub(super) fn create(
+    form: &Form,
+    _: &FleetSnapshot,
+    balancer: &mut LoadBalancer,
+) -> Result<Value, ElbError> {
     let policy_type = form.required("PolicyTypeName")?;
     if !policies::is_type(policy_type) {
         return Err(policies::type_not_found(policy_type));
@@ -89,11 +93,21 @@ fn add_policy(
     Ok(json!({}))
 }
 
-pub(super) fn delete(form: &Form, _: &FleetSnapshot, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
+pub(super) fn delete(
+    form: &Form,
+    _: &FleetSnapshot,
+    balancer: &mut LoadBalancer,
+) -> Result<Value, ElbError> {
     let name = form.required("PolicyName")?.to_owned();
     let listeners = balancer.listeners.iter().map(|listener| &listener.policies);
-    let instance_ports = balancer.instance_policies.iter().map(|entry| &entry.policies);
-    if listeners.chain(instance_ports).any(|names| names.contains(&name)) {
+    let instance_ports = balancer
+        .instance_policies
+        .iter()
+        .map(|entry| &entry.policies);
+    if listeners
+        .chain(instance_ports)
+        .any(|names| names.contains(&name))
+    {
         let message =
             format!("Policy {name} is in use: take it from its listener or instance port first");
         return Err(ElbError::invalid_configuration(message));
@@ -128,7 +142,9 @@ pub(super) fn set_for_listener(
     let cookies = [Policy::APP_COOKIE, Policy::LB_COOKIE];
     let sticky = sticky.filter(|policy| cookies.contains(&policy.policy_type.as_str()));
     if sticky.count() > 1 {
-        return Err(ElbError::invalid_configuration("a listener can follow one cookie"));
+        return Err(ElbError::invalid_configuration(
+            "a listener can follow one cookie",
+        ));
     }
     // Ansible also sets stickiness policies on TCP listeners, so they are accepted there and have no effect.
     requested_listener(form, balancer)?.policies = names;

@@ -14,7 +14,6 @@
 //! spec history and the audit log.
 
 mod access_log;
-mod response;
 mod attributes;
 mod change;
 mod describe;
@@ -24,6 +23,7 @@ mod iam;
 mod instances;
 mod listener_policies;
 mod policies;
+mod response;
 mod security;
 mod settings;
 mod signature;
@@ -37,10 +37,10 @@ use async_trait::async_trait;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Extension, Request, State};
-use hafleet_api::gate::{Gate, AuditContext};
+use hafleet_api::gate::{AuditContext, Gate};
 use hafleet_api::{Failure, access, v1};
 use hafleet_haproxy::elb::instances::AddressContext as Places;
-use hafleet_identity::{Caller, HttpPeer, HttpIncoming, certificate};
+use hafleet_identity::{Caller, HttpIncoming, HttpPeer, certificate};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::{LoadBalancer, LoadedSpec};
@@ -53,9 +53,9 @@ use rustls_pki_types::pem::PemObject as _;
 use tokio_util::sync::CancellationToken;
 
 pub use access_log::AccessLogs;
-use response::{ElbResponse, ElbError};
 use form::Form;
 pub use health::stats_request;
+use response::{ElbError, ElbResponse};
 pub use settings::Settings;
 use signature::RequestSignature;
 
@@ -147,7 +147,8 @@ impl FleetSnapshot {
             .iter()
             .flat_map(|backend| &backend.servers);
         let mut discovered = self.endpoints.backends.values().flatten();
-        static_servers.any(|server| server.name == name) || discovered.any(|server| server.name == name)
+        static_servers.any(|server| server.name == name)
+            || discovered.any(|server| server.name == name)
     }
 
     fn dns_name(&self, balancer: &LoadBalancer) -> String {
@@ -261,7 +262,9 @@ impl Shared {
             ));
         }
         let read_prefixes = ["Describe", "Get", "List"];
-        let is_read_only = read_prefixes.iter().any(|prefix| action.starts_with(prefix));
+        let is_read_only = read_prefixes
+            .iter()
+            .any(|prefix| action.starts_with(prefix));
         let method = match is_read_only {
             true => access::ELB_DESCRIBE,
             false => access::ELB_CHANGE,
@@ -276,7 +279,10 @@ impl Shared {
                 false => self.change(&action, &form).await,
             })
         };
-        let result = self.gate.run_audited(caller, method, &audit, dispatch).await??;
+        let result = self
+            .gate
+            .run_audited(caller, method, &audit, dispatch)
+            .await??;
         Ok(ElbResponse {
             namespace: match is_iam {
                 true => iam::NAMESPACE,

@@ -56,8 +56,8 @@ pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
         return Err(type_not_found(unknown));
     }
     let selected = TYPES.iter();
-    let selected =
-        selected.filter(|(name, ..)| names.is_empty() || names.iter().any(|requested| requested == name));
+    let selected = selected
+        .filter(|(name, ..)| names.is_empty() || names.iter().any(|requested| requested == name));
     let descriptions = selected.map(|(name, description, attributes)| {
         let tls_attributes = security::ATTRIBUTES.iter();
         let tls_attributes = tls_attributes.filter(|_| *name == Policy::SSL_NEGOTIATION);

@@ -50,7 +50,9 @@ impl ElbError {
     /// Creates the error for a change that would make the spec invalid. Paths are omitted, because ELB clients never
     /// see the spec.
     fn from_diagnostics(diagnostics: &[Diagnostic]) -> Self {
-        let messages = diagnostics.iter().map(|diagnostic| diagnostic.message.as_str());
+        let messages = diagnostics
+            .iter()
+            .map(|diagnostic| diagnostic.message.as_str());
         Self::invalid_configuration(messages.collect::<Vec<_>>().join("; "))
     }
 
@@ -102,10 +104,14 @@ impl From<Failure> for ElbError {
             Failure::InvalidArgument { .. } => Self::invalid(message),
             Failure::Remote(status) => match status.code() {
                 tonic::Code::InvalidArgument => match diagnostics(&status) {
-                    diagnostics if diagnostics.is_empty() => Self::invalid_configuration(status.message()),
+                    diagnostics if diagnostics.is_empty() => {
+                        Self::invalid_configuration(status.message())
+                    }
                     diagnostics => Self::from_diagnostics(&diagnostics),
                 },
-                _ if is_certificate_in_use(&status) => Self::invalid_configuration(status.message()),
+                _ if is_certificate_in_use(&status) => {
+                    Self::invalid_configuration(status.message())
+                }
                 tonic::Code::PermissionDenied => Self::new(403, "AccessDenied", status.message()),
                 _ => Self::new(503, "ServiceUnavailable", status.message()),
             },
@@ -140,7 +146,9 @@ fn xml_response(status: u16, text: String, id: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(text));
     *response.status_mut() = StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST);
     let content_type = header::HeaderValue::from_static("text/xml");
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+        .headers_mut()
+        .insert(header::CONTENT_TYPE, content_type);
     if let Ok(id) = header::HeaderValue::from_str(id) {
         response.headers_mut().insert("x-amzn-requestid", id);
     }

@@ -87,7 +87,8 @@ impl RequestSignature {
                 .split(';')
                 .map(str::to_owned)
                 .collect(),
-            signature: decode_hex(part("Signature")?).ok_or_else(|| incomplete("hexadecimal digits"))?,
+            signature: decode_hex(part("Signature")?)
+                .ok_or_else(|| incomplete("hexadecimal digits"))?,
             date: date.ok_or_else(|| incomplete("X-Amz-Date"))?,
             expires,
         })
@@ -173,7 +174,11 @@ impl RequestSignature {
             };
             request.push_str(&format!("{name}:{value}\n"));
         }
-        request.push_str(&format!("\n{}\n{}", self.headers.join(";"), sha256_hex(body)));
+        request.push_str(&format!(
+            "\n{}\n{}",
+            self.headers.join(";"),
+            sha256_hex(body)
+        ));
         let hashed = sha256_hex(request.as_bytes());
         format!("{ALGORITHM}\n{}\n{}\n{hashed}", self.date, self.scope)
     }

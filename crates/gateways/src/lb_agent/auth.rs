@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hafleet_api::http::is_for_loopback;
-use hafleet_identity::{Caller, Credentials, Principal, HttpPeer};
+use hafleet_identity::{Caller, Credentials, HttpPeer, Principal};
 use hafleet_model::Digest;
 use http::{HeaderMap, header};
 use rustls_pki_types::CertificateDer;
@@ -82,7 +82,10 @@ pub(super) struct Authenticator {
 
 impl Authenticator {
     pub(super) fn new(config: AuthConfig, credentials: Arc<Credentials>) -> Self {
-        Self { config, credentials }
+        Self {
+            config,
+            credentials,
+        }
     }
 
     /// Checks that an authenticated caller may make changes. Returns the local user's label, or `None` if the caller
@@ -96,12 +99,17 @@ impl Authenticator {
             return Ok(None);
         }
         let label = peer.uid.and_then(|uid| self.config.users.get(uid));
-        label.map(Some)
+        label
+            .map(Some)
             .ok_or_else(|| RequestError::local_user_denied(peer.uid))
     }
 
     /// Identifies the caller by token, client certificate or loopback address, in that order.
-    pub(super) fn authenticate(&self, peer: &HttpPeer, headers: &HeaderMap) -> Result<Caller, RequestError> {
+    pub(super) fn authenticate(
+        &self,
+        peer: &HttpPeer,
+        headers: &HeaderMap,
+    ) -> Result<Caller, RequestError> {
         if let Some(authorization) = headers.get(header::AUTHORIZATION) {
             let token = authorization.to_str().ok().and_then(bearer);
             let token = token.ok_or_else(|| {
@@ -110,9 +118,11 @@ impl Authenticator {
             return self.by_token(peer, token);
         }
         match &peer.caller {
-            Some(caller) if matches!(caller.identity.principal, Principal::Node(_)) => Err(
-                RequestError::forbidden("the certificate is a node's, and a person's is needed here"),
-            ),
+            Some(caller) if matches!(caller.identity.principal, Principal::Node(_)) => {
+                Err(RequestError::forbidden(
+                    "the certificate is a node's, and a person's is needed here",
+                ))
+            }
             Some(caller) => Ok(caller.clone()),
             None => self.by_loopback(peer, headers),
         }
@@ -123,7 +133,9 @@ impl Authenticator {
         let presented = Digest::of(token.as_bytes());
         for files in &self.config.tokens {
             match read_token(&files.file) {
-                Ok(digest) if digest == presented => return self.user_from_file(peer, &files.certificate),
+                Ok(digest) if digest == presented => {
+                    return self.user_from_file(peer, &files.certificate);
+                }
                 Ok(_) => {}
                 Err(error) => tracing::warn!(error, "cannot read a file in lb_agent.tokens"),
             }

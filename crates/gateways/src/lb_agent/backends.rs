@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_query::statistics::{Columns, Row};
-use hafleet_query::{GatheredParts, Missing, Part, RowKind, Selection, ServerState, PartRequest};
+use hafleet_query::{GatheredParts, Missing, Part, PartRequest, RowKind, Selection, ServerState};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
@@ -95,7 +95,10 @@ pub(crate) fn instances(
     let unavailable = |message: String| RequestError::new(StatusCode::SERVICE_UNAVAILABLE, message);
     if !gathered.missing.is_empty() {
         let missing: Vec<_> = gathered.missing.iter().map(format_missing).collect();
-        return Err(unavailable(format!("no answer without {}", missing.join("; "))));
+        return Err(unavailable(format!(
+            "no answer without {}",
+            missing.join("; ")
+        )));
     }
     let nodes: Vec<_> = gathered
         .parts
@@ -120,7 +123,9 @@ pub(crate) fn instances(
         }
     }
     let names = names.into_iter();
-    Ok(names.map(|name| merge_reports(name, &nodes, state_format)).collect())
+    Ok(names
+        .map(|name| merge_reports(name, &nodes, state_format))
+        .collect())
 }
 
 fn format_missing(missing: &Missing) -> String {
@@ -203,7 +208,11 @@ impl<'a> NodeReport<'a> {
 fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat) -> Instance {
     let mut groups: Vec<(ServerReport, Vec<&str>)> = Vec::new();
     for node in nodes {
-        let report = node.servers.get(name).cloned().unwrap_or_else(ServerReport::absent);
+        let report = node
+            .servers
+            .get(name)
+            .cloned()
+            .unwrap_or_else(ServerReport::absent);
         match groups.iter_mut().find(|(existing, _)| *existing == report) {
             Some((_, node_ids)) => node_ids.push(node.node_id),
             None => groups.push((report, vec![node.node_id])),
@@ -215,15 +224,18 @@ fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat
         ElbState::Unknown => 1,
         ElbState::InService => 2,
     });
-    let (state, status) = groups.first().map_or((ElbState::Unknown, ""), |(report, _)| {
-        (report.state, report.status.as_str())
-    });
+    let (state, status) = groups
+        .first()
+        .map_or((ElbState::Unknown, ""), |(report, _)| {
+            (report.state, report.status.as_str())
+        });
     let description = match (groups.as_slice(), state_format) {
         ([(report, _)], StateFormat::Haproxy) => report.check.clone(),
         ([(report, _)], StateFormat::Elb) => report.summary(),
         (groups, _) => {
             let parts = groups.iter();
-            let parts = parts.map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.summary()));
+            let parts = parts
+                .map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.summary()));
             parts.collect::<Vec<_>>().join("; ")
         }
     };

@@ -8,9 +8,9 @@
 //! Requests are authorized by the same table as gRPC calls ([`hafleet_api::access`]) and recorded in the same audit
 //! log.
 
-mod response;
-mod backends;
 mod auth;
+mod backends;
+mod response;
 mod settings;
 mod users;
 
@@ -24,7 +24,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
 use axum::routing::{get, post};
 use futures_util::StreamExt as _;
-use hafleet_identity::{Caller, HttpPeer, HttpIncoming};
+use hafleet_identity::{Caller, HttpIncoming, HttpPeer};
 use hafleet_model::Revision;
 use hafleet_model::spec::MAX_SPEC_BYTES;
 use hafleet_query::GatheredParts;
@@ -33,14 +33,14 @@ use serde::Deserialize;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use response::{JsonResponse, RequestError};
 use auth::Authenticator;
 use hafleet_api::Failure;
 use hafleet_api::access;
-use hafleet_api::gate::{Gate, AuditContext};
+use hafleet_api::gate::{AuditContext, Gate};
+use response::{JsonResponse, RequestError};
 
-pub use backends::{StateFormat, stats_request};
 pub use auth::{AuthConfig, LoopbackIdentity, TokenFiles, read_token};
+pub use backends::{StateFormat, stats_request};
 pub use settings::Settings;
 pub use users::LocalUsers;
 
@@ -226,14 +226,21 @@ impl Shared {
         let backend = &self.settings.default_backend;
         let gathered = async { Ok(self.agent.server_stats(backend, scope).await) };
         let audit = AuditContext::default();
-        let gathered = self.gate.run_audited(caller, access::GET_BACKENDS, &audit, gathered);
+        let gathered = self
+            .gate
+            .run_audited(caller, access::GET_BACKENDS, &audit, gathered);
         let mut instances = backends::instances(backend, &gathered.await?, self.settings.states)?;
         instances.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
         serde_json::to_value(instances)
             .map_err(|error| RequestError::from(Failure::Internal(error.to_string())))
     }
 
-    fn authenticate(&self, peer: &HttpPeer, uri: &Uri, headers: &HeaderMap) -> Result<Caller, RequestError> {
+    fn authenticate(
+        &self,
+        peer: &HttpPeer,
+        uri: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<Caller, RequestError> {
         self.audit_rejection(peer, uri, self.authenticator.authenticate(peer, headers))
     }
 
@@ -264,7 +271,9 @@ impl Shared {
             RequestError::bad_body(&format!("it is not UTF-8: {}", error.utf8_error()))
         })?;
         if text.trim().is_empty() {
-            return Err(RequestError::bad_body("it is empty: send the whole haproxy.cfg"));
+            return Err(RequestError::bad_body(
+                "it is empty: send the whole haproxy.cfg",
+            ));
         }
         let form = "application/x-www-form-urlencoded";
         let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|t| t == form);

@@ -189,10 +189,12 @@ impl From<Failure> for RequestError {
 /// Formats validation errors. The `haproxy_cfg` path is omitted: HAProxy's messages refer to lines of the posted file,
 /// and the caller does not know the spec that wraps it.
 fn format_diagnostics(diagnostics: &[Diagnostic]) -> String {
-    let lines = diagnostics.iter().map(|diagnostic| match diagnostic.path.as_str() {
-        "haproxy_cfg" => diagnostic.message.clone(),
-        _ => diagnostic.to_string(),
-    });
+    let lines = diagnostics
+        .iter()
+        .map(|diagnostic| match diagnostic.path.as_str() {
+            "haproxy_cfg" => diagnostic.message.clone(),
+            _ => diagnostic.to_string(),
+        });
     let lines: Vec<_> = lines.collect();
     format!("the configuration is not valid: {}", lines.join("\n"))
 }

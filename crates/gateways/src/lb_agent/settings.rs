@@ -7,7 +7,7 @@ use hafleet_identity::Credentials;
 use hafleet_kit::Account;
 use serde::Deserialize;
 
-use super::{AuthConfig, LoopbackIdentity, LocalUsers, Scope, StateFormat, TokenFiles, read_token};
+use super::{AuthConfig, LocalUsers, LoopbackIdentity, Scope, StateFormat, TokenFiles, read_token};
 
 /// The settings of the lb-agent listener.
 #[derive(Debug, Clone, Deserialize)]
@@ -51,7 +51,8 @@ impl Settings {
             errors.push("lb_agent: a witness runs no HAProxy; remove this section".into());
         }
         if listen.port() == 0 {
-            errors.push("lb_agent.listen: port 0 is not allowed; use a port from 1 to 65535".into());
+            errors
+                .push("lb_agent.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
         if self.default_backend.is_empty() {
             errors.push("lb_agent.default_backend: must not be empty; specify a backend".into());
@@ -91,7 +92,9 @@ impl Settings {
 
     fn loopback_identity(&self) -> LoopbackIdentity {
         match &self.certificate {
-            _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => LoopbackIdentity::Rejected,
+            _ if !self.listen.ip().is_loopback() || !self.tokens.is_empty() => {
+                LoopbackIdentity::Rejected
+            }
             Some(certificate) => LoopbackIdentity::User(certificate.clone()),
             None => LoopbackIdentity::Node,
         }

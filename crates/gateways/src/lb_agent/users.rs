@@ -54,7 +54,10 @@ impl LocalUsers {
 /// Returns a label such as `deploy, uid 1001`, or only the UID if it is not in `accounts`.
 pub(super) fn user_label(uid: u32, accounts: &[Account]) -> String {
     let account = accounts.iter().find(|account| account.uid == uid);
-    account.map_or_else(|| format!("uid {uid}"), |account| format_label(&account.name, uid))
+    account.map_or_else(
+        || format!("uid {uid}"),
+        |account| format_label(&account.name, uid),
+    )
 }
 
 fn format_label(name: &str, uid: u32) -> String {

@@ -12,7 +12,7 @@ use hafleet_aws::{Ec2Api, Instance, InstanceQuery, SourceError};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan as _, Zoned};
 
-use super::{UpdateErrorKind, Settings, UpdateError};
+use super::{Settings, UpdateError, UpdateErrorKind};
 
 /// The region to query for the list of regions. Every region of a partition can list the others.
 const BOOTSTRAP_REGION: &str = "us-east-1";
@@ -114,7 +114,10 @@ async fn query_all_regions(
         Ok(None) => {
             let warning = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
                         name the regions with --region";
-            let found = ec2.instances(query).await.map_err(|error| source_error(&error))?;
+            let found = ec2
+                .instances(query)
+                .await
+                .map_err(|error| source_error(&error))?;
             let is_missing =
                 |region: &&String| found.iter().all(|instance| instance.region != **region);
             if let Some(region) = previous.iter().find(is_missing) {
@@ -200,7 +203,10 @@ fn wildcard_match(name: &str, pattern: &str) -> bool {
     match rest.next() {
         None => name.is_empty(),
         Some('*') => {
-            let ends = name.char_indices().map(|(index, _)| index).chain([name.len()]);
+            let ends = name
+                .char_indices()
+                .map(|(index, _)| index)
+                .chain([name.len()]);
             let mut tails = ends.map(|index| &name[index..]);
             tails.any(|tail| wildcard_match(tail, rest.as_str()))
         }

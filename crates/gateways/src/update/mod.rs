@@ -128,7 +128,8 @@ impl Updater {
 
         let recorded = target.regions()?;
         let previous = recorded.clone().unwrap_or_default();
-        let inventory = tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous));
+        let inventory =
+            tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous));
         let inventory = inventory.await.map_err(|_| {
             let message = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",
@@ -190,7 +191,12 @@ impl Updater {
     }
 }
 
-fn outcome(inventory: Inventory, target: &Target, changed: bool, process: ProcessChange) -> Outcome {
+fn outcome(
+    inventory: Inventory,
+    target: &Target,
+    changed: bool,
+    process: ProcessChange,
+) -> Outcome {
     let groups = inventory.groups.into_iter();
     Outcome {
         instances: inventory.instances.len(),

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use super::running::{self, RunMode};
 use super::target::combined_output;
-use super::{UpdateErrorKind, UpdateError};
+use super::{UpdateError, UpdateErrorKind};
 
 /// How long HAProxy may take to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -30,13 +30,9 @@ pub enum ProcessChange {
     /// No reload was needed.
     Kept,
     /// HAProxy was not running and has been started.
-    Started {
-        pid: u32,
-    },
+    Started { pid: u32 },
     /// The new process `pid` is serving, and the old one exits when its connections have closed.
-    Reloaded {
-        pid: u32,
-    },
+    Reloaded { pid: u32 },
 }
 
 /// Makes the running HAProxy load `config`, or starts HAProxy if it is not running.
@@ -146,7 +142,10 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
 
     /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
     /// worker exits, or if `master` reports a failed reload.
-    async fn wait_for_replacement(self, master: Option<ProcessId>) -> Result<ProcessChange, String> {
+    async fn wait_for_replacement(
+        self,
+        master: Option<ProcessId>,
+    ) -> Result<ProcessChange, String> {
         let failed_before = master.map(failed_reloads);
         let deadline = Instant::now() + START_TIMEOUT;
         let mut new: Option<(ProcessId, Instant)> = None;
@@ -195,7 +194,8 @@ fn failed_reloads(master: ProcessId) -> u32 {
         .split('|')
         .find(|process| process.starts_with("type=m;"));
     let count = master_entry.and_then(|master_entry| {
-        master_entry.split(';')
+        master_entry
+            .split(';')
             .find_map(|field| field.strip_prefix("failedreloads="))
     });
     count

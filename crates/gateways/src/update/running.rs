@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use hafleet_haproxy::ProcessId;
 
 use super::service::Service;
-use super::{UpdateErrorKind, Settings, UpdateError};
+use super::{Settings, UpdateError, UpdateErrorKind};
 
 /// Maximum length of a process name in `/proc/PID/comm` (proc(5)).
 const MAX_COMM_LEN: usize = 15;
@@ -111,8 +111,8 @@ impl HaproxyProcess {
     /// Returns whether the process runs in the foreground of a live parent. A daemon leads its own session, and a
     /// process orphaned by a shell has no supervisor.
     fn is_supervised(&self) -> bool {
-        let is_daemon =
-            self.has_any_flag(&["-D"]) || (!self.has_any_flag(&["-db", "-d"]) && self.session == self.id.pid);
+        let is_daemon = self.has_any_flag(&["-D"])
+            || (!self.has_any_flag(&["-db", "-d"]) && self.session == self.id.pid);
         let is_orphaned = self.parent == 1 && ![1, self.id.pid].contains(&self.session);
         !is_daemon && !is_orphaned
     }
@@ -129,12 +129,16 @@ impl HaproxyProcess {
         let is_same_file = |path: &Path| {
             let host_path = root.join(path.strip_prefix("/").unwrap_or(path));
             let (actual, expected) = (fs::metadata(host_path), fs::metadata(config));
-            actual.ok()
+            actual
+                .ok()
                 .zip(expected.ok())
-                .is_some_and(|(actual, expected)| (actual.dev(), actual.ino()) == (expected.dev(), expected.ino()))
+                .is_some_and(|(actual, expected)| {
+                    (actual.dev(), actual.ino()) == (expected.dev(), expected.ino())
+                })
         };
-        self.configs()
-            .any(|path| path == config || Some(path.as_path()) == config.parent() || is_same_file(&path))
+        self.configs().any(|path| {
+            path == config || Some(path.as_path()) == config.parent() || is_same_file(&path)
+        })
     }
 
     /// Fails unless the process was started with `config`. A master or service reloads only the files that it was
@@ -159,7 +163,10 @@ impl HaproxyProcess {
 
 /// Returns the HAProxy processes in the PID file, with each worker replaced by its master. Other programs are skipped,
 /// because a stale PID may have been reused and must not be signalled.
-pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<HaproxyProcess>, UpdateError> {
+pub(super) fn in_pid_file(
+    pid_file: &Path,
+    binary: &Path,
+) -> Result<Vec<HaproxyProcess>, UpdateError> {
     let text = match fs::read_to_string(pid_file) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -181,7 +188,9 @@ pub(super) fn in_pid_file(pid_file: &Path, binary: &Path) -> Result<Vec<HaproxyP
 /// Returns the HAProxy processes that were started with `config`, excluding workers.
 pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<HaproxyProcess> {
     let is_match = |process: &HaproxyProcess| {
-        process.uses_config(config) && !process.has_any_flag(&["-c"]) && haproxy_process(process.parent, binary).is_none()
+        process.uses_config(config)
+            && !process.has_any_flag(&["-c"])
+            && haproxy_process(process.parent, binary).is_none()
     };
     all_haproxy_processes(binary).filter(is_match).collect()
 }

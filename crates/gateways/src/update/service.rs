@@ -9,7 +9,7 @@ use hafleet_haproxy::ProcessId;
 use tokio::process::Command;
 
 use super::target::combined_output;
-use super::{UpdateErrorKind, UpdateError};
+use super::{UpdateError, UpdateErrorKind};
 
 /// Timeout for a `systemctl` or `service` command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
@@ -47,7 +47,10 @@ impl Service {
             });
         }
         let unit = Unit::show(name).await.map_err(|message| {
-            UpdateError::new(UpdateErrorKind::Failed, format!("{message}; nothing was changed"))
+            UpdateError::new(
+                UpdateErrorKind::Failed,
+                format!("{message}; nothing was changed"),
+            )
         })?;
         if !unit.is_loaded {
             return Err(rejected(format!(
@@ -110,9 +113,7 @@ impl Unit {
         let text = run("systemctl", &args).await?;
         let value = |name: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
-            pairs
-                .find(|(key, _)| *key == name)
-                .map(|(_, value)| value)
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
         };
         let main = value("MainPID").and_then(|pid| pid.parse().ok());
         Ok(Self {

@@ -17,7 +17,7 @@ use hafleet_kit::file::{self, StagedFile};
 use rustix::fs::FlockOperation;
 use tokio::process::Command;
 
-use super::{UpdateErrorKind, UpdateError};
+use super::{UpdateError, UpdateErrorKind};
 
 /// Timeout for `haproxy -c`, which may have to resolve hostnames.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,7 +12,10 @@ fn replaced_file_is_pending_until_marked_loaded() {
     assert!(!target.is_loaded());
     drop(target);
     let target = Target::lock(&path).unwrap();
-    assert!(!target.is_loaded(), "the marker survives until the next update");
+    assert!(
+        !target.is_loaded(),
+        "the marker survives until the next update"
+    );
     target.mark_loaded().unwrap();
     assert!(target.is_loaded());
     assert_eq!(
@@ -27,7 +30,10 @@ fn lock_excludes_concurrent_updates() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("haproxy.cfg");
     let first = Target::lock(&path).unwrap();
-    assert_eq!(Target::lock(&path).unwrap_err().kind, UpdateErrorKind::Rejected);
+    assert_eq!(
+        Target::lock(&path).unwrap_err().kind,
+        UpdateErrorKind::Rejected
+    );
     drop(first);
     assert!(Target::lock(&path).is_ok());
 }

@@ -9,7 +9,7 @@ use hafleet_haproxy::template as engine;
 use serde::Serialize;
 
 use super::inventory::Inventory;
-use super::{UpdateErrorKind, UpdateError, mako};
+use super::{UpdateError, UpdateErrorKind, mako};
 
 const BUILT_IN: &str = include_str!("default.cfg.j2");
 
@@ -107,7 +107,12 @@ impl<'a> Context<'a> {
         Self {
             instances: inventory.instances.iter().map(template_instance).collect(),
             groups: groups
-                .map(|(group, instances)| (group.as_str(), instances.iter().map(template_instance).collect()))
+                .map(|(group, instances)| {
+                    (
+                        group.as_str(),
+                        instances.iter().map(template_instance).collect(),
+                    )
+                })
                 .collect(),
         }
     }

@@ -26,7 +26,11 @@ impl Lines {
     }
 
     /// Copies the lines of `section` that satisfy `filter`, and all conditional directives such as `.if`.
-    pub(super) fn copy_matching(&mut self, section: &Section<'_>, filter: impl Fn(&[&str]) -> bool) {
+    pub(super) fn copy_matching(
+        &mut self,
+        section: &Section<'_>,
+        filter: impl Fn(&[&str]) -> bool,
+    ) {
         for (number, line) in &section.lines {
             let words = plain_words(line);
             let is_condition = words.first().is_some_and(|word| word.starts_with('.'));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::lines::Lines;
-use super::{DryRunDifference, DryRun, DryRunBind, SOCKET_VAR_PREFIX};
+use super::{DryRun, DryRunBind, DryRunDifference, SOCKET_VAR_PREFIX};
 use crate::render::{Listener, is_blocklist_line};
 use crate::text::{Section, plain_words};
 
@@ -100,7 +100,13 @@ impl DryRun {
                 }
                 ["bind", ..] => {
                     if let Some(listeners) = listeners.get(number) {
-                        self.rewrite_bind(lines, (*number, &words), section, listeners, certificate);
+                        self.rewrite_bind(
+                            lines,
+                            (*number, &words),
+                            section,
+                            listeners,
+                            certificate,
+                        );
                     }
                 }
                 ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
@@ -206,18 +212,25 @@ impl DryRun {
                 state.target = Some((*target).to_owned());
             }
             ["default_backend", ..] => {
-                self.default_backend_lines.insert(name.to_owned(), number + 1);
+                self.default_backend_lines
+                    .insert(name.to_owned(), number + 1);
                 lines.copy(number, line);
             }
             ["server", server, _, rest @ ..] => {
                 lines.copy(
                     number,
-                    &format!("    server {server} {UNREACHABLE_ADDRESS}{}", selection_options(rest)),
+                    &format!(
+                        "    server {server} {UNREACHABLE_ADDRESS}{}",
+                        selection_options(rest)
+                    ),
                 );
             }
             ["server-template", prefix, range, ..] => {
                 for index in template_range(range) {
-                    lines.copy(number, &format!("    server {prefix}{index} {UNREACHABLE_ADDRESS}"));
+                    lines.copy(
+                        number,
+                        &format!("    server {prefix}{index} {UNREACHABLE_ADDRESS}"),
+                    );
                 }
             }
             ["stick-table", rest @ ..] => {
@@ -245,7 +258,9 @@ fn line_marker(variable: &str, number: usize) -> String {
 /// is logged.
 fn rewrite_connection_rule(lines: &mut Lines, number: usize, action: &str, rest: &[&str]) {
     let condition_start = rest.iter().position(|word| ["if", "unless"].contains(word));
-    let condition = rest.get(condition_start.unwrap_or(rest.len())..).unwrap_or_default();
+    let condition = rest
+        .get(condition_start.unwrap_or(rest.len())..)
+        .unwrap_or_default();
     let condition = condition.join(" ");
     match action {
         "expect-proxy" | "expect-netscaler-cip" => {}

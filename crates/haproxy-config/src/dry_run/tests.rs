@@ -72,7 +72,10 @@ backend app
     assert_eq!(run.lines[line.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
     let differences: Vec<_> = run.differences(["web", "app"]).collect();
-    let expected = [(14, DryRunDifference::ClientCertificate), (16, DryRunDifference::Counter)];
+    let expected = [
+        (14, DryRunDifference::ClientCertificate),
+        (16, DryRunDifference::Counter),
+    ];
     assert_eq!(differences, expected);
 }
 

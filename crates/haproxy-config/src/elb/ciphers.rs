@@ -43,7 +43,9 @@ pub(super) fn min_version<'s>(listeners: impl Iterator<Item = BalancerListener<'
 }
 
 /// Returns the ciphers that all `listeners` allow, as an OpenSSL cipher string, or `None` if no policy restricts them.
-pub(super) fn ciphers<'s>(listeners: impl Iterator<Item = BalancerListener<'s>> + Clone) -> Option<String> {
+pub(super) fn ciphers<'s>(
+    listeners: impl Iterator<Item = BalancerListener<'s>> + Clone,
+) -> Option<String> {
     let mut cipher_lists = listeners
         .clone()
         .map(|listener| listener_tls_settings(listener).1)
@@ -59,7 +61,10 @@ pub(super) fn ciphers<'s>(listeners: impl Iterator<Item = BalancerListener<'s>> 
 
 fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVersion, Vec<&str>) {
     let policy = balancer.security_policy(listener);
-    policy.map_or_else(|| (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec()), policy_tls_settings)
+    policy.map_or_else(
+        || (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec()),
+        policy_tls_settings,
+    )
 }
 
 /// Returns the minimum TLS version and the ciphers of `policy`. AWS has one attribute per cipher, under its OpenSSL
@@ -152,7 +157,10 @@ mod tests {
             tls_settings(&[&custom]),
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))
         );
-        assert_eq!(tls_settings(&[&old, &custom]).1.as_deref(), Some("AES128-SHA256"));
+        assert_eq!(
+            tls_settings(&[&old, &custom]).1.as_deref(),
+            Some("AES128-SHA256")
+        );
         assert_eq!(tls_settings(&[&listener("none", &[])]).1, None);
         // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
         let mut bare = listener("none", &[]);
@@ -164,7 +172,10 @@ mod tests {
                 &[(reference, "ELBSecurityPolicy-TLS13-1-2-2021-06")],
             ),
         ] {
-            assert_eq!(tls_settings(&[&secure]), (TlsVersion::V1_2, Some(TLS_1_2_2017_CIPHERS.join(":"))));
+            assert_eq!(
+                tls_settings(&[&secure]),
+                (TlsVersion::V1_2, Some(TLS_1_2_2017_CIPHERS.join(":")))
+            );
         }
     }
 }

@@ -13,9 +13,9 @@ use hafleet_model::spec::load_balancer::{
     Instance, Listener, Policy, Protocol, certificate_name, is_valid_cookie_name,
 };
 use hafleet_model::spec::{
-    Backend, Bind, BindAddress, BindTls, ClientVerify, Cookie, DiscoveredServers, Ec2Source,
-    Diagnostic, Diagnostics, Frontend, HealthCheck, HealthCheckType, LoadBalancer, LoadedSpec, Mode,
-    Route, Server, ServerTls, Source, TimeSpan, Timeouts, name_and_bind_conflicts,
+    Backend, Bind, BindAddress, BindTls, ClientVerify, Cookie, Diagnostic, Diagnostics,
+    DiscoveredServers, Ec2Source, Frontend, HealthCheck, HealthCheckType, LoadBalancer, LoadedSpec,
+    Mode, Route, Server, ServerTls, Source, TimeSpan, Timeouts, name_and_bind_conflicts,
 };
 
 use super::ciphers::{ciphers, min_version};
@@ -45,14 +45,20 @@ pub fn check_conflicts(loaded: &LoadedSpec) -> Result<(), Diagnostics> {
     }
     let mut expanded_spec = loaded.spec.clone();
     let mut diagnostics = expand(&mut expanded_spec);
-    diagnostics.extend(name_and_bind_conflicts(&expanded_spec).into_iter().map(|diagnostic| Diagnostic {
-        path: "load_balancers".to_owned(),
-        ..diagnostic
-    }));
+    diagnostics.extend(
+        name_and_bind_conflicts(&expanded_spec)
+            .into_iter()
+            .map(|diagnostic| Diagnostic {
+                path: "load_balancers".to_owned(),
+                ..diagnostic
+            }),
+    );
     if diagnostics.is_empty() {
         return Ok(());
     }
-    let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+    let located = diagnostics
+        .into_iter()
+        .map(|diagnostic| loaded.locate(diagnostic));
     Err(Diagnostics::truncated(located))
 }
 
@@ -63,10 +69,16 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     let mut ports: BTreeMap<u16, Vec<ListenerPosition>> = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
         for (listener_index, listener) in balancer.listeners.iter().enumerate() {
-            let position = ListenerPosition { balancer_index, listener_index };
+            let position = ListenerPosition {
+                balancer_index,
+                listener_index,
+            };
             let others = ports.entry(listener.port).or_default();
             match position.port_conflict(spec, others) {
-                Some(conflict) => diagnostics.push(Diagnostic::new(format!("{}.port", position.path()), conflict)),
+                Some(conflict) => diagnostics.push(Diagnostic::new(
+                    format!("{}.port", position.path()),
+                    conflict,
+                )),
                 None => others.push(position),
             }
         }
@@ -76,7 +88,10 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
         .filter(|(_, positions)| !positions.is_empty())
         .map(|(port, positions)| {
             let backends = positions.iter().map(|position| backend(spec, *position));
-            (frontend(spec, *port, positions), backends.collect::<Vec<_>>())
+            (
+                frontend(spec, *port, positions),
+                backends.collect::<Vec<_>>(),
+            )
         })
         .collect();
     for (frontend, backends) in sections {
@@ -95,7 +110,10 @@ struct ListenerPosition {
 
 impl ListenerPosition {
     fn path(self) -> String {
-        format!("load_balancers[{}].listeners[{}]", self.balancer_index, self.listener_index)
+        format!(
+            "load_balancers[{}].listeners[{}]",
+            self.balancer_index, self.listener_index
+        )
     }
 
     fn resolve(self, spec: &Spec) -> (&LoadBalancer, &Listener) {
@@ -219,7 +237,8 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
         server_name: None,
     });
     let mut instance_policies = balancer.instance_policies.iter();
-    let port_policies = instance_policies.find(|entry| entry.instance_port == listener.instance_port);
+    let port_policies =
+        instance_policies.find(|entry| entry.instance_port == listener.instance_port);
     let policies = port_policies.into_iter().flat_map(|entry| &entry.policies);
     let mut policies = policies.filter_map(|name| balancer.policy(name));
     let send_proxy = policies.any(|policy| {

@@ -82,12 +82,12 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
             "port 5432 is taken by load balancer Shop, for TCP",
         ),
         ("  hosts: [www.example.com]\n", "", "give this one `hosts`"),
-        ("- name: blog", "- name: Shop", "is already the name of another load balancer"),
         (
-            "policies: [app]",
-            "policies: [no]",
-            "unknown policy \"no\"",
+            "- name: blog",
+            "- name: Shop",
+            "is already the name of another load balancer",
         ),
+        ("policies: [app]", "policies: [no]", "unknown policy \"no\""),
         ("JSESSIONID", "a b", "is not a supported cookie name"),
         (
             "  hosts:",
@@ -99,7 +99,11 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
             "  attributes: {access_log: {interval: 7}}\n  hosts:",
             "5 or 60 minutes",
         ),
-        ("protocol: tcp", "protocol: ssl", "an SSL listener requires a certificate"),
+        (
+            "protocol: tcp",
+            "protocol: ssl",
+            "an SSL listener requires a certificate",
+        ),
         ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
         let text = TWO_BALANCERS.replace(from, to).replace("'*.lb.", "'lb.");
@@ -107,7 +111,8 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
         assert!(error.contains(expected), "{error}");
         assert!(error.contains("load_balancers["), "{error}");
     }
-    let with_frontend = "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\nbackends:";
+    let with_frontend =
+        "frontends: [{name: web, binds: [{port: 80}], default_backend: app}]\nbackends:";
     let error = validation_error(&TWO_BALANCERS.replace("backends:", with_frontend));
     assert!(error.contains("port 80"), "{error}");
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use hafleet_model::endpoints::{Endpoint, effective_spec};
 use hafleet_model::spec::load_balancer::{Instance, Listener};
 use hafleet_model::spec::{Backend, LoadBalancer, Server};
-use hafleet_model::{AgentPorts, Endpoints, AddressVerdict, Spec};
+use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 
 use super::expand::expanded;
 
@@ -84,7 +84,11 @@ pub fn host_names(spec: &Spec) -> BTreeSet<String> {
 }
 
 /// Returns the instances in `spec` whose addresses an API client may not register.
-pub fn invalid_instances(spec: &Spec, endpoints: &Endpoints, context: &AddressContext) -> Vec<InvalidInstance> {
+pub fn invalid_instances(
+    spec: &Spec,
+    endpoints: &Endpoints,
+    context: &AddressContext,
+) -> Vec<InvalidInstance> {
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return Vec::new();
     }
@@ -114,14 +118,24 @@ pub fn invalid_instances(spec: &Spec, endpoints: &Endpoints, context: &AddressCo
 
 /// Builds the spec that a node in `zone` renders. Load balancers become frontends and backends, discovered services and
 /// servers are added ([`effective_spec`]), and instances with forbidden addresses are removed.
-pub fn compose(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, context: &AddressContext) -> Spec {
+pub fn compose(
+    spec: &Spec,
+    endpoints: &Endpoints,
+    zone: Option<&str>,
+    context: &AddressContext,
+) -> Spec {
     let mut effective = with_all_instances(spec, endpoints, zone, &context.agents);
     retain_allowed_instances(spec, endpoints, context, &mut effective);
     effective
 }
 
 /// Builds the same spec as [`compose`], without checking instance addresses.
-fn with_all_instances(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, agents: &AgentPorts) -> Spec {
+fn with_all_instances(
+    spec: &Spec,
+    endpoints: &Endpoints,
+    zone: Option<&str>,
+    agents: &AgentPorts,
+) -> Spec {
     let mut effective = effective_spec(expanded(spec).into_owned(), endpoints, zone, agents);
     let listeners = listeners(spec);
     for backend in &mut effective.backends {
@@ -134,7 +148,12 @@ fn with_all_instances(spec: &Spec, endpoints: &Endpoints, zone: Option<&str>, ag
 
 /// Makes the servers of `backend` match the instances of `balancer`. A deregistered instance is removed immediately,
 /// even if discovery still reports it. An instance may also name a server that was discovered for another backend.
-fn sync_instances(backend: &mut Backend, balancer: &LoadBalancer, port: u16, endpoints: &Endpoints) {
+fn sync_instances(
+    backend: &mut Backend,
+    balancer: &LoadBalancer,
+    port: u16,
+    endpoints: &Endpoints,
+) {
     let discovered = endpoints.for_backend(&backend.name).iter();
     let excluded = discovered.filter(|endpoint| balancer.excludes(endpoint));
     let excluded: BTreeSet<_> = excluded.map(|endpoint| endpoint.name.as_str()).collect();
@@ -167,7 +186,12 @@ fn sync_instances(backend: &mut Backend, balancer: &LoadBalancer, port: u16, end
 
 /// Removes the disallowed instances from `effective`, the expansion of `spec`, and replaces host names with their
 /// addresses.
-fn retain_allowed_instances(spec: &Spec, endpoints: &Endpoints, context: &AddressContext, effective: &mut Spec) {
+fn retain_allowed_instances(
+    spec: &Spec,
+    endpoints: &Endpoints,
+    context: &AddressContext,
+    effective: &mut Spec,
+) {
     if spec.load_balancers.is_empty() || spec.haproxy_cfg.is_some() {
         return;
     }
@@ -210,11 +234,13 @@ fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
 /// Returns the addresses of the static and discovered servers of the spec's own backends.
 fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
     let configured = spec.backends.iter().flat_map(|backend| &backend.servers);
-    let configured =
-        configured.filter_map(|server| Some(SocketAddr::new(server.address.parse().ok()?, server.port)));
+    let configured = configured
+        .filter_map(|server| Some(SocketAddr::new(server.address.parse().ok()?, server.port)));
     let discovered = spec.backends.iter();
     let discovered = discovered.flat_map(|backend| endpoints.for_backend(&backend.name));
-    configured.chain(discovered.map(Endpoint::socket_addr)).collect()
+    configured
+        .chain(discovered.map(Endpoint::socket_addr))
+        .collect()
 }
 
 /// Returns whether `server` has a host name instead of an IP address or Unix socket.
@@ -236,13 +262,20 @@ fn address_error(
             None => return Some(InstanceAddressError::Unresolved),
         },
     };
-    let check_port = backend.health_check.as_ref().and_then(|check_port| check_port.port);
+    let check_port = backend
+        .health_check
+        .as_ref()
+        .and_then(|check_port| check_port.port);
     let mut loopback = None;
     for port in [server.port].into_iter().chain(check_port) {
         let socket_address = SocketAddr::new(address, port);
         match context.agents.check(socket_address) {
-            AddressVerdict::Forbidden(reason) => return Some(InstanceAddressError::Forbidden(reason)),
-            AddressVerdict::Loopback if !backend_addresses.contains(&socket_address) => loopback = Some(socket_address),
+            AddressVerdict::Forbidden(reason) => {
+                return Some(InstanceAddressError::Forbidden(reason));
+            }
+            AddressVerdict::Loopback if !backend_addresses.contains(&socket_address) => {
+                loopback = Some(socket_address)
+            }
             AddressVerdict::Loopback | AddressVerdict::Allowed => {}
         }
     }

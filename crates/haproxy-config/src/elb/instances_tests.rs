@@ -50,7 +50,10 @@ fn application_addresses_are_allowed() {
     let allowed = |address: &str| (Some(address.to_owned()), String::new());
     assert_eq!(compose_instance("192.0.2.7", 6666), allowed("192.0.2.7"));
     assert_eq!(compose_instance("192.0.2.11", 8080), allowed("192.0.2.11"));
-    assert_eq!(compose_instance("app.example.com", 80), allowed("192.0.2.7"));
+    assert_eq!(
+        compose_instance("app.example.com", 80),
+        allowed("192.0.2.7")
+    );
     // Loopback is allowed if a backend has a server with the same address and port.
     assert_eq!(compose_instance("127.0.0.21", 9000), allowed("127.0.0.21"));
     assert_eq!(compose_instance("web1", 9000), allowed("127.0.0.21"));

@@ -2,7 +2,7 @@
 
 pub mod ciphers;
 mod expand;
-mod log_format;
 pub mod instances;
+mod log_format;
 
 pub use expand::{check_conflicts, expanded};

@@ -46,7 +46,8 @@ impl ParsedBind {
             };
         };
         let endpoints = parsed.into_iter().flat_map(|(listen_address, port)| {
-            let wildcards: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+            let wildcards: [IpAddr; 2] =
+                [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
             let addresses = match listen_address {
                 ListenAddress::DualStack => wildcards.to_vec(),
                 ListenAddress::Single(address) => vec![address],
@@ -66,7 +67,10 @@ impl ParsedBind {
     /// Makes defaults explicit and sorts the options, for comparison.
     pub(super) fn normalized(mut self, tls: &TlsContext<'_>) -> Self {
         let has = |word: &str| self.options.iter().any(|option| option == word);
-        if let Some(min_version) = tls.min_version.filter(|_| has("ssl") && !has("ssl-min-ver")) {
+        if let Some(min_version) = tls
+            .min_version
+            .filter(|_| has("ssl") && !has("ssl-min-ver"))
+        {
             let explicit = ["ssl-min-ver", min_version].map(str::to_owned);
             self.options.extend(explicit);
         }
@@ -144,10 +148,7 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
     let mut ciphers = None;
     let mut rest = options.iter().copied();
     while let Some(word) = rest.next() {
-        let mut value = || {
-            rest.next()
-                .ok_or_else(|| format!("`{word}` has no value"))
-        };
+        let mut value = || rest.next().ok_or_else(|| format!("`{word}` has no value"));
         match word {
             "ssl" => has_ssl = true,
             "crt" => certificates.push(tls.certificate_name(value()?)?),
@@ -160,7 +161,8 @@ fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Va
         }
     }
     let min_version = min_version.filter(|min_version| min_version.starts_with("TLSv1."));
-    let min_version = min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
+    let min_version =
+        min_version.ok_or("`no-tlsv…` and `force-…` have no spec field; use `ssl-min-ver`")?;
     if !has_ssl || certificates.is_empty() || is_verified != ca_file.is_some() {
         return Err(
             "structured TLS needs `ssl` and `crt`, and client certificates must be either required \

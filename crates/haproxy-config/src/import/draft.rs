@@ -98,7 +98,9 @@ impl<'t> ImportDraft<'t> {
             let name = SectionName::from(section);
             let reason = differing.iter().find(|(differing, _)| *differing == name);
             if let Some((_, message)) = reason.filter(|_| is_proxy) {
-                self.raw_sections.entry(index).or_insert_with(|| message.clone());
+                self.raw_sections
+                    .entry(index)
+                    .or_insert_with(|| message.clone());
             }
         }
         self.raw_sections.len() > before
@@ -138,7 +140,10 @@ impl<'t> ImportDraft<'t> {
                      convert it to fields".to_owned()),
                 _ => None,
             };
-            notes.extend(reason.map(|explanation| to_note(format!("kept as raw text, because {explanation}"))));
+            notes
+                .extend(reason.map(|explanation| {
+                    to_note(format!("kept as raw text, because {explanation}"))
+                }));
             // Group each `defaults` section with the sections that inherit from it.
             let group = match section.kind() {
                 "defaults" => Some(index),
@@ -162,7 +167,8 @@ impl<'t> ImportDraft<'t> {
             has_raw_dependents: has_raw_servers || raw_groups.contains_key(&None),
             has_global_log: has_log(&global),
         };
-        let defaults = global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &dependents);
+        let defaults =
+            global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &dependents);
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
         let [frontends, backends] = parts;
         for (name, fields) in [("global", global), ("defaults", defaults)] {
@@ -208,7 +214,8 @@ impl<'t> ImportDraft<'t> {
             .filter(|other| other.kind() == "backend");
         if others.any(|other| other.name() == section.name()) {
             return Err(
-                "a backend has the same name; rename one of them to convert both to fields".to_owned(),
+                "a backend has the same name; rename one of them to convert both to fields"
+                    .to_owned(),
             );
         }
         if self.uses_bind_names && section.lines.iter().any(|(_, line)| is_named_bind(line)) {
@@ -236,7 +243,9 @@ impl<'t> ImportDraft<'t> {
                 kinds.contains(&section.kind()) && self.inherits[*index] == base
             });
             let mut proxies = proxies.map(|(index, _)| index);
-            if !base.is_some_and(|base| sets_timeout(base, name)) && proxies.any(|proxy| !sets_timeout(proxy, name)) {
+            if !base.is_some_and(|base| sets_timeout(base, name))
+                && proxies.any(|proxy| !sets_timeout(proxy, name))
+            {
                 unset.insert(name);
             }
         }

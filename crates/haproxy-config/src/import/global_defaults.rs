@@ -39,7 +39,9 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
                 .map(|number: u16| ("threads", json!(number))),
             ["user", name] => Some(("user", json!(name))),
             ["group", name] => Some(("group", json!(name))),
-            ["hard-stop-after", span] => parse_duration(span, 1).map(|span| ("hard_stop_after", json!(span))),
+            ["hard-stop-after", span] => {
+                parse_duration(span, 1).map(|span| ("hard_stop_after", json!(span)))
+            }
             ["close-spread-time", span] => {
                 parse_duration(span, 1).map(|span| ("close_spread_time", json!(span)))
             }
@@ -86,7 +88,9 @@ pub(super) fn convert_defaults<'t>(
             ["mode", word] => mode = (*word).to_owned(),
             ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
             ["timeout", name, span] if try_set_timeout(name, span, &mut timeouts) => {}
-            ["option", name] if DEFAULT_OPTIONS.contains(name) => unset_options.retain(|option| option != name),
+            ["option", name] if DEFAULT_OPTIONS.contains(name) => {
+                unset_options.retain(|option| option != name)
+            }
             ["option", "idle-close-on-response"] => {}
             ["default-server", ..] if !context.has_raw_dependents => {}
             words => {

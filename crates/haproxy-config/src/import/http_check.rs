@@ -66,7 +66,8 @@ impl HttpCheck {
                 }
                 // The last `option httpchk` wins.
                 let defaults = Self::default();
-                (self.method, self.path, self.host) = (defaults.method, defaults.path, defaults.host);
+                (self.method, self.path, self.host) =
+                    (defaults.method, defaults.path, defaults.host);
                 match request {
                     [] => {}
                     [path] => self.path = (*path).into(),

@@ -7,9 +7,9 @@
 
 mod bind;
 mod draft;
+mod global_defaults;
 mod http_check;
 mod normalize;
-mod global_defaults;
 mod proxies;
 mod raw;
 mod server;
@@ -96,10 +96,14 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
     let reason = loop {
         let (spec, mut notes) = draft.to_spec();
         let (differing, render_error) = match render_body(&spec, node, engine) {
-            Ok(body) => (original.differences(&NormalizedConfig::parse(&body, &tls)), None),
+            Ok(body) => (
+                original.differences(&NormalizedConfig::parse(&body, &tls)),
+                None,
+            ),
             Err(diagnostics) => {
                 let errors = diagnostics.0.iter();
-                let errors = errors.map(|errors| (section_at_path(&spec, &errors.path), errors.message.clone()));
+                let errors = errors
+                    .map(|errors| (section_at_path(&spec, &errors.path), errors.message.clone()));
                 (errors.collect::<Vec<_>>(), Some(diagnostics.to_string()))
             }
         };

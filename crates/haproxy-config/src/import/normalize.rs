@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::bind::ParsedBind;
 use super::http_check::HttpCheck;
 use super::server::{ParsedServer, parse_duration};
-use super::{SectionName, TlsContext, depends_on_server_order, is_consistent, as_strs, split_literal};
+use super::{
+    SectionName, TlsContext, as_strs, depends_on_server_order, is_consistent, split_literal,
+};
 use crate::render::is_blocklist_line;
 use crate::text::{Inheritance, Section, sections};
 
@@ -76,9 +78,8 @@ impl NormalizedConfig {
         let differing = names.into_iter().filter_map(|name| {
             let section_in = |config: &Self| config.0.get(name).unwrap_or(&empty).clone();
             let setting = section_in(self).difference(&section_in(other))?;
-            let reason = format!(
-                "converting {setting} to fields would change the behaviour for clients"
-            );
+            let reason =
+                format!("converting {setting} to fields would change the behaviour for clients");
             Some((name.clone(), reason))
         });
         differing.collect()
@@ -106,8 +107,8 @@ impl NormalizedSection {
             ["no", "log", ..] => self.rest.retain(|line| line[0] != "log"),
             ["option", name, values @ ..] => self.set(&format!("option {name}"), values.join(" ")),
             [name @ .., span] if takes_duration(name) => {
-                let span =
-                    parse_duration(span, 1).map_or_else(|| (*span).to_owned(), |span| span.to_string());
+                let span = parse_duration(span, 1)
+                    .map_or_else(|| (*span).to_owned(), |span| span.to_string());
                 self.set(&name.join(" "), span);
             }
             ["cookie", name, options @ ..] => {
@@ -182,7 +183,9 @@ impl NormalizedSection {
             let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
             let is_global = !has_clients && !has_servers;
             is_global && !(name == "hard-stop-after" && value == "0ms")
-                || !is_disabled_timeout && (has_clients || !is_for_clients) && (has_servers || !is_for_servers)
+                || !is_disabled_timeout
+                    && (has_clients || !is_for_clients)
+                    && (has_servers || !is_for_servers)
         });
         if has_servers {
             settings

@@ -6,7 +6,10 @@ use serde_json::{Map, Value, json};
 use super::http_check;
 use super::raw::RawLines;
 use super::server::{ParsedServer, parse_duration};
-use super::{TlsContext, bind, depends_on_server_order, is_consistent, as_strs, global_defaults, split_literal};
+use super::{
+    TlsContext, as_strs, bind, depends_on_server_order, global_defaults, is_consistent,
+    split_literal,
+};
 use crate::render::algorithm;
 use crate::text::Section;
 
@@ -59,7 +62,9 @@ impl InheritedSettings {
 /// Returns the lines of `section`, each with its words.
 fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
-    lines.map(|(_, line)| (*line, split_literal(line))).collect()
+    lines
+        .map(|(_, line)| (*line, split_literal(line)))
+        .collect()
 }
 
 /// Converts a frontend. Also returns a note if binds are kept as raw lines or lose their names.
@@ -75,7 +80,8 @@ pub(super) fn convert_frontend(
         mode: inherited.mode.clone(),
         ..InheritedSettings::default()
     };
-    let (mut fields, mut raw, mut timeouts) = (name_field(section), RawLines::default(), Map::new());
+    let (mut fields, mut raw, mut timeouts) =
+        (name_field(section), RawLines::default(), Map::new());
     let lines = split_lines(section);
     for (line, words) in &lines {
         settings.apply_line(line, words);
@@ -87,19 +93,25 @@ pub(super) fn convert_frontend(
         let words = as_strs(owned_words);
         match words.as_slice() {
             ["mode", _] => {}
-            ["bind", _, ..] => match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
-                Ok(converted) => {
-                    binds.extend(converted);
-                    names.extend(bind::split_name(&owned_words[2..]).1);
+            ["bind", _, ..] => {
+                match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
+                    Ok(converted) => {
+                        binds.extend(converted);
+                        names.extend(bind::split_name(&owned_words[2..]).1);
+                    }
+                    Err(reason) => {
+                        note.get_or_insert(format!(
+                            "`bind {}` is kept as a raw line: {reason}",
+                            owned_words[1]
+                        ));
+                        raw.keep(line);
+                        continue;
+                    }
                 }
-                Err(reason) => {
-                    note.get_or_insert(format!("`bind {}` is kept as a raw line: {reason}", owned_words[1]));
-                    raw.keep(line);
-                    continue;
-                }
-            },
+            }
             ["maxconn", number] if global_defaults::try_set_maxconn(number, &mut fields) => {}
-            ["timeout", name, span] if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, span]
+                if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
             ["default_backend", name] => {
                 fields.insert("default_backend".into(), json!(name));
             }
@@ -116,7 +128,9 @@ pub(super) fn convert_frontend(
         );
     }
     if raw.is_empty() && !fields.contains_key("default_backend") {
-        return Err("it has no rules or backend to serve clients: add a `default_backend`".to_owned());
+        return Err(
+            "it has no rules or backend to serve clients: add a `default_backend`".to_owned(),
+        );
     }
     fields["binds"] = Value::Array(binds);
     if !names.is_empty() {
@@ -124,7 +138,9 @@ pub(super) fn convert_frontend(
         let dropped_names = format!(
             "bind names are dropped ({names}); this affects `option socket-stats`, but not clients"
         );
-        note = Some(note.map_or(dropped_names.clone(), |note| format!("{note}; {dropped_names}")));
+        note = Some(note.map_or(dropped_names.clone(), |note| {
+            format!("{note}; {dropped_names}")
+        }));
     }
     Ok((finish(fields, timeouts, raw), note))
 }
@@ -149,7 +165,8 @@ pub(super) fn convert_backend(
     for (line, words) in &lines {
         if words.first().is_some_and(|word| word == "server") {
             servers.push(
-                ParsedServer::new(&settings.default_server, &words[1..]).ok_or("a `server` has no address")?,
+                ParsedServer::new(&settings.default_server, &words[1..])
+                    .ok_or("a `server` has no address")?,
             );
         } else {
             settings.apply_line(line, words);
@@ -194,7 +211,8 @@ pub(super) fn convert_backend(
             ["server" | "default-server", ..] if is_structured => {}
             ["cookie", ..] if server_fields.cookie.is_some() => {}
             ["http-check", ..] | ["option", "httpchk", ..] if request.is_some() => {}
-            ["timeout", name, span] if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, span]
+                if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
             _ => {
                 raw.keep(line);
                 continue;

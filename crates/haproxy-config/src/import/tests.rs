@@ -111,7 +111,10 @@ fn bind_names_are_dropped_unless_used() {
     ]);
     assert_eq!(*value_at(&import, "/frontends/0/binds"), binds);
     assert_eq!(import.notes.len(), 1);
-    assert!(import.notes[0].message.contains("http, https"), "{import:?}");
+    assert!(
+        import.notes[0].message.contains("http, https"),
+        "{import:?}"
+    );
 
     let import = imported(&text(" http-request deny if { so_name http }\n"));
     assert!(import.notes[0].message.contains("so_name"), "{import:?}");

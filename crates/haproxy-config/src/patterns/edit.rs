@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hafleet_model::spec::Network;
 
-use super::{PatternType, Entry, PatternUsage, entries};
+use super::{Entry, PatternType, PatternUsage, entries};
 
 /// The update that turns one version of a pattern file into the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,7 +26,12 @@ pub enum PatternEdit {
 
 impl fmt::Display for PatternEdit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self::Incremental { added, changed, removed } = self else {
+        let Self::Incremental {
+            added,
+            changed,
+            removed,
+        } = self
+        else {
             return f.write_str("replaced entirely");
         };
         let counts = [
@@ -68,7 +73,8 @@ impl PatternEdit {
             return None;
         }
         let diff = diff.filter(|changes| {
-            changes.len() <= MAX_INCREMENTAL_ENTRIES && !changes.conflicts_with([parts.prefix, parts.suffix], usage)
+            changes.len() <= MAX_INCREMENTAL_ENTRIES
+                && !changes.conflicts_with([parts.prefix, parts.suffix], usage)
         });
         Some(diff.map_or_else(|| Self::Replace(Arc::clone(new)), EntryDiff::into_edit))
     }
@@ -87,7 +93,13 @@ impl<'t> DiffRegions<'t> {
         let prefix_len = common_len(
             old.as_bytes().chunks(CHUNK_SIZE),
             new.as_bytes().chunks(CHUNK_SIZE),
-            |pair| pair.0.iter().zip(pair.1).take_while(|(a, b)| a == b).count(),
+            |pair| {
+                pair.0
+                    .iter()
+                    .zip(pair.1)
+                    .take_while(|(a, b)| a == b)
+                    .count()
+            },
         );
         // Splitting at a newline is always on a UTF-8 boundary.
         let prefix = old.as_bytes().get(..prefix_len).unwrap_or_default();
@@ -102,7 +114,10 @@ impl<'t> DiffRegions<'t> {
                 both.take_while(|(a, b)| a == b).count()
             },
         );
-        let suffix = old.as_bytes().get(old.len() - suffix_len..).unwrap_or_default();
+        let suffix = old
+            .as_bytes()
+            .get(old.len() - suffix_len..)
+            .unwrap_or_default();
         let suffix = suffix.iter().position(|byte| *byte == b'\n');
         let suffix = suffix.map_or(0, |newline| suffix_len - newline - 1);
         let (old, suffix) = old.split_at(old.len() - suffix);
@@ -146,7 +161,12 @@ struct EntryDiff<'t> {
 impl<'t> EntryDiff<'t> {
     /// Diffs `before` and `after`. Returns `None` if a key is duplicated, or if order matters and appending the new
     /// entries, as the Runtime API does, would not preserve it. `is_at_end` means that no entries follow `after`.
-    fn compute(before: &[Entry<'t>], after: &[Entry<'t>], usage: PatternUsage, is_at_end: bool) -> Option<Self> {
+    fn compute(
+        before: &[Entry<'t>],
+        after: &[Entry<'t>],
+        usage: PatternUsage,
+        is_at_end: bool,
+    ) -> Option<Self> {
         let mut old: HashMap<_, _> = before.iter().copied().collect();
         let new: HashSet<_> = after.iter().map(|(key, _)| *key).collect();
         if old.len() < before.len() || new.len() < after.len() {

@@ -71,7 +71,11 @@ fn apply_edit(old: &str, edit: PatternEdit, has_values: bool) -> Vec<(String, St
     };
     match edit {
         PatternEdit::Replace(text) => parse(&text),
-        PatternEdit::Incremental { added, changed, removed } => {
+        PatternEdit::Incremental {
+            added,
+            changed,
+            removed,
+        } => {
             let mut current = parse(old);
             current.extend(added);
             for (key, value) in &mut current {

@@ -90,7 +90,9 @@ impl PatternUsage {
         let keys = match (match_flag.map(|pair| pair[1]), sample.first()) {
             (Some("str" | "beg" | "sub" | "dir" | "dom" | "end"), _) => PatternType::Text,
             (Some("ip"), _) | (None, Some(&"src" | &"dst")) => PatternType::Networks,
-            (None, Some(&"path" | &"url" | &"base" | &"path_beg" | &"path_end")) => PatternType::Text,
+            (None, Some(&"path" | &"url" | &"base" | &"path_beg" | &"path_end")) => {
+                PatternType::Text
+            }
             (None, Some(&"hdr(host)" | &"req.hdr(host)" | &"hdr_dom(host)")) => PatternType::Text,
             _ => PatternType::Other,
         };

@@ -20,12 +20,18 @@ pub(super) fn write_source_rules(
         if !access.deny.is_empty() {
             let denied = lists.add_networks(&format!("deny:{index}"), &access.deny);
             denied
-                .append_condition(deny_rule(lines, &path, mode, &condition), ListMembership::In)
+                .append_condition(
+                    deny_rule(lines, &path, mode, &condition),
+                    ListMembership::In,
+                )
                 .end();
         }
         if let Some(file) = &access.deny_file {
             let line = deny_rule(lines, &format!("{path}.deny_file"), mode, &condition);
-            line.literal("{ src -f").pattern_file(file).literal("}").end();
+            line.literal("{ src -f")
+                .pattern_file(file)
+                .literal("}")
+                .end();
         }
         let allowed = access.allow.as_ref();
         let allowed = allowed.map(|allow| lists.add_networks(&format!("allow:{index}"), allow));
@@ -45,7 +51,12 @@ pub(super) fn write_source_rules(
 }
 
 /// Starts a rule that rejects clients.
-fn deny_rule<'l>(lines: &'l mut Lines, path: &str, mode: Mode, condition: &Condition<'_>) -> Line<'l> {
+fn deny_rule<'l>(
+    lines: &'l mut Lines,
+    path: &str,
+    mode: Mode,
+    condition: &Condition<'_>,
+) -> Line<'l> {
     let rule = match mode {
         Mode::Http => "http-request deny if",
         Mode::Tcp => "tcp-request content reject if",
@@ -96,7 +107,12 @@ pub(super) fn write_auth_rules(
 }
 
 /// Writes the rate limits, each with a sticky counter that no raw line uses.
-pub(super) fn write_rate_limits(lines: &mut Lines, path: &str, frontend: &Frontend, lists: &mut FrontendMaps<'_>) {
+pub(super) fn write_rate_limits(
+    lines: &mut Lines,
+    path: &str,
+    frontend: &Frontend,
+    lists: &mut FrontendMaps<'_>,
+) {
     let raw = frontend.raw.iter();
     let counters = COUNTERS
         .iter()
@@ -218,8 +234,9 @@ fn write_rate_limit(
     };
     let line = lines.line(path, counter.track_action).word(key);
     let line = line.literal("table").word(rate_table_name(frontend, index));
-    let is_unconditional =
-        condition.matches_all() && limit.except_paths.is_empty() && limit.except_networks.is_empty();
+    let is_unconditional = condition.matches_all()
+        && limit.except_paths.is_empty()
+        && limit.except_networks.is_empty();
     let line = condition.append(line.flag("if", !is_unconditional));
     let line = except_paths(line, &limit.except_paths);
     if limit.except_networks.is_empty() {
@@ -280,7 +297,10 @@ pub(super) fn write_sections(lines: &mut Lines, path: &str, frontend: &Frontend)
             .word(format!("http_req_rate({})", limit.per))
             .end();
         if let Some(shared) = SharedRateLimit::for_limit(frontend, index, limit) {
-            lines.section(&path, "backend").word(shared.peer_table).end();
+            lines
+                .section(&path, "backend")
+                .word(shared.peer_table)
+                .end();
             let stick_table = "stick-table type ipv6 size 100k expire 5s store gpc0";
             lines.line(&path, stick_table).end();
         }

@@ -33,13 +33,16 @@ pub(super) fn thumbprint_map(spec: &Spec, certificates: &InstalledCertificates) 
     let orders = spec.certificates.iter();
     let orders = orders.filter(|order| order.challenge() == Challenge::Http);
     let names = orders.flat_map(|order| &order.names);
-    let entries: BTreeMap<_, _> = certificates.thumbprint().map_or_else(BTreeMap::new, |thumbprint| {
-        let exact = names.filter_map(|name| match normalize_host(name) {
-            HostPattern::Exact(name) => Some((name, thumbprint.to_owned())),
-            HostPattern::Suffix(_) => None,
-        });
-        exact.collect()
-    });
+    let entries: BTreeMap<_, _> =
+        certificates
+            .thumbprint()
+            .map_or_else(BTreeMap::new, |thumbprint| {
+                let exact = names.filter_map(|name| match normalize_host(name) {
+                    HostPattern::Exact(name) => Some((name, thumbprint.to_owned())),
+                    HostPattern::Suffix(_) => None,
+                });
+                exact.collect()
+            });
     RenderedMap {
         name: MAP_NAME.to_owned(),
         entries: entries.into_iter().collect(),

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use hafleet_model::spec::{Backend, Server, Spec, load};
 use proptest::prelude::*;
 
-use super::{FULL, render_errors, node, structure};
+use super::{FULL, node, render_errors, structure};
 use crate::fixture::InProcess;
-use crate::render::{InstalledCertificates, HaproxyPlatform, render, render_with};
+use crate::render::{HaproxyPlatform, InstalledCertificates, render, render_with};
 
 #[test]
 fn invalid_value_is_reported_with_its_path() {
@@ -18,7 +18,10 @@ fn invalid_value_is_reported_with_its_path() {
     spec.frontends[0].routes[0].host = Some("}".into());
     spec.frontends[0].routes[1].path_prefix = Some("-f".into());
     spec.global.user = Some("x\nuser root".into());
-    let paths: Vec<_> = render_errors(&spec).into_iter().map(|diagnostic| diagnostic.path).collect();
+    let paths: Vec<_> = render_errors(&spec)
+        .into_iter()
+        .map(|diagnostic| diagnostic.path)
+        .collect();
     let expected = [
         "global.user",
         "frontends[0].routes[0].host",

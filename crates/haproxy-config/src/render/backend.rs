@@ -13,7 +13,7 @@ use super::backend_templates::BackendTemplates;
 use super::lines::{Line, Lines, Origin};
 use super::server::{RenderedServer, ServerSettings, render_server};
 use super::server_keys::{ServerHashKey, derive_server_ids};
-use super::{HaproxyPlatform, validate_name, global_defaults, strip};
+use super::{HaproxyPlatform, global_defaults, strip, validate_name};
 use crate::render::AdminState;
 
 /// In a backend with at least this many servers, each server is written with the ID that HAProxy would assign. Without
@@ -161,11 +161,16 @@ pub(super) fn write_backend(
         ca_files: Arc::clone(context.ca_files),
     };
     let can_add_at_runtime = server_settings.is_dynamic && backend.raw.is_empty();
-    let template = can_add_at_runtime.then(|| templates.get_or_insert(lines, section_start)).flatten();
+    let template = can_add_at_runtime
+        .then(|| templates.get_or_insert(lines, section_start))
+        .flatten();
     let order = indices_by_name(backend, context.previous);
-    let (servers, backups) = write_servers(lines, path, (backend, &order), &server_settings, context);
+    let (servers, backups) =
+        write_servers(lines, path, (backend, &order), &server_settings, context);
     let check = match context.previous {
-        Some(previous) if previous.server_settings.health_check == backend.health_check => previous.check_digest,
+        Some(previous) if previous.server_settings.health_check == backend.health_check => {
+            previous.check_digest
+        }
         _ => backend.health_check.as_ref().map(health_check_digest),
     };
     RenderedBackend {
@@ -180,7 +185,8 @@ pub(super) fn write_backend(
         },
         drain_timeout: backend.drain_timeout.map(TimeSpan::duration),
         template,
-        needs_servers: backend.raw.is_empty() && context.routed_backends.contains(backend.name.as_str()),
+        needs_servers: backend.raw.is_empty()
+            && context.routed_backends.contains(backend.name.as_str()),
         spec_indices: order,
         server_settings,
     }
@@ -192,13 +198,17 @@ fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec
     let servers = &backend.servers;
     let key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
     let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
-    let mut order = previous.map(|previous| previous.spec_indices.clone()).unwrap_or_default();
+    let mut order = previous
+        .map(|previous| previous.spec_indices.clone())
+        .unwrap_or_default();
     let appended = order.len()..servers.len();
     let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
         // Compare by value, because the server before a new one is parsed again with it.
         servers.get(*index) == Some(&rendered.source)
     };
-    if appended.len() == 1 && previous.is_some_and(|previous| previous.servers.iter().zip(&order).all(is_unchanged)) {
+    if appended.len() == 1
+        && previous.is_some_and(|previous| previous.servers.iter().zip(&order).all(is_unchanged))
+    {
         let position = order.partition_point(|index| key(index) < key(&appended.start));
         order.insert(position, appended.start);
         return order;
@@ -225,11 +235,17 @@ fn write_servers(
         Some(ServerHashKey::Id) => derive_server_ids(&backend.servers),
         Some(ServerHashKey::Address) | None => Vec::new(),
     };
-    let previous = context.previous.filter(|previous| previous.server_settings == *settings);
+    let previous = context
+        .previous
+        .filter(|previous| previous.server_settings == *settings);
     // A server's ID depends on the other servers, so such lines cannot be reused.
     let previous = previous.filter(|_| ids.is_empty());
-    let mut previous = previous.into_iter().flat_map(|previous| &previous.servers).peekable();
-    let has_explicit_ids = backend.servers.len() >= EXPLICIT_IDS_THRESHOLD && !has_raw_servers(backend);
+    let mut previous = previous
+        .into_iter()
+        .flat_map(|previous| &previous.servers)
+        .peekable();
+    let has_explicit_ids =
+        backend.servers.len() >= EXPLICIT_IDS_THRESHOLD && !has_raw_servers(backend);
     let has_explicit_ids = has_explicit_ids && ids.is_empty();
     let backend_path: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
@@ -246,7 +262,14 @@ fn write_servers(
                 let neighbour = rendered.last().map(Arc::as_ref);
                 let path = origin(index).to_string();
                 let id = ids.get(index).copied();
-                let entry = render_server(lines, &path, (source, id), settings, context.node, neighbour);
+                let entry = render_server(
+                    lines,
+                    &path,
+                    (source, id),
+                    settings,
+                    context.node,
+                    neighbour,
+                );
                 Arc::new(entry)
             }
         };

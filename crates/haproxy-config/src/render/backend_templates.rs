@@ -72,7 +72,8 @@ impl BackendTemplates {
         let text = [inherited.text(), backend_lines.text()].concat();
         let digest = Digest::of(text.as_bytes()).to_string();
         let name: Arc<str> = format!("hafleet-{}", &digest[..16]).into();
-        self.names.insert(backend_lines.text().to_owned(), Arc::clone(&name));
+        self.names
+            .insert(backend_lines.text().to_owned(), Arc::clone(&name));
         self.by_name.insert(Arc::clone(&name), backend_lines);
         Some(name)
     }

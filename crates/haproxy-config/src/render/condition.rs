@@ -30,8 +30,9 @@ impl<'a> Condition<'a> {
             lines.report_error(&format!("{path}.host"), message);
         }
         if let Some(prefix) = path_prefix.filter(|prefix| !is_path(prefix)) {
-            let message =
-                format!("{prefix:?} is not a valid path: it must start with / and contain no space, ? or #");
+            let message = format!(
+                "{prefix:?} is not a valid path: it must start with / and contain no space, ? or #"
+            );
             lines.report_error(&format!("{path}.path_prefix"), message);
         }
         Self::unchecked(host, path_prefix)
@@ -47,10 +48,16 @@ impl<'a> Condition<'a> {
     }
 
     /// Restricts the condition to requests for exactly `exact_path`.
-    pub(super) fn with_exact_path(self, lines: &mut Lines, path: &str, exact_path: Option<&'a str>) -> Self {
+    pub(super) fn with_exact_path(
+        self,
+        lines: &mut Lines,
+        path: &str,
+        exact_path: Option<&'a str>,
+    ) -> Self {
         if let Some(exact_path) = exact_path.filter(|exact_path| !is_path(exact_path)) {
-            let message =
-                format!("{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #");
+            let message = format!(
+                "{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #"
+            );
             lines.report_error(&format!("{path}.path"), message);
         }
         Self {

@@ -77,7 +77,9 @@ pub(super) fn write_with_raw_lines(
 ) -> bool {
     let raw = &frontend.raw;
     let mentions = |word: &str| raw.iter().any(|text| text.contains(word));
-    let tracking = TRACKING_RULES.iter().find(|(counter, _)| !mentions(counter));
+    let tracking = TRACKING_RULES
+        .iter()
+        .find(|(counter, _)| !mentions(counter));
     let tracking = tracking.filter(|_| !mentions("stick-table"));
     if tracking.is_some() {
         lines.line(path, COUNTER_TABLE).end();
@@ -177,6 +179,9 @@ mod tests {
         assert_eq!(in_http(&conditional).as_deref(), Some(rest));
         let connections = ["tcp-request connection accept\ntcp-request content accept"];
         let rest = "tcp-request content accept";
-        assert_eq!(from_first_rule(&connections, Mode::Tcp).as_deref(), Some(rest));
+        assert_eq!(
+            from_first_rule(&connections, Mode::Tcp).as_deref(),
+            Some(rest)
+        );
     }
 }

@@ -89,7 +89,12 @@ pub(super) fn write_forwarded_headers(
 
 /// Writes the rules that take the scheme and the client address from trusted proxies. The client is the last address in
 /// `X-Forwarded-For` that is not a trusted proxy.
-fn write_trusted_proxy_rules(lines: &mut Lines, path: &str, forwarded: &Forwarded, lists: &mut FrontendMaps<'_>) {
+fn write_trusted_proxy_rules(
+    lines: &mut Lines,
+    path: &str,
+    forwarded: &Forwarded,
+    lists: &mut FrontendMaps<'_>,
+) {
     let trusted = lists.add_networks("trusted", &forwarded.trusted);
     for line in [
         "http-request set-var(txn.hafleet_scheme) str(http) if !{ ssl_fc }",
@@ -109,7 +114,9 @@ fn write_trusted_proxy_rules(lines: &mut Lines, path: &str, forwarded: &Forwarde
         )
         .end();
     for hop in HOP_RULES {
-        trusted.append_condition(lines.line(path, hop), ListMembership::In).end();
+        trusted
+            .append_condition(lines.line(path, hop), ListMembership::In)
+            .end();
     }
 }
 

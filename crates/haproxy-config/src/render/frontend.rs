@@ -12,15 +12,17 @@ use std::net::IpAddr;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::{Bind, BindAddress, BindTls, Frontend, Mode};
 
-use super::aux_files::{AuxFiles, CertificateList, AuxFile, MAX_INLINE_CERTIFICATES, write_error_pages};
+use super::aux_files::{
+    AuxFile, AuxFiles, CertificateList, MAX_INLINE_CERTIFICATES, write_error_pages,
+};
 use super::condition::write_host_variable;
 use super::forwarded::SchemeSource;
-use super::spec_files::FilePurpose;
 use super::lines::{Line, Lines};
 use super::lists::FrontendMaps;
+use super::spec_files::FilePurpose;
 use super::{
-    AddressFamilies, access, early_rules, validate_name, forwarded, headers, http3, global_defaults, redirect,
-    request_log, routing,
+    AddressFamilies, access, early_rules, forwarded, global_defaults, headers, http3, redirect,
+    request_log, routing, validate_name,
 };
 use crate::certificates::InstalledCertificates;
 
@@ -71,7 +73,14 @@ pub(super) fn write_frontend(
             Some(tls) => bind_certificates(lines, &origin, tls, (&frontend.name, index), context),
             None => BindCertificates::Inline(Vec::new()),
         };
-        write_bind(lines, &origin, bind_spec, frontend.mode, context, &certificates);
+        write_bind(
+            lines,
+            &origin,
+            bind_spec,
+            frontend.mode,
+            context,
+            &certificates,
+        );
         if bind_spec.http3 {
             http3::write_bind(lines, &origin, bind_spec, context, &certificates);
         }
@@ -88,7 +97,13 @@ pub(super) fn write_frontend(
             .end();
     }
     global_defaults::write_timeouts(lines, path, &frontend.timeouts);
-    write_error_pages(lines, path, &frontend.name, &frontend.error_pages, aux_files);
+    write_error_pages(
+        lines,
+        path,
+        &frontend.name,
+        &frontend.error_pages,
+        aux_files,
+    );
     if let Some(compression) = &frontend.compression {
         headers::write_compression(lines, path, compression);
     }
@@ -101,7 +116,9 @@ pub(super) fn write_frontend(
     }
     forwarded::write_client_cert_headers(lines, path, frontend);
     if early_rules::write_with_raw_lines(lines, path, frontend, context.serves_acme_challenges) {
-        aux_files.block_counting_frontends.push(frontend.name.clone());
+        aux_files
+            .block_counting_frontends
+            .push(frontend.name.clone());
     }
     write_request_rules(lines, path, frontend, context.tls_port, &mut lists);
     routing::write_routes(lines, path, frontend, context, &mut lists, aux_files);
@@ -116,10 +133,19 @@ pub(super) fn write_frontend(
 
 /// Writes the rules that run before a backend is selected. Authentication follows the redirects, so that clients send
 /// no password before they have switched to TLS.
-fn write_request_rules(lines: &mut Lines, path: &str, frontend: &Frontend, tls_port: u16, lists: &mut FrontendMaps<'_>) {
+fn write_request_rules(
+    lines: &mut Lines,
+    path: &str,
+    frontend: &Frontend,
+    tls_port: u16,
+    lists: &mut FrontendMaps<'_>,
+) {
     let uses_host = [
         frontend.access.iter().any(|rule| rule.host.is_some()),
-        frontend.rate_limits.iter().any(|limit| limit.host.is_some()),
+        frontend
+            .rate_limits
+            .iter()
+            .any(|limit| limit.host.is_some()),
         frontend
             .redirects
             .iter()
@@ -134,10 +160,18 @@ fn write_request_rules(lines: &mut Lines, path: &str, frontend: &Frontend, tls_p
     }
     access::write_rate_limits(lines, path, frontend, lists);
     let mut plaintext_binds = frontend.binds.iter().filter(|bind| bind.tls.is_none());
-    let tls_port = plaintext_binds.any(|bind| bind.port != 80).then_some(tls_port);
+    let tls_port = plaintext_binds
+        .any(|bind| bind.port != 80)
+        .then_some(tls_port);
     for (index, rule) in frontend.redirects.iter().enumerate() {
         let path = format!("{path}.redirects[{index}]");
-        redirect::write_redirect(lines, &path, rule, SchemeSource::for_frontend(frontend), tls_port);
+        redirect::write_redirect(
+            lines,
+            &path,
+            rule,
+            SchemeSource::for_frontend(frontend),
+            tls_port,
+        );
     }
     access::write_auth_rules(lines, path, frontend, lists);
     headers::write_header_rules(lines, path, frontend);
@@ -177,8 +211,11 @@ fn bind_certificates(
 ) -> BindCertificates {
     let dir = &context.node.certificate_dir;
     let files = tls.certificates.iter();
-    let files: Vec<_> = files.map(|file| context.certificates.resolve(file, dir)).collect();
-    let can_change = context.supports_dynamic_certificates && files.iter().all(|file| context.certificates.has_file(file));
+    let files: Vec<_> = files
+        .map(|file| context.certificates.resolve(file, dir))
+        .collect();
+    let can_change = context.supports_dynamic_certificates
+        && files.iter().all(|file| context.certificates.has_file(file));
     let fits = files.len() <= MAX_INLINE_CERTIFICATES;
     if fits && !can_change {
         return BindCertificates::Inline(files);
@@ -262,7 +299,11 @@ fn append_tls_options<'l>(
 }
 
 /// Appends the options that verify client certificates.
-pub(super) fn append_client_auth<'l>(line: Line<'l>, tls: &BindTls, context: FrontendContext<'_>) -> Line<'l> {
+pub(super) fn append_client_auth<'l>(
+    line: Line<'l>,
+    tls: &BindTls,
+    context: FrontendContext<'_>,
+) -> Line<'l> {
     let dir = &context.node.certificate_dir;
     match &tls.client_ca {
         Some(file) => line

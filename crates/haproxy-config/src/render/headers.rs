@@ -30,7 +30,12 @@ pub(super) fn write_header_rules(lines: &mut Lines, path: &str, frontend: &Front
     let request_path = format!("{path}.request_headers");
     write_changes(lines, &request_path, &frontend.request_headers, &REQUEST);
     if let Some(hsts) = &frontend.hsts {
-        write_hsts(lines, &format!("{path}.hsts"), hsts, SchemeSource::for_frontend(frontend));
+        write_hsts(
+            lines,
+            &format!("{path}.hsts"),
+            hsts,
+            SchemeSource::for_frontend(frontend),
+        );
     }
     let response_path = format!("{path}.response_headers");
     write_changes(lines, &response_path, &frontend.response_headers, &RESPONSE);
@@ -107,7 +112,10 @@ pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
             "http-after-response set-header Access-Control-Allow-Origin %[var(txn.hafleet_origin)] if"
         }
     };
-    lines.line(&path, allow_origin_rule).literal(ORIGIN_IS_ALLOWED).end();
+    lines
+        .line(&path, allow_origin_rule)
+        .literal(ORIGIN_IS_ALLOWED)
+        .end();
     if cors.credentials {
         let line = "http-after-response set-header Access-Control-Allow-Credentials true if";
         lines.line(&path, line).literal(ORIGIN_IS_ALLOWED).end();

@@ -40,7 +40,9 @@ pub(super) fn write_bind(
             .flag("v6only", v6.is_unspecified()),
     };
     if let Some(tls) = &bind.tls {
-        let line = certificates.append_to(line.literal("ssl")).literal("alpn h3");
+        let line = certificates
+            .append_to(line.literal("ssl"))
+            .literal("alpn h3");
         append_client_auth(line, tls, context).end();
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use hafleet_model::spec::Diagnostic;
 
-use super::spec_files::{self, FileRegistry, FilePurpose};
 use super::prelude::MAPS_DIR_VAR;
+use super::spec_files::{self, FilePurpose, FileRegistry};
 use crate::patterns::PatternUsage;
 use crate::text::{escape_log_format, quote_word, split};
 
@@ -40,7 +40,8 @@ impl Origin {
     /// Returns whether the line was copied unchecked from the spec, and may therefore contain anything.
     pub(super) fn is_verbatim(&self) -> bool {
         let verbatim_fields = ["raw", "template", "haproxy_cfg"];
-        let is_verbatim_path = |path: &str| verbatim_fields.contains(&path) || path.contains(".raw[");
+        let is_verbatim_path =
+            |path: &str| verbatim_fields.contains(&path) || path.contains(".raw[");
         matches!(self, Self::Path(path) if is_verbatim_path(path))
     }
 }
@@ -245,7 +246,8 @@ impl<'a> Line<'a> {
     }
 
     fn append(&mut self, text: &str, signature_text: &str) {
-        let signature_text = (!self.is_outside_signature).then_some((&mut self.signature_text, signature_text));
+        let signature_text =
+            (!self.is_outside_signature).then_some((&mut self.signature_text, signature_text));
         for (line, word) in [(&mut self.text, text)].into_iter().chain(signature_text) {
             if !line.trim_start().is_empty() {
                 line.push(' ');
@@ -314,7 +316,10 @@ impl<'a> Line<'a> {
 
     /// Appends an expression that reads the generated map `file`, which must be a valid name.
     pub(super) fn map_lookup(self, before: &'static str, file: &str, after: &'static str) -> Self {
-        self.expression(&[file], &format!("{before}'${{{MAPS_DIR_VAR}}}/{file}'{after}"))
+        self.expression(
+            &[file],
+            &format!("{before}'${{{MAPS_DIR_VAR}}}/{file}'{after}"),
+        )
     }
 
     /// Appends an expression that looks up the integer for `key` in the generated map `file`. Both must be valid names.
@@ -341,7 +346,8 @@ impl<'a> Line<'a> {
     /// Appends `expression` in double quotes, after validating the `names` that were interpolated into it.
     fn expression(mut self, names: &[&str], expression: &str) -> Self {
         if let Some(invalid) = names.iter().find(|name| !super::is_name(name)) {
-            let message = format!("{invalid:?} is not a valid name for a generated file or a map key");
+            let message =
+                format!("{invalid:?} is not a valid name for a generated file or a map key");
             self.lines.report_error(&self.origin, message);
             return self;
         }
@@ -399,7 +405,8 @@ impl<'a> Line<'a> {
             );
             self.lines.report_error(&self.origin, message);
         }
-        self.lines.push(&self.text, Some(&self.signature_text), self.origin);
+        self.lines
+            .push(&self.text, Some(&self.signature_text), self.origin);
     }
 
     /// Writes the line, but leaves it out of the reload signature. This is for lines that have no effect while the

@@ -120,10 +120,14 @@ fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
 
 /// Returns the listeners of one `bind` line.
 pub fn in_line(line: &str) -> Vec<Listener> {
-    let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS)) else {
+    let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS))
+    else {
         return Vec::new();
     };
-    let (tls, is_v6_only) = (bind.has_any_option(&["ssl"]), bind.has_any_option(&["v6only"]));
+    let (tls, is_v6_only) = (
+        bind.has_any_option(&["ssl"]),
+        bind.has_any_option(&["v6only"]),
+    );
     let endpoints = bind.addresses.into_iter().filter_map(parse_socket_address);
     let listeners = endpoints.map(|(address, port)| {
         let is_specific = !address.is_unspecified() || (is_v6_only && address.is_ipv6());

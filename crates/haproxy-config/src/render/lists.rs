@@ -80,7 +80,11 @@ pub(super) struct NetworkList(String);
 
 impl NetworkList {
     /// Appends a condition on the client's membership to `line`, which must already have its `if`.
-    pub(super) fn append_condition<'l>(&self, line: Line<'l>, membership: ListMembership) -> Line<'l> {
+    pub(super) fn append_condition<'l>(
+        &self,
+        line: Line<'l>,
+        membership: ListMembership,
+    ) -> Line<'l> {
         let line = line.literal(match membership {
             ListMembership::In => "{",
             ListMembership::Out => "!{",

@@ -10,22 +10,20 @@
 mod access;
 mod acme;
 mod admin;
-mod backend;
 mod aux_files;
-mod text_servers;
+mod backend;
+mod backend_templates;
 mod condition;
 mod early_rules;
 mod forwarded;
 mod frontend;
-mod spec_files;
+mod global_defaults;
 mod headers;
 mod http3;
-mod backend_templates;
 mod lines;
 mod listener;
 mod lists;
 mod prelude;
-mod global_defaults;
 mod raw_servers;
 mod redirect;
 mod reload_signature;
@@ -35,8 +33,10 @@ mod routes;
 mod routing;
 mod server;
 mod server_keys;
+mod spec_files;
 mod strip;
 mod template;
+mod text_servers;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -55,13 +55,9 @@ use crate::version::Version;
 pub use crate::text::quote_word;
 pub use access::SharedRateLimit;
 pub use acme::ACME_CHALLENGE_RULES;
-pub use backend::{RenderedBackend, algorithm};
 pub use aux_files::CertificateList;
-pub use text_servers::{
-    TextBackend, TextBackends, TextServer, without_empty_slots,
-};
-pub use early_rules::{BLOCKLIST_MAP, BLOCKLIST_DENY_RULES};
-pub use spec_files::{SPEC_FILES_DIR, RenderedSpecFile};
+pub use backend::{RenderedBackend, algorithm};
+pub use early_rules::{BLOCKLIST_DENY_RULES, BLOCKLIST_MAP};
 pub use hafleet_model::overrides::AdminState;
 pub use listener::{Listener, by_line as listeners_by_line, in_line as listeners_in_line};
 pub use prelude::{MAPS_DIR_VAR, Prelude, UnquotablePathError};
@@ -71,13 +67,15 @@ pub use rendered::RenderedConfig;
 pub use routes::{RenderedMap, find_matching_route};
 pub use server::RenderedServer;
 pub use server_keys::ServerHashKey;
+pub use spec_files::{RenderedSpecFile, SPEC_FILES_DIR};
+pub use text_servers::{TextBackend, TextBackends, TextServer, without_empty_slots};
 
 pub(crate) use early_rules::is_blocklist_line;
 
 use aux_files::AuxFiles;
-use spec_files::FileRegistry;
 use backend_templates::BackendTemplates;
 use lines::Lines;
+use spec_files::FileRegistry;
 
 /// Returns the servers that a configuration text defines, in order.
 pub fn servers_in_text(text: &str) -> Vec<RawServer> {
@@ -143,8 +141,10 @@ impl HaproxyPlatform {
             families,
             automatic_sni: version.map(AutomaticSni::for_version).unwrap_or_default(),
             hash_key: version.map(ServerHashKey::for_version).unwrap_or_default(),
-            supports_dynamic_cookies: version.is_some_and(|version| version >= DYNAMIC_COOKIES_SINCE),
-            supports_dynamic_backends: version.is_some_and(|version| version >= DYNAMIC_BACKENDS_SINCE),
+            supports_dynamic_cookies: version
+                .is_some_and(|version| version >= DYNAMIC_COOKIES_SINCE),
+            supports_dynamic_backends: version
+                .is_some_and(|version| version >= DYNAMIC_BACKENDS_SINCE),
         }
     }
 }
@@ -176,7 +176,14 @@ pub fn render_on(
     platform: HaproxyPlatform,
     engine: &dyn TemplateEngine,
 ) -> Result<RenderedConfig, RenderError> {
-    render_with(spec, node, platform, &InstalledCertificates::default(), engine, None)
+    render_with(
+        spec,
+        node,
+        platform,
+        &InstalledCertificates::default(),
+        engine,
+        None,
+    )
 }
 
 /// Renders `spec` for `node` with the fleet's `certificates`, reusing the unchanged parts of the node's `previous`
@@ -189,14 +196,20 @@ pub fn render_with(
     engine: &dyn TemplateEngine,
     previous: Option<&RenderedConfig>,
 ) -> Result<RenderedConfig, RenderError> {
-    let (mut rendered, file_registry) = render_text(spec, node, platform, certificates, engine, previous)?;
+    let (mut rendered, file_registry) =
+        render_text(spec, node, platform, certificates, engine, previous)?;
     if acme::uses_http_challenge(spec) {
         if let Some(diagnostic) = acme::missing_rules_error(rendered.body_without_servers()) {
             return Err(Diagnostics::from(diagnostic).into());
         }
         rendered.add_map(acme::thumbprint_map(spec, certificates));
     }
-    let spec_files = file_registry.into_files(spec, rendered.body_without_servers(), certificates, previous)?;
+    let spec_files = file_registry.into_files(
+        spec,
+        rendered.body_without_servers(),
+        certificates,
+        previous,
+    )?;
     if !spec_files.is_empty() {
         rendered.set_spec_files(spec_files);
     }
@@ -204,7 +217,9 @@ pub fn render_with(
     let spec_files = rendered.spec_files.iter();
     let spec_files = spec_files.filter(|file| file.is_certificate_list());
     let lists = lists.chain(spec_files.map(|file| &**file.text()));
-    let texts: Vec<_> = lists.chain([rendered.body_without_servers.as_str()]).collect();
+    let texts: Vec<_> = lists
+        .chain([rendered.body_without_servers.as_str()])
+        .collect();
     rendered.certificates = certificates.used_in(&texts);
     if let Some(limit) = spec.global.hard_stop_after {
         rendered.default_drain_timeout = match limit.duration() {
@@ -259,7 +274,10 @@ fn render_text(
             families: platform.families,
             certificates,
             supports_dynamic_certificates: platform.supports_dynamic_backends,
-            has_default_httplog: global_defaults::needs_default_logging(&spec.global, &spec.defaults),
+            has_default_httplog: global_defaults::needs_default_logging(
+                &spec.global,
+                &spec.defaults,
+            ),
             tls_port,
             serves_acme_challenges: acme::uses_http_challenge(spec),
             vips: &vips,
@@ -272,8 +290,12 @@ fn render_text(
     let frontends = spec.frontends.iter();
     let routed_backends = frontends.flat_map(Frontend::backends).collect();
     let mut backends = Vec::new();
-    let previous = previous.into_iter().flat_map(|previous| previous.backends.iter());
-    let previous: BTreeMap<_, _> = previous.map(|previous| (previous.name.as_str(), previous)).collect();
+    let previous = previous
+        .into_iter()
+        .flat_map(|previous| previous.backends.iter());
+    let previous: BTreeMap<_, _> = previous
+        .map(|previous| (previous.name.as_str(), previous))
+        .collect();
     let has_agent = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
     let has_default_agent_check = has_agent(&spec.defaults.raw);
     let default_lines = spec.defaults.raw.iter().flat_map(|text| text.lines());
@@ -310,7 +332,8 @@ fn render_text(
     let file_registry = std::mem::take(&mut built.file_registry);
     let frontends = spec.frontends.iter();
     // A `maxconn` in a raw line overrides the field.
-    let frontends = frontends.filter(|frontend| !frontend.raw.iter().any(|line| line.contains("maxconn")));
+    let frontends =
+        frontends.filter(|frontend| !frontend.raw.iter().any(|line| line.contains("maxconn")));
     let limits = frontends.filter_map(|frontend| Some((frontend.name.clone(), frontend.maxconn?)));
     let mut rendered = RenderedConfig::from_built(built, backends, aux_files);
     rendered.frontend_limits = limits.collect();
@@ -323,11 +346,13 @@ fn render_text(
 fn digest(body: &str, maps: &[RenderedMap], spec_files: &[RenderedSpecFile]) -> Digest {
     let mut input = Cow::Borrowed(body);
     for map in maps {
-        input.to_mut()
+        input
+            .to_mut()
             .push_str(&format!("\0{}\0{}", map.name, map.text()));
     }
     for file in spec_files {
-        input.to_mut()
+        input
+            .to_mut()
             .push_str(&format!("\0{}\0{}", file.name(), file.digest()));
     }
     Digest::of(input.as_bytes())

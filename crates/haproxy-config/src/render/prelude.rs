@@ -122,7 +122,10 @@ impl Prelude {
 impl fmt::Display for Prelude {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{HEADER}")?;
-        writeln!(f, "# To make changes, edit the fleet's spec and run: hafleet apply")?;
+        writeln!(
+            f,
+            "# To make changes, edit the fleet's spec and run: hafleet apply"
+        )?;
         writeln!(f, "global")?;
         writeln!(
             f,
@@ -145,7 +148,10 @@ impl fmt::Display for Prelude {
         }
         match self.group {
             Some(group) => writeln!(f, "    gid {group}")?,
-            None => writeln!(f, "    # Group: as set below, or inherited from the parent process.")?,
+            None => writeln!(
+                f,
+                "    # Group: as set below, or inherited from the parent process."
+            )?,
         }
         match self.uses_http_client {
             true => writeln!(
@@ -163,10 +169,7 @@ impl fmt::Display for Prelude {
                 "    lua-prepend-path \"${{{MAPS_DIR_VAR}}}/{}/?.lua\"",
                 super::SPEC_FILES_DIR
             )?,
-            false => writeln!(
-                f,
-                "    # Lua modules: hafleet adds no search path."
-            )?,
+            false => writeln!(f, "    # Lua modules: hafleet adds no search path.")?,
         }
         writeln!(f)
     }

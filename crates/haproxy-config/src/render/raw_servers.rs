@@ -36,7 +36,9 @@ impl RawServer {
     /// In the latter case the state is set through the Runtime API.
     fn disabled_line(&self) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
-        if self.admin_override != Some(AdminState::Maint) || self.configured_state == AdminState::Maint || is_template
+        if self.admin_override != Some(AdminState::Maint)
+            || self.configured_state == AdminState::Maint
+            || is_template
         {
             return None;
         }
@@ -108,7 +110,8 @@ pub(super) fn may_define_servers(text: &str) -> bool {
     let mut keywords = text
         .lines()
         .filter_map(|line| line.split_whitespace().next());
-    keywords.any(|word| ["server", SERVER_TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
+    keywords
+        .any(|word| ["server", SERVER_TEMPLATE].contains(&word) || word.contains(['"', '\'', '\\']))
 }
 
 fn has_servers(kind: &str) -> bool {

@@ -28,7 +28,14 @@ fn parsed_servers() -> Vec<RawServer> {
 fn finds_servers_only_in_backend_and_listen_sections() {
     let names: Vec<_> = parsed_servers()
         .iter()
-        .map(|server| format!("{}/{} {}", server.backend, server.name, server.configured_state.as_str()))
+        .map(|server| {
+            format!(
+                "{}/{} {}",
+                server.backend,
+                server.name,
+                server.configured_state.as_str()
+            )
+        })
         .collect();
     assert_eq!(
         names,

@@ -38,7 +38,10 @@ pub(super) fn write_redirect(
         end_with_condition(line.literal("if").literal(scheme.plaintext_condition()));
     }
     if let Some(www) = redirect.www {
-        for (scheme_condition, url_scheme) in [(scheme.tls_condition(), "https"), (scheme.plaintext_condition(), "http")] {
+        for (scheme_condition, url_scheme) in [
+            (scheme.tls_condition(), "https"),
+            (scheme.plaintext_condition(), "http"),
+        ] {
             let line = lines.line(path, "http-request redirect prefix");
             let line = line.word(match www {
                 Www::Add => format!("{url_scheme}://www.%[req.hdr(host)]"),
@@ -51,7 +54,9 @@ pub(super) fn write_redirect(
         return;
     }
     let line = lines.line(path, "http-request redirect");
-    let line = append_target(line, redirect).literal("code").word(redirect.code);
+    let line = append_target(line, redirect)
+        .literal("code")
+        .word(redirect.code);
     // Requests that already use the target scheme are not redirected, which would cause a loop.
     let is_unconditional = condition.matches_all()
         && redirect.except_paths.is_empty()

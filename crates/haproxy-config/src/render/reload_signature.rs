@@ -92,8 +92,12 @@ impl ReloadSignature {
     /// from different `defaults` sections, because their order then matters too.
     fn ordered_sections(&self) -> Option<Vec<&(String, Digest)>> {
         let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND_PREFIX);
-        let mut from_first_backend = self.sections.iter().skip_while(|section| !is_backend(section));
-        let has_same_defaults = !from_first_backend.any(|(header, _)| header.starts_with("defaults"));
+        let mut from_first_backend = self
+            .sections
+            .iter()
+            .skip_while(|section| !is_backend(section));
+        let has_same_defaults =
+            !from_first_backend.any(|(header, _)| header.starts_with("defaults"));
         let others = self.sections.iter().filter(|section| !is_backend(section));
         has_same_defaults.then(|| others.collect())
     }
@@ -113,7 +117,10 @@ impl ReloadSignature {
             let name = header.strip_prefix(BACKEND_PREFIX);
             name.is_some_and(|name| backends.contains(name))
         };
-        let others = self.sections.iter().filter(|(header, _)| !is_excluded(header));
+        let others = self
+            .sections
+            .iter()
+            .filter(|(header, _)| !is_excluded(header));
         Self {
             sections: others.cloned().collect(),
         }
@@ -161,10 +168,12 @@ mod tests {
 
     #[test]
     fn difference_names_sections() {
-        let before =
-            ReloadSignature::from_text("global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n");
-        let after =
-            ReloadSignature::from_text("global\n  maxconn 2\nfrontend web\n  bind :1\nbackend new\n");
+        let before = ReloadSignature::from_text(
+            "global\n  maxconn 1\nfrontend web\n  bind :1\nbackend old\n",
+        );
+        let after = ReloadSignature::from_text(
+            "global\n  maxconn 2\nfrontend web\n  bind :1\nbackend new\n",
+        );
         assert_eq!(
             after.difference_from(&before).unwrap(),
             "global changed; backend new added; backend old removed"
@@ -194,7 +203,8 @@ mod tests {
 
     #[test]
     fn lists_and_removes_backends() {
-        let signature = ReloadSignature::from_text("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
+        let signature =
+            ReloadSignature::from_text("defaults\nbackend a\n  b\nbackend ab\nlisten c\n");
         assert_eq!(signature.backends(), ["a", "ab"].into());
         let others = ReloadSignature::from_text("defaults\nbackend ab\nlisten c\n");
         assert_eq!(signature.without_backends(&["a", "c"].into()), others);

@@ -201,7 +201,11 @@ fn exposes_listeners_and_servers() {
     );
     let names: Vec<_> = config.servers().map(|s| &*s.name).collect();
     assert_eq!(names, ["a", "b", "c", "d"]);
-    assert_eq!(config.servers().nth(2).unwrap().address, None, "a host name");
+    assert_eq!(
+        config.servers().nth(2).unwrap().address,
+        None,
+        "a host name"
+    );
 }
 
 #[test]
@@ -224,7 +228,11 @@ fn backend_templates_come_last() {
     };
     let (without_templates, with_templates) = (body(text, "3.4.3"), body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
-    assert_eq!(templates.matches("\ndefaults hafleet-").count(), 2, "{templates}");
+    assert_eq!(
+        templates.matches("\ndefaults hafleet-").count(),
+        2,
+        "{templates}"
+    );
     let unsafe_defaults = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
     assert!(!body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
@@ -263,13 +271,7 @@ fn sni_is_sent_only_if_configured() {
         let platform = HaproxyPlatform::new(AddressFamilies::Both, Some(version.parse().unwrap()));
         let rendered = render_on(&load(&text).unwrap().spec, &node(), platform, &InProcess);
         let rendered = rendered.unwrap();
-        let added = rendered
-            .servers()
-            .next()
-            .unwrap()
-            .args()
-            .unwrap()
-            .join(" ");
+        let added = rendered.servers().next().unwrap().args().unwrap().join(" ");
         (
             rendered.body().contains("no-sni-auto"),
             added.contains("no-sni-auto"),
@@ -305,7 +307,10 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
         &format!("scheme: https, except_paths: [{}]", paths.join(", ")),
     );
     let errors = render_errors(&load(&both).unwrap().spec);
-    assert!(errors[0].message.contains("more than 64 words"), "{errors:?}");
+    assert!(
+        errors[0].message.contains("more than 64 words"),
+        "{errors:?}"
+    );
     assert_eq!(errors[0].path, "frontends[0].redirects[0]");
 }
 
@@ -343,7 +348,8 @@ fn dynamic_server_changes_need_no_reload() {
     let text = |servers: &str, settings: &str| {
         format!("version: 1\nbackends:\n- {{name: app, {settings}, servers: [{servers}]}}\n")
     };
-    let server = |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
+    let server =
+        |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
     let base = rendered(&text(&server(1), "balance: roundrobin"));
     let runtime_changes = [
         server(2),
@@ -385,13 +391,28 @@ fn dynamic_server_changes_need_no_reload() {
         "balance: roundrobin, raw: ['default-server agent-check agent-port 1']",
     ];
     for settings in static_backends {
-        let signature = |servers: &str| rendered(&text(servers, settings)).reload_signature().clone();
-        assert_ne!(signature(&server(1)), signature(""), "{settings}: removing a server needs a reload");
+        let signature = |servers: &str| {
+            rendered(&text(servers, settings))
+                .reload_signature()
+                .clone()
+        };
+        assert_ne!(
+            signature(&server(1)),
+            signature(""),
+            "{settings}: removing a server needs a reload"
+        );
     }
     let http = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
-        let signature = |settings: &str| rendered(&text(&server(1), settings)).reload_signature().clone();
-        let (off, on) = (signature(settings), signature(&format!("{settings}, {http}")));
+        let signature = |settings: &str| {
+            rendered(&text(&server(1), settings))
+                .reload_signature()
+                .clone()
+        };
+        let (off, on) = (
+            signature(settings),
+            signature(&format!("{settings}, {http}")),
+        );
         assert_eq!(off == on, can_toggle, "{settings}: toggling health checks");
     }
     let signature_with_weight = |weight| {
@@ -556,7 +577,10 @@ global
     let body = "frontend web\n  bind :80\n";
     let config = RenderedConfig::from_text(body, "haproxy_cfg");
     assert_eq!(config.digest(), Digest::of(body.as_bytes()));
-    assert_eq!(*config.reload_signature(), ReloadSignature::from_text("frontend web\nbind :80\n"));
+    assert_eq!(
+        *config.reload_signature(),
+        ReloadSignature::from_text("frontend web\nbind :80\n")
+    );
 
     let [socket, maps, state] = ["/run/1.sock", "/maps", "/state"].map(std::path::Path::new);
     let prelude = Prelude::new(socket, maps, state).unwrap();

@@ -9,10 +9,8 @@ use hafleet_model::overrides::AdminState;
 use hafleet_model::spec::Diagnostic;
 
 use super::access::SharedRateLimit;
+use super::aux_files::{AuxFile, AuxFiles, CertificateList};
 use super::backend::RenderedBackend;
-use super::aux_files::{AuxFiles, CertificateList, AuxFile};
-use super::text_servers::TextBackends;
-use super::spec_files::{RenderedSpecFile, FileRegistry};
 use super::lines::{BuiltConfig, Origin};
 use super::listener::Listener;
 use super::prelude::Prelude;
@@ -20,9 +18,11 @@ use super::raw_servers::RawServer;
 use super::reload_signature::ReloadSignature;
 use super::routes::RenderedMap;
 use super::server::RenderedServer;
-use super::{acme, admin, text_servers, digest, listener, global_defaults, raw_servers};
-use crate::certificates::{InstalledCertificates, InstalledCertificate};
-use crate::text::{plain_words, normalize_whitespace};
+use super::spec_files::{FileRegistry, RenderedSpecFile};
+use super::text_servers::TextBackends;
+use super::{acme, admin, digest, global_defaults, listener, raw_servers, text_servers};
+use crate::certificates::{InstalledCertificate, InstalledCertificates};
+use crate::text::{normalize_whitespace, plain_words};
 use crate::version::IDLE_CLOSE;
 
 /// The `global` keywords of master-worker mode (Configuration Manual, section 3.1).
@@ -76,7 +76,8 @@ impl RenderedConfig {
     /// Returns the digest of each health check, by backend name.
     pub fn health_check_digests(&self) -> BTreeMap<String, Digest> {
         let backends = self.backends.iter();
-        let checks = backends.filter_map(|backend| Some((backend.name.clone(), backend.check_digest?)));
+        let checks =
+            backends.filter_map(|backend| Some((backend.name.clone(), backend.check_digest?)));
         checks.collect()
     }
 
@@ -137,7 +138,9 @@ impl RenderedConfig {
     pub fn origin_of_listener(&self, listener: &Listener) -> Option<String> {
         let line = self.body.lines().position(|line| {
             let listeners = listener::in_line(line);
-            listeners.iter().any(|other| other.has_same_address(listener))
+            listeners
+                .iter()
+                .any(|other| other.has_same_address(listener))
         });
         self.origin(line? + 1)
     }
@@ -161,7 +164,11 @@ impl RenderedConfig {
         const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
         let has_peers = lines.any(|mut words| words.next() == Some("peers"));
-        if has_peers { SYNC_TIMEOUT } else { Duration::ZERO }
+        if has_peers {
+            SYNC_TIMEOUT
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Returns the `maxconn` of each frontend for which the spec sets one.
@@ -192,11 +199,15 @@ impl RenderedConfig {
         let has_name = |candidate: &Arc<RenderedServer>| *candidate.name == *server;
         let mut backends = self.backends.iter().enumerate();
         let entry = backends.find(|(_, candidate)| candidate.name == backend);
-        let position = entry.and_then(|(index, candidate)| Some((index, candidate.servers.iter().position(has_name)?)));
+        let position = entry.and_then(|(index, candidate)| {
+            Some((index, candidate.servers.iter().position(has_name)?))
+        });
         let Some((backend_index, server_index)) = position else {
             return self.set_raw_server_admin(backend, server, admin);
         };
-        let target = Arc::make_mut(&mut Arc::make_mut(&mut self.backends)[backend_index].servers[server_index]);
+        let target = Arc::make_mut(
+            &mut Arc::make_mut(&mut self.backends)[backend_index].servers[server_index],
+        );
         let previous = std::mem::replace(&mut target.admin, admin);
         let was_disabled = previous == AdminState::Maint;
         if was_disabled != (admin == AdminState::Maint) {
@@ -213,7 +224,8 @@ impl RenderedConfig {
 
     fn set_raw_server_admin(&mut self, backend: &str, server: &str, admin: AdminState) -> bool {
         let mut servers = self.raw_servers.iter();
-        let index = servers.position(|candidate| candidate.backend == backend && candidate.name == server);
+        let index =
+            servers.position(|candidate| candidate.backend == backend && candidate.name == server);
         let Some(index) = index else {
             return false;
         };
@@ -255,7 +267,11 @@ impl RenderedConfig {
 
     /// Comments out the master-worker keywords, for an agent that manages the HAProxy process itself.
     pub fn disable_master_worker(&mut self) {
-        let is_match = |words: &[&str]| words.first().is_some_and(|word| MASTER_WORKER_KEYWORDS.contains(word));
+        let is_match = |words: &[&str]| {
+            words
+                .first()
+                .is_some_and(|word| MASTER_WORKER_KEYWORDS.contains(word))
+        };
         self.comment_out(&MASTER_WORKER_KEYWORDS, is_match, MASTER_WORKER_COMMENT);
     }
 
@@ -273,7 +289,10 @@ impl RenderedConfig {
     /// digest is what prevents a reload if the previous release computed the [`ReloadSignature`] differently, as 0.2.0
     /// did for templates and `haproxy_cfg`.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
-        let may_occur = |text: &&str| text.split(' ').all(|word| self.body_without_servers.contains(word));
+        let may_occur = |text: &&str| {
+            text.split(' ')
+                .all(|word| self.body_without_servers.contains(word))
+        };
         if !keywords.iter().any(may_occur) {
             return;
         }
@@ -314,7 +333,9 @@ impl RenderedConfig {
 
     /// Returns a copy that uses the current version of each certificate in `installed`. The paths do not change.
     pub fn with_certificates(&self, installed: &InstalledCertificates) -> Self {
-        let newest = |previous: &InstalledCertificate| installed.get(previous.name()).unwrap_or(previous).clone();
+        let newest = |previous: &InstalledCertificate| {
+            installed.get(previous.name()).unwrap_or(previous).clone()
+        };
         Self {
             certificates: self.certificates.iter().map(newest).collect(),
             ..self.clone()
@@ -378,7 +399,11 @@ impl RenderedConfig {
         }
     }
 
-    pub(super) fn from_built(built: BuiltConfig, backends: Vec<RenderedBackend>, aux_files: AuxFiles) -> Self {
+    pub(super) fn from_built(
+        built: BuiltConfig,
+        backends: Vec<RenderedBackend>,
+        aux_files: AuxFiles,
+    ) -> Self {
         let AuxFiles {
             maps,
             files,
@@ -387,10 +412,12 @@ impl RenderedConfig {
         } = aux_files;
         Self {
             text_backends: TextBackends::new(),
-            raw_servers: Arc::new(match raw_servers::may_define_servers(&built.text_without_servers) {
-                true => raw_servers::in_text(&built.text, &built.origins),
-                false => Vec::new(),
-            }),
+            raw_servers: Arc::new(
+                match raw_servers::may_define_servers(&built.text_without_servers) {
+                    true => raw_servers::in_text(&built.text, &built.origins),
+                    false => Vec::new(),
+                },
+            ),
             origins: Arc::new(built.origins),
             listeners: listener::in_text(&built.text_without_servers),
             body_without_servers: Arc::new(built.text_without_servers),

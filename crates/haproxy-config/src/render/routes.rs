@@ -54,12 +54,19 @@ impl RenderedMap {
 
 /// Returns the index of the first route that sends a request for `host` and `path` to `backend`. Only routes that match
 /// on nothing but host and path are considered.
-pub fn find_matching_route(routes: &[Route], host: &str, path: &str, backend: &str) -> Option<usize> {
+pub fn find_matching_route(
+    routes: &[Route],
+    host: &str,
+    path: &str,
+    backend: &str,
+) -> Option<usize> {
     let HostPattern::Exact(host) = normalize_host(host) else {
         return None;
     };
     routes.iter().position(|route| {
-        route.backend == backend && route.matches_only_host_and_path() && matches(route, &host, path)
+        route.backend == backend
+            && route.matches_only_host_and_path()
+            && matches(route, &host, path)
     })
 }
 

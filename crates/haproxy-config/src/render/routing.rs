@@ -9,12 +9,12 @@ use std::collections::BTreeSet;
 use hafleet_model::spec::{Frontend, Mode, Route, ShareBy};
 
 use super::aux_files::AuxFiles;
-use super::condition::{Condition, HostPattern, normalize_host, append_host_capture};
+use super::condition::{Condition, HostPattern, append_host_capture, normalize_host};
 use super::frontend::FrontendContext;
 use super::lines::{Line, Lines};
 use super::lists::{FrontendMaps, ListMembership};
 use super::routes::{self, RenderedMap};
-use super::{validate_name, strip};
+use super::{strip, validate_name};
 
 /// Writes the routes of `frontend`, whose spec path is `path`.
 pub(super) fn write_routes(
@@ -49,7 +49,8 @@ pub(super) fn write_routes(
             routes,
         };
         first += routes.len();
-        let is_plain = routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
+        let is_plain =
+            routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
         let maps = match is_plain {
             true => routes::build_maps(&frontend.name, map_runs, routes),
             false => None,
@@ -80,7 +81,12 @@ impl<'a> RouteRun<'a> {
     }
 
     /// Writes the routes as lookups in `maps`.
-    fn write_as_lookups(self, lines: &mut Lines, maps: &[RenderedMap; 3], backends: &BTreeSet<&str>) {
+    fn write_as_lookups(
+        self,
+        lines: &mut Lines,
+        maps: &[RenderedMap; 3],
+        backends: &BTreeSet<&str>,
+    ) {
         // HAProxy does not validate backend names in maps. These never-matching rules make it check the backends that
         // are not structured.
         let raw_targets = self
@@ -98,7 +104,13 @@ impl<'a> RouteRun<'a> {
     }
 
     /// Writes one rule per route.
-    fn write_as_rules(self, lines: &mut Lines, mode: Mode, sni_fetches: &SniFetches, lists: &mut FrontendMaps<'_>) {
+    fn write_as_rules(
+        self,
+        lines: &mut Lines,
+        mode: Mode,
+        sni_fetches: &SniFetches,
+        lists: &mut FrontendMaps<'_>,
+    ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let is_plain = self.routes.iter().all(Route::matches_only_host_and_path);
         if let (Mode::Http, true, Some(first)) = (mode, has_host || is_plain, self.routes.first()) {
@@ -140,7 +152,8 @@ impl<'a> RouteRun<'a> {
 /// Appends the host, path, method, header and query conditions of `route`. Header and parameter names appear inside
 /// expressions, so they are validated rather than quoted.
 fn append_request_conditions<'l>(line: Line<'l>, path: &str, route: &Route) -> Line<'l> {
-    let line = Condition::unchecked(route.host.as_deref(), route.path_prefix.as_deref()).append(line);
+    let line =
+        Condition::unchecked(route.host.as_deref(), route.path_prefix.as_deref()).append(line);
     let line = match route.methods.as_slice() {
         [] => line,
         methods => {

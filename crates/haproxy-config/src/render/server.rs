@@ -10,9 +10,9 @@ use hafleet_model::spec::{
     HealthCheck, HealthCheckType, Mode, Proto, Server, ServerLimit, ServerTls, TimeSpan,
 };
 
-use super::spec_files::FilePurpose;
 use super::lines::{Line, Lines, ServerLine};
 use super::server_keys::ServerHashKey;
+use super::spec_files::FilePurpose;
 use super::{AutomaticSni, validate_name};
 use crate::render::AdminState;
 use crate::text::{is_host_name, is_name, split};
@@ -171,7 +171,10 @@ pub(super) fn render_server(
         .flag("backup", server.backup);
     let maxconn = server.maxconn.map(ServerLimit::per_node);
     let maxconn_start = line.text().len();
-    let line = line.outside_signature(true).option("maxconn", maxconn).outside_signature(false);
+    let line = line
+        .outside_signature(true)
+        .option("maxconn", maxconn)
+        .outside_signature(false);
     let maxconn_end = line.text().len();
     let line = line
         .flag("send-proxy", server.send_proxy)
@@ -204,10 +207,16 @@ pub(super) fn render_server(
         Some(_) => 0..0,
         None => name_end..address_end,
     };
-    let parts = [address_range, weight_end..maxconn_start, maxconn_end..text.len()];
+    let parts = [
+        address_range,
+        weight_end..maxconn_start,
+        maxconn_end..text.len(),
+    ];
     let options = parts.map(|part| text.get(part).unwrap_or_default());
     let options = options.concat();
-    let check_options = text.get(check_start..).filter(|_| settings.can_toggle_checks);
+    let check_options = text
+        .get(check_start..)
+        .filter(|_| settings.can_toggle_checks);
     let check_options = check_options.unwrap_or_default();
     let fixed_options = options.strip_suffix(check_options).unwrap_or(&options);
     let is_dynamic = settings.is_dynamic && socket.is_none();
@@ -219,9 +228,15 @@ pub(super) fn render_server(
         weight: server.weight,
         can_set_weight: settings.can_set_weight,
         admin: AdminState::Ready,
-        fixed_options: intern(fixed_options.trim_start(), neighbour.map(|server| &server.fixed_options)),
+        fixed_options: intern(
+            fixed_options.trim_start(),
+            neighbour.map(|server| &server.fixed_options),
+        ),
         is_checked: check.is_some(),
-        check_options: intern(check_options.trim_start(), neighbour.map(|server| &server.check_options)),
+        check_options: intern(
+            check_options.trim_start(),
+            neighbour.map(|server| &server.check_options),
+        ),
         check_port: check.and_then(|check| check.port),
         maxconn,
         slow_start: slow_start.map(TimeSpan::duration),

@@ -60,7 +60,12 @@ impl PartialEq for RenderedSpecFile {
 impl Eq for RenderedSpecFile {}
 
 impl RenderedSpecFile {
-    fn new(name: &str, source: &Arc<str>, purpose: FilePurpose, certificates: &InstalledCertificates) -> Self {
+    fn new(
+        name: &str,
+        source: &Arc<str>,
+        purpose: FilePurpose,
+        certificates: &InstalledCertificates,
+    ) -> Self {
         let text = match purpose {
             FilePurpose::Certificates => resolve_certificate_names(source, certificates).into(),
             _ => Arc::clone(source),
@@ -119,7 +124,10 @@ fn resolve_certificate_names(list: &str, certificates: &InstalledCertificates) -
     let lines = list.split_inclusive('\n').map(|line| {
         let end = line.find(|c: char| c.is_whitespace() || c == '[');
         let (name, rest) = line.split_at(end.unwrap_or(line.len()));
-        match certificates.iter().find(|certificate| certificate.name().as_str() == name) {
+        match certificates
+            .iter()
+            .find(|certificate| certificate.name().as_str() == name)
+        {
             Some(certificate) => format!("{}{rest}", certificate.path()),
             None => line.to_owned(),
         }
@@ -147,7 +155,11 @@ impl FileRegistry {
         if !self.purposes.is_empty() {
             let servers = spec.backends.iter().flat_map(|backend| &backend.servers);
             let referenced = servers.filter_map(|server| server.tls.as_ref()?.ca.as_ref());
-            ca_files.extend(referenced.filter(|name| self.register(name, FilePurpose::StaticData)).cloned());
+            ca_files.extend(
+                referenced
+                    .filter(|name| self.register(name, FilePurpose::StaticData))
+                    .cloned(),
+            );
         }
         Arc::new(ca_files)
     }
@@ -163,7 +175,9 @@ impl FileRegistry {
                 FilePurpose::Patterns(first.merge(second))
             }
             (Some(registered), purpose) if registered == purpose => registered,
-            (Some(registered), purpose) if registered.is_data() && purpose.is_data() => FilePurpose::StaticData,
+            (Some(registered), purpose) if registered.is_data() && purpose.is_data() => {
+                FilePurpose::StaticData
+            }
             _ => FilePurpose::Code,
         });
         true
@@ -179,7 +193,9 @@ impl FileRegistry {
             let before = text.get(..file.range.start).unwrap_or_default();
             let line = before.rsplit('\n').next().unwrap_or_default();
             let purpose = match file.kind {
-                FileKind::Map | FileKind::List => FilePurpose::Patterns(PatternUsage::from_line_prefix(line)),
+                FileKind::Map | FileKind::List => {
+                    FilePurpose::Patterns(PatternUsage::from_line_prefix(line))
+                }
                 FileKind::CertificateList => FilePurpose::Certificates,
                 FileKind::Page | FileKind::Authority => FilePurpose::StaticData,
                 _ => FilePurpose::Code,
@@ -216,7 +232,8 @@ impl FileRegistry {
                 continue;
             };
             let Some(text) = spec.files.get(name).and_then(SpecFile::text) else {
-                let message = "file content is missing: apply the spec from the location of its files";
+                let message =
+                    "file content is missing: apply the spec from the location of its files";
                 diagnostics.push(Diagnostic::new(format!("files.{name}"), message));
                 continue;
             };
@@ -363,7 +380,11 @@ mod tests {
             registry.resolve(&format!(
                 "errorfile 503 a.map\n{line}\nacl a src -f a.map\n"
             ));
-            assert_eq!(registry.purposes["a.map"], Some(FilePurpose::Code), "{line}");
+            assert_eq!(
+                registry.purposes["a.map"],
+                Some(FilePurpose::Code),
+                "{line}"
+            );
         }
     }
 }

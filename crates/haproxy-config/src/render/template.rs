@@ -35,7 +35,12 @@ pub(super) fn expand(
     engine: &dyn TemplateEngine,
 ) -> Result<String, Diagnostics> {
     let fleet_paths = certificates.iter();
-    let fleet_paths = fleet_paths.map(|certificate| (certificate.name().to_string(), certificate.path().to_owned()));
+    let fleet_paths = fleet_paths.map(|certificate| {
+        (
+            certificate.name().to_string(),
+            certificate.path().to_owned(),
+        )
+    });
     let template = Template {
         source: source.to_owned(),
         variables: json!({

@@ -176,7 +176,11 @@ fn parse_section<'t>(
             }
             ["server", name, _, ..] => {
                 let server = Server::parse(&settings.defaults, &words[1..]);
-                match server.as_ref().and_then(to_text_server).filter(|_| is_plain) {
+                match server
+                    .as_ref()
+                    .and_then(to_text_server)
+                    .filter(|_| is_plain)
+                {
                     Some(server) => servers.push((*index, *name, server)),
                     None => settings.is_understood = false,
                 }
@@ -198,7 +202,9 @@ fn to_text_server(server: &Server<'_>) -> Option<TextServer> {
     let mut options: Vec<&str> = Vec::new();
     for (word, value) in &server.dynamic_options {
         match (*word, *value) {
-            ("weight", Some(value)) => parsed.weight = value.parse().ok().filter(|weight| *weight <= 256)?,
+            ("weight", Some(value)) => {
+                parsed.weight = value.parse().ok().filter(|weight| *weight <= 256)?
+            }
             ("disabled", _) => parsed.is_disabled = true,
             ("enabled", _) => parsed.is_disabled = false,
             (_, Some("")) => return None,
@@ -220,7 +226,13 @@ mod tests {
         let row = |name: &str, status: &str| format!("a,{name},{status},\n");
         let unresolved = "MAINT (resolution)";
         let servers = [row("app1", "UP"), row("app-x", unresolved)].concat();
-        let all = [header, &row("app2", unresolved), &servers, &row("app3", unresolved)].concat();
+        let all = [
+            header,
+            &row("app2", unresolved),
+            &servers,
+            &row("app3", unresolved),
+        ]
+        .concat();
         assert_eq!(
             without_empty_slots(all, || text.to_owned()),
             format!("{header}{servers}")
@@ -243,7 +255,8 @@ mod tests {
         let flags = backends.values().map(|b| (b.is_dynamic, b.is_weighted));
         let expected = [(true, true), (false, true), (false, false), (true, true)];
         assert_eq!(flags.collect::<Vec<_>>(), expected);
-        let args = |backend: &str, name: &str| backends[backend].servers[name].add_server_args().join(" ");
+        let args =
+            |backend: &str, name: &str| backends[backend].servers[name].add_server_args().join(" ");
         assert_eq!(args("a", "one"), "192.0.2.1:80 weight 5 inter 3s check");
         assert_eq!(
             args("a", "two"),
@@ -256,7 +269,11 @@ mod tests {
         );
         assert_eq!(args("d", "one"), "192.0.2.1:80 weight 1 port 81 check ssl");
         let server_lines = lines.iter().map(|index| text.lines().nth(*index).unwrap());
-        assert!(server_lines.clone().all(|line| line.starts_with("  server ")));
+        assert!(
+            server_lines
+                .clone()
+                .all(|line| line.starts_with("  server "))
+        );
         assert_eq!(server_lines.count(), 5);
         assert!(
             find(&format!("{text}.if defined(X)\n.endif\n"))

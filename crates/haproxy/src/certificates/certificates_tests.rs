@@ -134,7 +134,10 @@ fn previous_certificate_dir_is_removed_when_unused() {
     let certificates = Certificates::open_replacing(previous_dir.clone(), &dir).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();
     certificates.sweep(&running);
-    assert!(previous_dir.join("a").exists(), "the running configuration still uses the file");
+    assert!(
+        previous_dir.join("a").exists(),
+        "the running configuration still uses the file"
+    );
     certificates.sweep(&render_spec(&certificates, &spec("a")));
     assert!(!previous_dir.exists() && dir.join("a").exists());
 }

@@ -68,7 +68,11 @@ impl FileState {
     /// Writes the file of `certificate` unless it already has the right content.
     fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let stamp = || fs::metadata(path).ok().map(|metadata| FileFingerprint::from_metadata(&metadata));
+        let stamp = || {
+            fs::metadata(path)
+                .ok()
+                .map(|metadata| FileFingerprint::from_metadata(&metadata))
+        };
         let cached = self.files.get(certificate.path());
         if stamp().is_some_and(|stamp| cached == Some(&(certificate.digest(), stamp))) {
             return Ok(());
@@ -136,7 +140,8 @@ impl Certificates {
         let is_new = |certificate: &&InstalledCertificate| !before.contains(certificate);
         if held == *before {
             // Use the idle case to restore files that were modified or removed externally.
-            held.iter().try_for_each(|held| file_state.ensure_written(held))?;
+            held.iter()
+                .try_for_each(|held| file_state.ensure_written(held))?;
             return Ok(false);
         }
         held.iter()
@@ -171,7 +176,11 @@ impl Certificates {
     ///
     /// Each ordered certificate that is neither in the fleet nor in `node_dir` gets a placeholder at its final path.
     /// HAProxy can thus load the configuration, and later receives the real certificate without a reload.
-    pub(crate) fn for_orders(&self, orders: &[CertificateOrder], node_dir: &str) -> Arc<InstalledCertificates> {
+    pub(crate) fn for_orders(
+        &self,
+        orders: &[CertificateOrder],
+        node_dir: &str,
+    ) -> Arc<InstalledCertificates> {
         let held = self.held();
         let Some((pem, sha1)) = self.shared.placeholder.get() else {
             return held;
@@ -191,13 +200,18 @@ impl Certificates {
         if missing.is_empty() {
             return held;
         }
-        let names: Vec<_> = missing.iter().map(|certificate| certificate.name.clone()).collect();
+        let names: Vec<_> = missing
+            .iter()
+            .map(|certificate| certificate.name.clone())
+            .collect();
         let held = held.extended_with(missing);
         let mut file_state = self.shared.file_state.lock();
         file_state.may_have_stale_files = true;
         for certificate in names.iter().filter_map(|name| held.get(name)) {
             let path = certificate.path().to_owned();
-            file_state.placeholders_needed_at.insert(path, Instant::now());
+            file_state
+                .placeholders_needed_at
+                .insert(path, Instant::now());
             if let Err(error) = file_state.ensure_written(certificate) {
                 tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "failed to write the placeholder for an ordered certificate");
             }
@@ -206,7 +220,10 @@ impl Certificates {
     }
 
     /// Writes `pem` to a temporary file, so that HAProxy can check it before it is stored.
-    pub(crate) fn write_candidate(&self, pem: &Confidential) -> io::Result<tempfile::NamedTempFile> {
+    pub(crate) fn write_candidate(
+        &self,
+        pem: &Confidential,
+    ) -> io::Result<tempfile::NamedTempFile> {
         let mut file = tempfile::Builder::new()
             .prefix(CANDIDATE_PREFIX)
             .suffix(".pem")
@@ -240,19 +257,25 @@ impl Certificates {
             return;
         }
         let held = self.held();
-        file_state.placeholders_needed_at.retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);
+        file_state
+            .placeholders_needed_at
+            .retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);
         let mut used = applied.certificates().iter();
-        file_state.may_have_stale_files =
-            !file_state.placeholders_needed_at.is_empty() || used.any(|used| !held.has_file(used.path()));
+        file_state.may_have_stale_files = !file_state.placeholders_needed_at.is_empty()
+            || used.any(|used| !held.has_file(used.path()));
         let used = applied.certificates().iter();
-        let kept: BTreeSet<_> = held.iter().chain(used).map(InstalledCertificate::path).collect();
+        let kept: BTreeSet<_> = held
+            .iter()
+            .chain(used)
+            .map(InstalledCertificate::path)
+            .collect();
         let Ok(entries) = fs::read_dir(&self.shared.dir) else {
             return;
         };
         for path in entries.flatten().map(|entry| entry.path()) {
-            let is_kept = path
-                .to_str()
-                .is_some_and(|path| kept.contains(path) || file_state.placeholders_needed_at.contains_key(path));
+            let is_kept = path.to_str().is_some_and(|path| {
+                kept.contains(path) || file_state.placeholders_needed_at.contains_key(path)
+            });
             if is_kept || is_candidate(&path) {
                 continue;
             }

@@ -189,7 +189,10 @@ impl Grant {
     /// Hides the file, directory or multi-certificate bundle `name`. Returns whether it exists.
     fn hide(&mut self, name: &str) -> bool {
         let names = ["", ".key", ".rsa", ".ecdsa"].map(|suffix| format!("{name}{suffix}"));
-        let paths: Vec<_> = names.iter().flat_map(|name| self.existing_paths(name)).collect();
+        let paths: Vec<_> = names
+            .iter()
+            .flat_map(|name| self.existing_paths(name))
+            .collect();
         let exists = !paths.is_empty();
         self.secrets.extend(paths);
         exists

@@ -60,7 +60,12 @@ impl HostnameResolver {
 
     /// Replaces the hostnames that HAProxy rejected in `stderr` with their addresses. `text` is the content of the
     /// configuration `file`. Returns whether `text` changed.
-    pub(super) async fn substitute_addresses(&mut self, text: &mut String, stderr: &str, file: &str) -> bool {
+    pub(super) async fn substitute_addresses(
+        &mut self,
+        text: &mut String,
+        stderr: &str,
+        file: &str,
+    ) -> bool {
         let mut lines: Vec<_> = text.lines().map(str::to_owned).collect();
         let mut is_changed = false;
         for unresolved in unresolved_names(stderr, file) {
@@ -100,22 +105,22 @@ impl HostnameResolver {
 
     /// Removes the messages caused only by the missing network, and adds a warning for each hostname that was not
     /// queried.
-    pub(super) fn adjust_messages(&self, messages: Vec<(Severity, Diagnostic)>) -> Vec<(Severity, Diagnostic)> {
+    pub(super) fn adjust_messages(
+        &self,
+        messages: Vec<(Severity, Diagnostic)>,
+    ) -> Vec<(Severity, Diagnostic)> {
         let messages = messages.into_iter().filter(|(_, diagnostic)| {
             let name = quoted_after(&diagnostic.message, UNRESOLVED_SERVER).next();
-            let is_resolved = name.is_some_and(|name| matches!(self.cache.get(name), Some(Some(_))));
+            let is_resolved =
+                name.is_some_and(|name| matches!(self.cache.get(name), Some(Some(_))));
             !is_resolved && !diagnostic.message.contains(NAMESERVER_UNREACHABLE)
         });
-        let skipped = self
-            .cache
-            .keys()
-            .filter(|_| !self.queries_dns)
-            .map(|name| {
-                let message = format!(
-                    "hostname {name} was not resolved: that requires permission to apply a spec"
-                );
-                (Severity::Warning, Diagnostic::new("", message))
-            });
+        let skipped = self.cache.keys().filter(|_| !self.queries_dns).map(|name| {
+            let message = format!(
+                "hostname {name} was not resolved: that requires permission to apply a spec"
+            );
+            (Severity::Warning, Diagnostic::new("", message))
+        });
         messages.chain(skipped).collect()
     }
 }

@@ -11,7 +11,9 @@ use tokio::process::{Child, Command};
 use super::{Checker, Grant, ToolError};
 use crate::process::haproxy_environment;
 use crate::render::quote_word;
-use crate::sandbox::{CHECK_LIMITS, CheckRequest, ExitReason, ResourceLimits, SandboxRequest, ReadAccess};
+use crate::sandbox::{
+    CHECK_LIMITS, CheckRequest, ExitReason, ReadAccess, ResourceLimits, SandboxRequest,
+};
 use crate::text::plain_words;
 
 /// Further output is discarded.
@@ -73,16 +75,20 @@ impl CheckOutput {
         if self.status.success() {
             return None;
         }
-        Some(match ExitReason::classify(self.status, &self.stderr, self.limits) {
-            ExitReason::LimitExceeded(limit) => format!("HAProxy did not finish the check: {limit}"),
-            ExitReason::Normal | ExitReason::SetupFailed(_) => {
-                format!(
-                    "HAProxy rejected the configuration ({}): {}",
-                    self.status,
-                    self.stderr.trim()
-                )
-            }
-        })
+        Some(
+            match ExitReason::classify(self.status, &self.stderr, self.limits) {
+                ExitReason::LimitExceeded(limit) => {
+                    format!("HAProxy did not finish the check: {limit}")
+                }
+                ExitReason::Normal | ExitReason::SetupFailed(_) => {
+                    format!(
+                        "HAProxy rejected the configuration ({}): {}",
+                        self.status,
+                        self.stderr.trim()
+                    )
+                }
+            },
+        )
     }
 }
 
@@ -95,7 +101,9 @@ impl CheckInvocation<'_> {
             ..self.check_request()
         };
         let limits = request.limits;
-        let mut child = self.spawn(&SandboxRequest::Check(request), Stdio::null()).await?;
+        let mut child = self
+            .spawn(&SandboxRequest::Check(request), Stdio::null())
+            .await?;
         let run_error = |source| self.run_error(source);
         let stderr = match child.stderr.take() {
             Some(pipe) => read_truncated(pipe).await.map_err(run_error)?,
@@ -133,7 +141,11 @@ impl CheckInvocation<'_> {
     }
 
     /// Starts a child that performs `request` and writes to `stdout`. Dropping the returned handle kills the child.
-    pub(crate) async fn spawn(&self, request: &SandboxRequest, stdout: Stdio) -> Result<Child, ToolError> {
+    pub(crate) async fn spawn(
+        &self,
+        request: &SandboxRequest,
+        stdout: Stdio,
+    ) -> Result<Child, ToolError> {
         let run_error = |source| self.run_error(source);
         let (mut command, payload) = match request {
             SandboxRequest::Check(check) if self.checker.sandbox.is_disabled() => {
@@ -147,7 +159,12 @@ impl CheckInvocation<'_> {
         };
         command
             .env_clear()
-            .current_dir(self.context.directory.as_deref().unwrap_or(self.checker.dir))
+            .current_dir(
+                self.context
+                    .directory
+                    .as_deref()
+                    .unwrap_or(self.checker.dir),
+            )
             .stdin(Stdio::piped())
             .stdout(stdout)
             .stderr(Stdio::piped());
@@ -184,7 +201,10 @@ impl CheckInvocation<'_> {
             }
             Some(_) => CHECK_LIMITS.memory,
         };
-        ResourceLimits { memory, ..CHECK_LIMITS }
+        ResourceLimits {
+            memory,
+            ..CHECK_LIMITS
+        }
     }
 
     /// An admin's configuration may name any file but the agent's own. Others get the system's files and their [`Grant`].
@@ -194,8 +214,10 @@ impl CheckInvocation<'_> {
             let paths = paths.iter();
             paths.filter_map(|path| path.canonicalize().ok()).collect()
         };
-        let (mut hidden, mut certificates) =
-            (canonicalize(checker.hidden), canonicalize(checker.certificates));
+        let (mut hidden, mut certificates) = (
+            canonicalize(checker.hidden),
+            canonicalize(checker.certificates),
+        );
         let Some(grant) = &self.grant else {
             certificates.push(checker.dir.to_owned());
             return ReadAccess::Below {
@@ -207,8 +229,16 @@ impl CheckInvocation<'_> {
         let mut allowed = vec![self.config.to_owned(), self.aux_dir.to_owned()];
         // The grant may include a CA file in the certificate directory, but never the agent's files. Granted
         // directories do not expose the hidden paths below them.
-        let is_agent_file = |file: &Path| hidden.iter().any(|hidden_path| file.starts_with(hidden_path));
-        let granted = grant.files.iter().filter(|file| !is_agent_file(file)).cloned();
+        let is_agent_file = |file: &Path| {
+            hidden
+                .iter()
+                .any(|hidden_path| file.starts_with(hidden_path))
+        };
+        let granted = grant
+            .files
+            .iter()
+            .filter(|file| !is_agent_file(file))
+            .cloned();
         let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
         allowed.extend(files);
         hidden.extend(
@@ -303,6 +333,9 @@ mod tests {
         let text = "global\n  default-path config # here\n  default-path parent\n  default-path origin /x\n";
         let expected = "global\n    default-path origin '/etc/ha proxy'\n    default-path origin /etc\n  default-path origin /x\n";
         assert_eq!(context.pin_default_path(text.to_owned()), expected);
-        assert_eq!(StartContext::default().pin_default_path(text.to_owned()), text);
+        assert_eq!(
+            StartContext::default().pin_default_path(text.to_owned()),
+            text
+        );
     }
 }

@@ -17,12 +17,17 @@ pub(crate) enum Severity {
 
 /// Parses the messages that HAProxy printed about `file`, which contains `rendered` after its prelude. A message that
 /// cannot be mapped to the spec gets an empty path.
-pub(crate) fn parse_diagnostics(stderr: &str, file: &Path, rendered: &RenderedConfig) -> Vec<(Severity, Diagnostic)> {
+pub(crate) fn parse_diagnostics(
+    stderr: &str,
+    file: &Path,
+    rendered: &RenderedConfig,
+) -> Vec<(Severity, Diagnostic)> {
     let file = file.display().to_string();
     let messages_found = split_messages(stderr);
     let is_summary = |message: &str| {
         let message = message.trim_start_matches("config : ");
-        let is_exit_notice = message.starts_with("Process ") && message.contains(" exited with code ");
+        let is_exit_notice =
+            message.starts_with("Process ") && message.contains(" exited with code ");
         is_exit_notice
             || [
                 "Error(s) found in configuration file",
@@ -33,8 +38,9 @@ pub(crate) fn parse_diagnostics(stderr: &str, file: &Path, rendered: &RenderedCo
             .iter()
             .any(|prefix| message.starts_with(prefix))
     };
-    let (summaries, details): (Vec<_>, Vec<_>) =
-        messages_found.into_iter().partition(|(_, message)| is_summary(message));
+    let (summaries, details): (Vec<_>, Vec<_>) = messages_found
+        .into_iter()
+        .partition(|(_, message)| is_summary(message));
     let kept = if details
         .iter()
         .any(|(severity, _)| *severity == Severity::Alert)
@@ -142,7 +148,8 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
     const NO_BREAK: [char; 3] = ['\u{a0}', '\u{202f}', '\u{2007}'];
     if line.trim_start().starts_with("```") {
         return Some(
-            "``` is a code fence from the page that the text was copied from: remove this line".to_owned(),
+            "``` is a code fence from the page that the text was copied from: remove this line"
+                .to_owned(),
         );
     }
     let index = without_comment(line)

@@ -4,10 +4,10 @@
 //! [`crate::sandbox`]. The sandbox has no network, so the agent resolves `hostnames` instead. For users who may not
 //! apply a spec, `grant` limits what HAProxy can read, and `redact` removes file contents from its messages.
 
-mod invocation;
 mod grant;
-mod message;
 mod hostnames;
+mod invocation;
+mod message;
 mod redact;
 
 use std::io;
@@ -18,14 +18,14 @@ use hafleet_model::spec::{Diagnostic, Diagnostics, SpecPermission};
 
 use crate::aux_files;
 use crate::binary::Binary;
-use crate::render::{SPEC_FILES_DIR, Prelude, RenderedConfig};
+use crate::render::{Prelude, RenderedConfig, SPEC_FILES_DIR};
 use crate::sandbox::Sandbox;
 use crate::state_file::EMPTY;
 
 use hostnames::HostnameResolver;
 
-pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use grant::Grant;
+pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
 
@@ -41,15 +41,9 @@ pub enum ToolError {
         "failed to write the configuration to check in {} (if the disk is full or read-only, free space or repair it)",
         dir.display()
     )]
-    Write {
-        dir: PathBuf,
-        source: io::Error,
-    },
+    Write { dir: PathBuf, source: io::Error },
     #[error("{} -c could not be run", binary.display())]
-    Run {
-        binary: PathBuf,
-        source: io::Error,
-    },
+    Run { binary: PathBuf, source: io::Error },
     /// The sandboxed child could not restrict itself or execute HAProxy.
     #[error("{} -c was not run: {reason}", binary.display())]
     SandboxFailed {
@@ -59,10 +53,7 @@ pub enum ToolError {
     },
     /// The check timed out, for example because a hostname in the configuration resolves too slowly.
     #[error("{} -c timed out after {} s", binary.display(), timeout.as_secs())]
-    TimedOut {
-        binary: PathBuf,
-        timeout: Duration,
-    },
+    TimedOut { binary: PathBuf, timeout: Duration },
 }
 
 /// A configuration that HAProxy rejected or could not check.
@@ -103,7 +94,8 @@ impl Checker<'_> {
         rendered: &RenderedConfig,
         permission: SpecPermission,
     ) -> Result<Vec<Diagnostic>, CheckError> {
-        self.check_with(rendered, permission, &StartContext::default()).await
+        self.check_with(rendered, permission, &StartContext::default())
+            .await
     }
 
     /// Like [`Self::check`], for an HAProxy that a service manager starts in `context`.
@@ -119,9 +111,13 @@ impl Checker<'_> {
             binary: self.binary.path.clone(),
             timeout: self.timeout,
         })??;
-        let CheckOutcome { is_rejected, messages } = outcome;
+        let CheckOutcome {
+            is_rejected,
+            messages,
+        } = outcome;
         let diagnostics = messages.into_iter();
-        let diagnostics = diagnostics.filter(|(severity, _)| !is_rejected || *severity == Severity::Alert);
+        let diagnostics =
+            diagnostics.filter(|(severity, _)| !is_rejected || *severity == Severity::Alert);
         let diagnostics = diagnostics.map(|(_, diagnostic)| diagnostic).collect();
         let diagnostics = match permission {
             SpecPermission::Apply => diagnostics,
@@ -188,7 +184,9 @@ impl Checker<'_> {
             aux_files::write_transient(candidate.path(), &text).map_err(write_error)?;
             let output = invocation.run(false).await?;
             let file = candidate.path().display().to_string();
-            let is_changed = resolver.substitute_addresses(&mut text, &output.stderr, &file).await;
+            let is_changed = resolver
+                .substitute_addresses(&mut text, &output.stderr, &file)
+                .await;
             if !is_changed || rounds.next().is_none() {
                 break output;
             }
@@ -203,7 +201,8 @@ impl Checker<'_> {
         // Refer to the spec's files by their names in the spec, not by their temporary paths.
         let spec_files_prefix = format!("{}/{SPEC_FILES_DIR}/", aux_dir.path().display());
         let stderr = stderr.replace(&spec_files_prefix, "");
-        let mut messages = resolver.adjust_messages(parse_diagnostics(&stderr, candidate.path(), rendered));
+        let mut messages =
+            resolver.adjust_messages(parse_diagnostics(&stderr, candidate.path(), rendered));
         let is_rejected = failure.is_some() || hostnames::has_unresolved_server_alert(&messages);
         let has_alert = messages
             .iter()
@@ -211,7 +210,10 @@ impl Checker<'_> {
         if let Some(failure) = failure.filter(|_| !has_alert) {
             messages.push((Severity::Alert, Diagnostic::new("", failure)));
         }
-        Ok(CheckOutcome { is_rejected, messages })
+        Ok(CheckOutcome {
+            is_rejected,
+            messages,
+        })
     }
 }
 

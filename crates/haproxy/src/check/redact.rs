@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use hafleet_model::spec::Diagnostic;
 
-use crate::render::{RenderedSpecFile, RenderedConfig};
+use crate::render::{RenderedConfig, RenderedSpecFile};
 
 const REDACTED: &str = "…";
 /// Replaces both ENOENT and EACCES, so that messages do not reveal whether a file exists.
@@ -82,7 +82,10 @@ const KEYWORDS: [&str; 62] = [
 
 /// Redacts each quoted part that contains a word that is neither in `configuration`, nor in a spec file that the
 /// diagnostics refer to, nor a keyword.
-pub(crate) fn redact_diagnostics(diagnostics: Vec<Diagnostic>, configuration: &RenderedConfig) -> Vec<Diagnostic> {
+pub(crate) fn redact_diagnostics(
+    diagnostics: Vec<Diagnostic>,
+    configuration: &RenderedConfig,
+) -> Vec<Diagnostic> {
     if diagnostics.is_empty() {
         return diagnostics;
     }

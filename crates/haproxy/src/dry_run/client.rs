@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hafleet_identity::ExternalTrust;
-use hafleet_model::spec::{RouteTest, ClientProtocol, RequestTarget};
+use hafleet_model::spec::{ClientProtocol, RequestTarget, RouteTest};
 use http::header::{CONNECTION, HOST};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Empty};
@@ -50,7 +50,15 @@ impl LogEntry {
     /// Parses a log line into the client's port and the entry.
     fn parse(line: &str) -> Option<(u16, Self)> {
         let fields: Vec<_> = line.split_whitespace().collect();
-        let &[port, state, frontend, backend, server, backend_rule_line, other_rule_line] = fields.as_slice()
+        let &[
+            port,
+            state,
+            frontend,
+            backend,
+            server,
+            backend_rule_line,
+            other_rule_line,
+        ] = fields.as_slice()
         else {
             return None;
         };
@@ -106,7 +114,11 @@ impl Clients {
     /// Waits until clients can connect.
     pub(super) async fn ready(&self) {
         // This cannot fail, because `self` owns the sender.
-        let _ = self.is_ready.subscribe().wait_for(|is_ready| *is_ready).await;
+        let _ = self
+            .is_ready
+            .subscribe()
+            .wait_for(|is_ready| *is_ready)
+            .await;
     }
 
     /// Sends the request of `test` for `target` over the socket with index `socket`. HAProxy sees it as coming from
@@ -123,7 +135,11 @@ impl Clients {
     ) -> Result<(Option<ResponseHead>, Option<LogEntry>), String> {
         let (sender, receiver) = oneshot::channel();
         self.waiting.lock().insert(port, sender);
-        let response = timeout(RESPONSE_TIMEOUT, self.exchange(test, target, (socket, destination), port)).await;
+        let response = timeout(
+            RESPONSE_TIMEOUT,
+            self.exchange(test, target, (socket, destination), port),
+        )
+        .await;
         let Ok(response) = response else {
             return Err(format!(
                 "HAProxy did not respond within {} s",
@@ -142,7 +158,10 @@ impl Clients {
         (socket, destination): (usize, Option<IpAddr>),
         port: u16,
     ) -> Result<Option<ResponseHead>, Box<dyn std::error::Error + Send + Sync>> {
-        let path = self.sockets.get(socket).ok_or("socket index out of range")?;
+        let path = self
+            .sockets
+            .get(socket)
+            .ok_or("socket index out of range")?;
         let mut stream = UnixStream::connect(path).await?;
         let source = test.from.unwrap_or(DEFAULT_CLIENT_ADDRESS);
         let header = proxy_header(source, destination, port, target.port);
@@ -164,7 +183,12 @@ impl Clients {
 }
 
 /// Builds the PROXY protocol v1 header, which tells HAProxy the client's source and destination.
-fn proxy_header(source: IpAddr, destination: Option<IpAddr>, source_port: u16, destination_port: u16) -> String {
+fn proxy_header(
+    source: IpAddr,
+    destination: Option<IpAddr>,
+    source_port: u16,
+    destination_port: u16,
+) -> String {
     match source {
         IpAddr::V4(source) => {
             let destination = match destination {
@@ -224,7 +248,10 @@ mod tests {
     #[test]
     fn log_entries_are_distinguished_from_other_output() {
         let (port, entry) = LogEntry::parse("7 SC web app a 12 -").unwrap();
-        assert_eq!((port, entry.backend_rule_line, entry.other_rule_line), (7, 12, 0));
+        assert_eq!(
+            (port, entry.backend_rule_line, entry.other_rule_line),
+            (7, 12, 0)
+        );
         assert!(entry.has_server && entry.state == "SC");
         assert_eq!(
             LogEntry::parse("[NOTICE] a program in Lua says something"),

@@ -11,7 +11,11 @@ use crate::text::plain_words;
 
 /// Returns the spec path of the rule at `line` (counted from 1) of `rendered`, whose lines are `lines`. The message
 /// contains the rule's text if the path alone does not identify it.
-pub(super) fn rule_at(rendered: &RenderedConfig, lines: &[&str], line: usize) -> Option<Diagnostic> {
+pub(super) fn rule_at(
+    rendered: &RenderedConfig,
+    lines: &[&str],
+    line: usize,
+) -> Option<Diagnostic> {
     let path = rendered.origin(line)?;
     let text = lines.get(line.checked_sub(1)?)?.trim();
     let message = match path.as_str() {
@@ -60,7 +64,10 @@ pub fn coverage_warnings(mut rules: Vec<Diagnostic>) -> Vec<Diagnostic> {
 
 /// Returns the backend selection rules of `input` that none of `traces` used. Percentage routes are excluded, because a
 /// dry run never takes them.
-pub fn uncovered_rules(input: DryRunInput<'_>, traces: &[Result<RouteTrace, String>]) -> Vec<Diagnostic> {
+pub fn uncovered_rules(
+    input: DryRunInput<'_>,
+    traces: &[Result<RouteTrace, String>],
+) -> Vec<Diagnostic> {
     let covered = traces.iter().flatten().flat_map(|trace| &trace.rules);
     let covered: BTreeSet<_> = covered.map(|rule| (&*rule.path, &*rule.message)).collect();
     let lines: Vec<_> = input.rendered.body().lines().collect();
@@ -80,23 +87,28 @@ pub fn uncovered_rules(input: DryRunInput<'_>, traces: &[Result<RouteTrace, Stri
         .flat_map(|(frontend_index, frontend)| {
             let plain = frontend.routes.iter().enumerate();
             let plain = plain.filter(|(_, route)| route.matches_only_host_and_path());
-            plain
-                .map(move |(index, _)| Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), ""))
+            plain.map(move |(index, _)| {
+                Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), "")
+            })
         });
-    let percentage_routes = input
-        .frontends
-        .iter()
-        .enumerate()
-        .flat_map(|(frontend_index, frontend)| {
-            let percentage_routes = frontend.routes.iter().enumerate();
-            let percentage_routes = percentage_routes.filter(|(_, route)| route.share.is_some());
-            percentage_routes.map(move |(index, _)| format!("frontends[{frontend_index}].routes[{index}]"))
-        });
+    let percentage_routes =
+        input
+            .frontends
+            .iter()
+            .enumerate()
+            .flat_map(|(frontend_index, frontend)| {
+                let percentage_routes = frontend.routes.iter().enumerate();
+                let percentage_routes =
+                    percentage_routes.filter(|(_, route)| route.share.is_some());
+                percentage_routes
+                    .map(move |(index, _)| format!("frontends[{frontend_index}].routes[{index}]"))
+            });
     let percentage_routes: BTreeSet<_> = percentage_routes.collect();
     let mut seen = BTreeSet::new();
     let all = selection_rules.chain(routes);
     let uncovered = all.filter(|rule| !covered.contains(&(&*rule.path, &*rule.message)));
     let uncovered = uncovered.filter(|rule| !percentage_routes.contains(&rule.path));
-    uncovered.filter(|rule| seen.insert((rule.path.clone(), rule.message.clone())))
+    uncovered
+        .filter(|rule| seen.insert((rule.path.clone(), rule.message.clone())))
         .collect()
 }

@@ -15,18 +15,21 @@ use futures_util::stream::FuturesOrdered;
 use hafleet_haproxy_config::dry_run::{DryRun, without_percentages};
 use hafleet_haproxy_config::render::find_matching_route;
 use hafleet_identity::{Bundle, ExternalTrust};
-use hafleet_model::spec::{Diagnostic, Diagnostics, Frontend, RouteTest, SpecPermission, RequestTarget};
+use hafleet_model::spec::{
+    Diagnostic, Diagnostics, Frontend, RequestTarget, RouteTest, SpecPermission,
+};
 
 use crate::aux_files;
 use crate::check::{
-    CheckError, Checker, CheckInvocation, Severity, StartContext, ToolError, read_truncated, parse_diagnostics, redact_diagnostics,
+    CheckError, CheckInvocation, Checker, Severity, StartContext, ToolError, parse_diagnostics,
+    read_truncated, redact_diagnostics,
 };
 use crate::render::{Prelude, RenderedConfig};
 use crate::sandbox::{DryRunRequest, SandboxRequest};
 
-use client::{ResponseHead, Clients, LogEntry};
+use client::{Clients, LogEntry, ResponseHead};
 
-pub use coverage::{failed_tests, uncovered_rules, coverage_warnings};
+pub use coverage::{coverage_warnings, failed_tests, uncovered_rules};
 pub use hafleet_haproxy_config::dry_run::DryRunDifference;
 pub use trace::{RouteOutcome, RouteTrace};
 
@@ -65,7 +68,9 @@ impl Checker<'_> {
         tests: &[RouteTest],
     ) -> Result<Vec<Result<RouteTrace, String>>, CheckError> {
         let DryRunInput {
-            rendered, permission, ..
+            rendered,
+            permission,
+            ..
         } = input;
         let write_error = |source| ToolError::Write {
             dir: self.dir.to_owned(),
@@ -79,13 +84,15 @@ impl Checker<'_> {
         for map in rendered.maps() {
             let unsplit = without_percentages(map);
             if unsplit != *map {
-                aux_files::write_transient(&dir.join(map.file_name()), &unsplit.text()).map_err(write_error)?;
+                aux_files::write_transient(&dir.join(map.file_name()), &unsplit.text())
+                    .map_err(write_error)?;
             }
         }
         let tool_error = |reason: String| CheckError::Tool(self.sandbox_error(reason));
         let certificate = Bundle::placeholder().map_err(|error| tool_error(error.to_string()))?;
         let certificate_file = dir.join("certificate.pem");
-        aux_files::write_transient(&certificate_file, certificate.pem().expose()).map_err(write_error)?;
+        aux_files::write_transient(&certificate_file, certificate.pem().expose())
+            .map_err(write_error)?;
         let quote_path = |path: &Path| path.to_str().and_then(crate::render::quote_word);
         let quoted_certificate = quote_path(&certificate_file).unwrap_or_default();
         let prelude = Prelude::new(self.socket, dir, &dir.join("state"))
@@ -125,7 +132,8 @@ impl Checker<'_> {
         };
         let send_all = async {
             clients.ready().await;
-            let (mut traces, mut in_flight) = (Vec::with_capacity(tests.len()), FuturesOrdered::new());
+            let (mut traces, mut in_flight) =
+                (Vec::with_capacity(tests.len()), FuturesOrdered::new());
             for (test, port) in tests.iter().zip(1..) {
                 if in_flight.len() == MAX_CONCURRENT_REQUESTS {
                     traces.extend(in_flight.next().await);
@@ -217,11 +225,18 @@ struct RouteTracer<'a> {
 }
 
 impl RouteTracer<'_> {
-    async fn trace(&self, clients: &Clients, test: &RouteTest, port: u16) -> Result<RouteTrace, String> {
+    async fn trace(
+        &self,
+        clients: &Clients,
+        test: &RouteTest,
+        port: u16,
+    ) -> Result<RouteTrace, String> {
         let target = test.target()?;
         let destination = test.to.or_else(|| target.host.parse().ok());
         let socket = self.run.bind(target.port, destination)?;
-        let (response, entry) = clients.send(test, &target, (socket, destination), port).await?;
+        let (response, entry) = clients
+            .send(test, &target, (socket, destination), port)
+            .await?;
         let listener = self.run.binds.get(socket);
         let frontend = listener.map(|listener| listener.frontend.as_str());
         let entry = entry.unwrap_or_else(|| LogEntry::unlogged(frontend.unwrap_or_default()));
@@ -261,7 +276,8 @@ impl RouteTracer<'_> {
             // A dynamic `use_backend` may name no backend, in which case the default applies.
             let is_dynamic = |rule: &Diagnostic| rule.message.contains("use_backend %[");
             let default = rule.as_ref().filter(|rule| is_dynamic(rule));
-            let default = default.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
+            let default =
+                default.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
             rules.extend(rule.map(|rule| self.with_route(rule, backend, test, target)));
             rules.extend(default);
         }

@@ -30,10 +30,7 @@ pub enum RouteOutcome {
     /// The request is forwarded to a server of the backend.
     Server,
     /// HAProxy generates the response.
-    LocalResponse {
-        status: u16,
-        headers: HeaderMap,
-    },
+    LocalResponse { status: u16, headers: HeaderMap },
     /// HAProxy closes the connection without a response.
     Closed,
 }
@@ -77,7 +74,8 @@ impl RouteTrace {
         if let Some(backend) = &test.backend {
             let is_selected = self.backend.as_ref() == Some(backend);
             // A test that specifies only a backend expects the request to reach a server.
-            let expects_local_response = expects_status_or_redirect || !test.response_headers.is_empty();
+            let expects_local_response =
+                expects_status_or_redirect || !test.response_headers.is_empty();
             if !is_selected || (!expects_local_response && self.outcome != RouteOutcome::Server) {
                 expected.push(format!("backend {backend}"));
             }
@@ -102,7 +100,10 @@ impl RouteTrace {
                 true => String::new(),
                 false => format!(", decided by {}", deciding_rules.join(" and ")),
             };
-            format!("expected {}, got {self}{deciding_rules}", expected.join(" and "))
+            format!(
+                "expected {}, got {self}{deciding_rules}",
+                expected.join(" and ")
+            )
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Selects the handover strategy: the configured one, or else the best one available. The selection is pure; callers
 //! detect the obstacles.
 
-use super::{SelectedHandover, HandoverChoice, HandoverError, Strategy};
+use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 
 /// The reason why each mechanism is unavailable for this reload, or `None` if it is available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,7 +68,10 @@ pub(crate) fn choose(
     if let Some(requested) = requested.strategy() {
         return match obstacles.obstacle(requested) {
             Some(reason) => Err(HandoverError::Unavailable { requested, reason }),
-            None => Ok(select(requested, "set in the agent configuration".to_owned())),
+            None => Ok(select(
+                requested,
+                "set in the agent configuration".to_owned(),
+            )),
         };
     }
     let mut reasons = Vec::new();
@@ -97,11 +100,16 @@ fn describe(strategy: Strategy, obstacles: &HandoverObstacles) -> String {
              that is not reused are lost ({obstacle})"
         ),
         (Strategy::Migrate, _) => {
-            "the kernel moves pending connections from closing sockets to the new process".to_owned()
+            "the kernel moves pending connections from closing sockets to the new process"
+                .to_owned()
         }
-        (Strategy::HoldSyn, _) => "new connections are queued in the kernel during the reload".to_owned(),
+        (Strategy::HoldSyn, _) => {
+            "new connections are queued in the kernel during the reload".to_owned()
+        }
         (Strategy::DropSyn, _) => "new connections are delayed by 1 s during the reload".to_owned(),
-        (Strategy::None, _) => "pending connections on the old process's sockets are lost".to_owned(),
+        (Strategy::None, _) => {
+            "pending connections on the old process's sockets are lost".to_owned()
+        }
     }
 }
 

@@ -17,10 +17,10 @@
 
 mod capability;
 mod choose;
-mod soft_stop;
 mod firewall;
 mod migrate;
 mod queue;
+mod soft_stop;
 mod window;
 
 use std::fmt;
@@ -33,10 +33,10 @@ use crate::files::FileError;
 
 pub(crate) use capability::firewall_obstacle;
 pub(crate) use choose::{HandoverObstacles, choose};
-pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use firewall::{ARM_TTL, Firewall, chain_name};
 pub use firewall::{FirewallChoice, FirewallError};
 pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obstacle};
+pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
 /// The upper bound of the configured settle time. It leaves room in the window for the remaining steps.
@@ -143,10 +143,7 @@ pub enum HandoverError {
     /// The configured strategy is unavailable, and nothing was changed. Permanent until the machine or the
     /// configuration changes.
     #[error("handover = {requested} is configured but unavailable: {reason}")]
-    Unavailable {
-        requested: Strategy,
-        reason: String,
-    },
+    Unavailable { requested: Strategy, reason: String },
     /// The firewall rejected the rules. Transient, because another program may hold its lock.
     #[error("the firewall could not be prepared")]
     Firewall(#[from] FirewallError),
@@ -157,8 +154,5 @@ pub enum HandoverError {
     Migrate(#[source] io::Error),
     /// The old process could not be signalled, so both processes are listening.
     #[error("failed to send the soft-stop signal to process {pid}")]
-    Signal {
-        pid: u32,
-        source: io::Error,
-    },
+    Signal { pid: u32, source: io::Error },
 }

@@ -83,8 +83,7 @@ impl ReferencedFile {
         let mut content = Vec::new();
         let result = file.take(limit as u64 + 1).read_to_end(&mut content);
         result.map_err(|error| format!("it cannot be read: {error}"))?;
-        let content =
-            String::from_utf8(content).map_err(|_| "it is not UTF-8 text".to_owned())?;
+        let content = String::from_utf8(content).map_err(|_| "it is not UTF-8 text".to_owned())?;
         SpecFile::content_error(&content).map_or(Ok(content), Err)
     }
 }
@@ -146,7 +145,9 @@ impl ImportedFiles {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let sanitize = |text: &str| text.replace(|c: char| !is_allowed(c), "-");
         let (stem, extension) = match file.rsplit_once('.') {
-            Some((stem, extension)) if !stem.is_empty() && !extension.is_empty() => (stem, extension),
+            Some((stem, extension)) if !stem.is_empty() && !extension.is_empty() => {
+                (stem, extension)
+            }
             _ => (&*file, default_extension(kind)),
         };
         let stem = sanitize(stem);
@@ -218,7 +219,10 @@ mod tests {
         );
         let origin = format!("default-path origin {}", path_of("etc/lists").display());
         assert_eq!(read(&origin, "a.lst").unwrap(), "etc/lists/a.lst");
-        let text = format!("ca-base {}\nbind :1 ssl ca-file c.pem", path_of("ca").display());
+        let text = format!(
+            "ca-base {}\nbind :1 ssl ca-file c.pem",
+            path_of("ca").display()
+        );
         let ca_files = referenced_files(&text, &base_dirs);
         assert_eq!(ca_files[0].read(FileAudience::Caller).unwrap(), "ca/c.pem");
     }

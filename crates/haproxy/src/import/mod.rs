@@ -2,5 +2,7 @@
 
 mod files;
 
-pub use files::{BaseDirs, ReferencedFile, FileAudience, ImportedFiles, referenced_files, rename_files};
+pub use files::{
+    BaseDirs, FileAudience, ImportedFiles, ReferencedFile, referenced_files, rename_files,
+};
 pub use hafleet_haproxy_config::import::{Import, ImportNote, import};

@@ -4,8 +4,8 @@
 //! Discovery neither queries nor changes them. Their command lines, namespaces and listening sockets come from the
 //! kernel.
 
-mod stats_pages;
 mod namespaces;
+mod stats_pages;
 mod supervisor;
 
 use std::collections::BTreeSet;
@@ -22,12 +22,12 @@ use hafleet_kit::file;
 use crate::process::{ProcessId, all, listening_in_namespace};
 use crate::runtime::{RuntimeSocket, SocketLocator, first_responsive, is_local_address};
 
+pub use namespaces::{ContainerConfig, SocketDirProblem};
 pub use stats_pages::StatisticsPage;
-pub use namespaces::{SocketDirProblem, ContainerConfig};
 pub use supervisor::Supervisor;
 
-use stats_pages::statistics_pages;
 use namespaces::is_same_file;
+use stats_pages::statistics_pages;
 use supervisor::detect_supervisor;
 
 /// The `argv[0]` file name that identifies an HAProxy process.
@@ -115,8 +115,10 @@ impl HaproxyInstance {
 
     fn inspect(process: ProcessId, children: &[ProcessId]) -> Self {
         let arguments = process.command_line();
-        let has_master =
-            !children.is_empty() || arguments.iter().any(|argument| argument == "-W" || argument == "-Ws");
+        let has_master = !children.is_empty()
+            || arguments
+                .iter()
+                .any(|argument| argument == "-W" || argument == "-Ws");
         // After a reload, older workers may still be draining.
         let worker = children.iter().max_by_key(|process| process.started);
         let worker = worker.copied().unwrap_or(process);
@@ -253,7 +255,9 @@ impl HaproxyInstance {
 /// Returns whether `process` is an HAProxy that serves or is starting, rather than a check or version query.
 pub(crate) fn is_haproxy(process: ProcessId) -> bool {
     let arguments = process.command_line();
-    let name = arguments.first().and_then(|argument| Path::new(argument).file_name());
+    let name = arguments
+        .first()
+        .and_then(|argument| Path::new(argument).file_name());
     let is_check_or_version = arguments
         .iter()
         .any(|argument| ["-c", "-v", "-vv"].iter().any(|flag| argument == flag));
@@ -264,11 +268,17 @@ pub(crate) fn is_haproxy(process: ProcessId) -> bool {
 pub(crate) fn is_master(process: ProcessId) -> bool {
     let arguments = process.command_line();
     let parent = process.parent().and_then(ProcessId::of);
-    arguments.iter().any(|argument| argument == "-W" || argument == "-Ws") && !parent.is_some_and(is_haproxy)
+    arguments
+        .iter()
+        .any(|argument| argument == "-W" || argument == "-Ws")
+        && !parent.is_some_and(is_haproxy)
 }
 
 /// Returns the configuration files and directories named by `arguments`, as paths in the mount namespace of `process`.
-fn config_files_and_dirs(process: ProcessId, arguments: &[OsString]) -> (Vec<PathBuf>, Vec<PathBuf>) {
+fn config_files_and_dirs(
+    process: ProcessId,
+    arguments: &[OsString],
+) -> (Vec<PathBuf>, Vec<PathBuf>) {
     let (mut files, mut directories) = (Vec::new(), Vec::new());
     for argument in config_arguments(arguments) {
         let path = process.absolute_path(Path::new(&argument));
@@ -397,7 +407,10 @@ mod tests {
         child.wait().unwrap();
         assert_eq!(program.path, system);
         let mut via_fd = std::process::Command::new(program.fd_path());
-        assert!(via_fd.arg("0").status().unwrap().success(), "the executable is still open");
+        assert!(
+            via_fd.arg("0").status().unwrap().success(),
+            "the executable is still open"
+        );
 
         let home = tempfile::tempdir().unwrap();
         let copy = home.path().join("haproxy");
@@ -406,7 +419,10 @@ mod tests {
         let error = instance.executable().unwrap_err().to_string();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(error.contains("writable by users other than root"), "{error}");
+        assert!(
+            error.contains("writable by users other than root"),
+            "{error}"
+        );
         assert!(!instance.is_trusted());
     }
 
@@ -417,7 +433,10 @@ mod tests {
         assert!(process.parent().is_some());
         let path = std::env::var_os("PATH").unwrap();
         assert!(process.environment().contains(&("PATH".into(), path)));
-        assert!(is_same_file(&process.host_path(Path::new("/etc")), Path::new("/etc")));
+        assert!(is_same_file(
+            &process.host_path(Path::new("/etc")),
+            Path::new("/etc")
+        ));
         let cwd = std::env::current_dir().unwrap();
         assert_eq!(process.absolute_path(Path::new("x")), cwd.join("x"));
     }

@@ -34,7 +34,10 @@ impl ContainerConfig {
     pub(super) fn host_path(&self, process: ProcessId, path: &Path) -> PathBuf {
         let relative = path.strip_prefix(&self.directory).ok();
         let mounted = self.mounted_from.as_ref().zip(relative);
-        mounted.map_or_else(|| process.host_path(path), |(host_dir, relative)| host_dir.join(relative))
+        mounted.map_or_else(
+            || process.host_path(path),
+            |(host_dir, relative)| host_dir.join(relative),
+        )
     }
 }
 
@@ -92,17 +95,24 @@ impl ProcessId {
     pub(crate) fn shares(self, kind: &str) -> bool {
         let own_namespace = fs::read_link(format!("/proc/self/ns/{kind}"));
         let other_namespace = fs::read_link(format!("/proc/{}/ns/{kind}", self.pid));
-        own_namespace.ok().zip(other_namespace.ok()).is_none_or(|(own_namespace, other_namespace)| own_namespace == other_namespace)
+        own_namespace
+            .ok()
+            .zip(other_namespace.ok())
+            .is_none_or(|(own_namespace, other_namespace)| own_namespace == other_namespace)
     }
 
     /// Returns the host directory that is mounted at `path` in the process's container, if any.
     pub(super) fn mounted_from(self, path: &Path) -> Option<PathBuf> {
         let container_mounts = mounts(&self.pid.to_string());
-        let container_mounts = container_mounts.iter().filter(|mount| path.starts_with(&mount.mount_point));
+        let container_mounts = container_mounts
+            .iter()
+            .filter(|mount| path.starts_with(&mount.mount_point));
         let mount = container_mounts.max_by_key(|mount| mount.mount_point.as_os_str().len())?;
         let path_on_device = mount.root.join(path.strip_prefix(&mount.mount_point).ok()?);
         let host_mounts = mounts("self");
-        let host_mounts = host_mounts.iter().filter(|host_mount| host_mount.device == mount.device);
+        let host_mounts = host_mounts
+            .iter()
+            .filter(|host_mount| host_mount.device == mount.device);
         let mut candidates = host_mounts.filter_map(|host_mount| {
             let relative = path_on_device.strip_prefix(&host_mount.root).ok()?;
             Some(host_mount.mount_point.join(relative))

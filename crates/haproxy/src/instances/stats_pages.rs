@@ -47,7 +47,9 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
             }
         }
         inheritance.record(&section, &settings);
-        if !settings.is_enabled || settings.is_scoped || !["frontend", "listen"].contains(&section.kind())
+        if !settings.is_enabled
+            || settings.is_scoped
+            || !["frontend", "listen"].contains(&section.kind())
         {
             continue;
         }
@@ -55,7 +57,10 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
             let address = bind.address.unwrap_or(Ipv4Addr::LOCALHOST.into());
             StatisticsPage {
                 address: SocketAddr::new(address, bind.port),
-                path: settings.path.clone().unwrap_or_else(|| DEFAULT_URI.to_owned()),
+                path: settings
+                    .path
+                    .clone()
+                    .unwrap_or_else(|| DEFAULT_URI.to_owned()),
                 login: settings.login.clone(),
             }
         }));
@@ -98,7 +103,10 @@ mod tests {
             path: path.to_owned(),
             login: login.clone(),
         };
-        let expected = [page("192.0.2.1:9000", "/"), page("127.0.0.1:80", DEFAULT_URI)];
+        let expected = [
+            page("192.0.2.1:9000", "/"),
+            page("127.0.0.1:80", DEFAULT_URI),
+        ];
         assert_eq!(statistics_pages(text), expected);
     }
 }

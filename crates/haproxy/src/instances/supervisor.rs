@@ -43,7 +43,9 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
 fn is_main_process_of(unit: &str, process: ProcessId) -> bool {
     let parent = process.parent().and_then(ProcessId::of);
     let arguments = parent.map(ProcessId::command_line).unwrap_or_default();
-    let name = arguments.first().and_then(|argument| Path::new(argument).file_name());
+    let name = arguments
+        .first()
+        .and_then(|argument| Path::new(argument).file_name());
     unit.ends_with(".service") && name == Some(OsStr::new("systemd"))
 }
 
@@ -63,7 +65,9 @@ fn is_started_by_agent(arguments: &[OsString]) -> bool {
 
 /// Extracts the systemd service from the content of `/proc/PID/cgroup` (cgroups(7)).
 fn parse_unit(cgroups: &str) -> Option<String> {
-    let mut paths = cgroups.lines().filter_map(|line| line.splitn(3, ':').nth(2));
+    let mut paths = cgroups
+        .lines()
+        .filter_map(|line| line.splitn(3, ':').nth(2));
     paths.find_map(|path| {
         let mut parts = path.rsplit('/');
         let unit = parts.find(|part| part.ends_with(".service"))?;

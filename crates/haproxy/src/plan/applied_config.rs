@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{ServerRef, files};
 use crate::external_files::ExternalFiles;
 use crate::render::{
-    TextBackends, RawServer, ReloadSignature, RenderedConfig, RenderedBackend, RenderedServer,
+    RawServer, ReloadSignature, RenderedBackend, RenderedConfig, RenderedServer, TextBackends,
 };
 use crate::runtime::AdminState;
 
@@ -79,7 +79,9 @@ impl AppliedConfig {
             backups: Some(backups(rendered)),
             checks: rendered.health_check_digests(),
             loaded_checks: rendered.health_check_digests(),
-            kinds: backend_templates(rendered).map(|(_, template)| Arc::clone(template)).collect(),
+            kinds: backend_templates(rendered)
+                .map(|(_, template)| Arc::clone(template))
+                .collect(),
             backends: backend_templates(rendered)
                 .map(|(name, template)| (name.to_owned(), Arc::clone(template)))
                 .collect(),
@@ -115,7 +117,8 @@ impl AppliedConfig {
     fn removed_raw_servers(&self, desired: &RenderedConfig) -> BTreeSet<String> {
         let targets_of = |backends: &TextBackends| -> BTreeSet<String> {
             let pairs = backends.iter().flat_map(|(backend, raw_backend)| {
-                raw_backend.servers
+                raw_backend
+                    .servers
                     .keys()
                     .map(move |name| ServerRef::new(backend, name))
             });
@@ -123,14 +126,22 @@ impl AppliedConfig {
         };
         let retained = targets_of(desired.text_backends());
         let candidates = self.leaving.iter().cloned().chain(targets_of(&self.text));
-        candidates.filter(|target| !retained.contains(target)).collect()
+        candidates
+            .filter(|target| !retained.contains(target))
+            .collect()
     }
 
     /// Returns whether a raw server's line is unchanged in `desired`. Only lines that can be changed at runtime are
     /// compared.
-    pub(crate) fn has_same_line(&self, desired: &RenderedConfig, backend: &str, name: &str) -> bool {
+    pub(crate) fn has_same_line(
+        &self,
+        desired: &RenderedConfig,
+        backend: &str,
+        name: &str,
+    ) -> bool {
         let line_in = |backends: &TextBackends| {
-            backends.get(backend)
+            backends
+                .get(backend)
                 .and_then(|raw_backend| raw_backend.servers.get(name).cloned())
         };
         line_in(&self.text) == line_in(desired.text_backends())
@@ -225,7 +236,9 @@ impl ServerForms {
         let backend_forms = |backend: &RenderedBackend| {
             let mut forms: BTreeMap<Arc<str>, Vec<Arc<str>>> = BTreeMap::new();
             // Adjacent servers usually share a form.
-            let has_same_form = |a: &Arc<RenderedServer>, b: &Arc<RenderedServer>| a.fixed_options == b.fixed_options;
+            let has_same_form = |a: &Arc<RenderedServer>, b: &Arc<RenderedServer>| {
+                a.fixed_options == b.fixed_options
+            };
             for servers in backend.servers.chunk_by(has_same_form) {
                 let names = servers.iter().map(|server| Arc::clone(&server.name));
                 if let Some(first) = servers.first() {

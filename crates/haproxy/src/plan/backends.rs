@@ -4,13 +4,17 @@
 
 use std::collections::BTreeSet;
 
-use super::{PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef};
+use super::{AppliedConfig, PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::binary::Version;
-use crate::render::{RenderedConfig, RenderedBackend, DYNAMIC_BACKENDS_SINCE};
+use crate::render::{DYNAMIC_BACKENDS_SINCE, RenderedBackend, RenderedConfig};
 
 /// Explains why `desired` requires a reload and, where possible, how to avoid it. Returns `None` if no reload is
 /// required.
-pub(super) fn reload_reason(applied: &AppliedConfig, desired: &RenderedConfig, version: Version) -> Option<String> {
+pub(super) fn reload_reason(
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+    version: Version,
+) -> Option<String> {
     let reason = static_difference(applied, desired)?;
     Some(match reload_hint(applied, desired, version) {
         Some(hint) => format!("{reason}; {hint}"),
@@ -19,21 +23,29 @@ pub(super) fn reload_reason(applied: &AppliedConfig, desired: &RenderedConfig, v
 }
 
 /// Describes the first difference between `applied` and `desired` that cannot be applied at runtime.
-pub(crate) fn static_difference(applied: &AppliedConfig, desired: &RenderedConfig) -> Option<String> {
+pub(crate) fn static_difference(
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> Option<String> {
     let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
     if new_signature == old_signature {
         return None;
     }
     let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
     let backends = desired.backends().iter();
-    let added = backends.filter(|backend| !old_names.contains(&*backend.name) && can_add_at_runtime(applied, backend));
+    let added = backends.filter(|backend| {
+        !old_names.contains(&*backend.name) && can_add_at_runtime(applied, backend)
+    });
     let removed = applied.backends.keys().map(String::as_str);
-    let removed = removed.filter(|name| applied.has_dynamic_backends() && !new_names.contains(name));
+    let removed =
+        removed.filter(|name| applied.has_dynamic_backends() && !new_names.contains(name));
     let (added, removed) = (
         added.map(|backend| &*backend.name).collect(),
         removed.collect(),
     );
-    new_signature.without_backends(&added).difference_from(&old_signature.without_backends(&removed))
+    new_signature
+        .without_backends(&added)
+        .difference_from(&old_signature.without_backends(&removed))
 }
 
 fn can_add_at_runtime(applied: &AppliedConfig, backend: &RenderedBackend) -> bool {
@@ -43,7 +55,11 @@ fn can_add_at_runtime(applied: &AppliedConfig, backend: &RenderedBackend) -> boo
 }
 
 /// Suggests how a similar change could avoid the reload. Returns `None` if more than backends has changed.
-fn reload_hint(applied: &AppliedConfig, desired: &RenderedConfig, version: Version) -> Option<String> {
+fn reload_hint(
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+    version: Version,
+) -> Option<String> {
     let (new_signature, old_signature) = (desired.reload_signature(), &applied.reload_signature);
     let (old_names, new_names) = (old_signature.backends(), new_signature.backends());
     let all_names = &old_names | &new_names;
@@ -70,7 +86,9 @@ fn reload_hint(applied: &AppliedConfig, desired: &RenderedConfig, version: Versi
                 "{name} is the first backend with these settings, and further ones can be added without a reload"
             )
         }
-        Some(_) => format!("{name} could be added without a reload if it had no UNIX socket servers"),
+        Some(_) => {
+            format!("{name} could be added without a reload if it had no UNIX socket servers")
+        }
     })
 }
 
@@ -81,14 +99,20 @@ pub(crate) fn backend_changes_are_valid(applied: &AppliedConfig, desired: &Rende
         .backends()
         .iter()
         .filter_map(|backend| backend.template.as_ref());
-    let was_accepted =
-        |template| applied.kinds.contains(template) || applied.backends.values().any(|accepted| accepted == template);
+    let was_accepted = |template| {
+        applied.kinds.contains(template)
+            || applied
+                .backends
+                .values()
+                .any(|accepted| accepted == template)
+    };
     let retained = desired.reload_signature().backends();
     let mut removed = applied
         .backends
         .keys()
         .filter(|name| !retained.contains(name.as_str()));
-    templates.all(was_accepted) && removed.all(|name| !contains_name(desired.body_without_servers(), name))
+    templates.all(was_accepted)
+        && removed.all(|name| !contains_name(desired.body_without_servers(), name))
 }
 
 /// Returns whether `name` occurs in `text` as a whole identifier.
@@ -138,7 +162,11 @@ pub(super) fn add(builder: &mut PlanBuilder, backend: &RenderedBackend) -> Resul
     let reload_reason = || format!("backend {name} is missing and cannot be added at runtime");
     builder.steps.push(Step::AddBackend {
         name: name.clone(),
-        template: backend.template.as_deref().ok_or_else(reload_reason)?.to_owned(),
+        template: backend
+            .template
+            .as_deref()
+            .ok_or_else(reload_reason)?
+            .to_owned(),
     });
     // HAProxy uses the first healthy backup, so backups must be added in order.
     let is_backup = |name| backend.backups.contains(name);
@@ -152,20 +180,31 @@ pub(super) fn add(builder: &mut PlanBuilder, backend: &RenderedBackend) -> Resul
     });
     for server in primaries.chain(backups) {
         let args = server.args().ok_or_else(reload_reason)?;
-        builder.add_server(ServerRef::for_server(server), args, server.is_checked, server.admin);
+        builder.add_server(
+            ServerRef::for_server(server),
+            args,
+            server.is_checked,
+            server.admin,
+        );
     }
     builder.steps.push(Step::PublishBackend(name.clone()));
     Ok(())
 }
 
 /// Adds the steps that remove previously applied backends that `desired` no longer contains.
-pub(super) fn remove(builder: &mut PlanBuilder, running: &RuntimeState, applied: &AppliedConfig, desired: &RenderedConfig) {
+pub(super) fn remove(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) {
     let Some(existing) = &running.backends else {
         return;
     };
     let retained = desired.reload_signature().backends();
     let candidates = applied.backends.keys().chain(&applied.leaving_backends);
-    let removed = candidates.filter(|name| existing.contains(*name) && !retained.contains(name.as_str()));
+    let removed =
+        candidates.filter(|name| existing.contains(*name) && !retained.contains(name.as_str()));
     for name in removed.collect::<BTreeSet<_>>() {
         let servers = running.servers.in_backend(name);
         builder.remove_backend(name, servers.map(|server| &*server.name));

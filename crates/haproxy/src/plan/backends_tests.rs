@@ -31,7 +31,8 @@ fn backend_is_added_before_and_removed_after_its_route() {
     let ids = with_new.maps().iter().zip(1..);
     let ids = ids.map(|(map, id)| (map.name.clone(), id)).collect();
     let steps = |previous: &RenderedConfig, desired: &RenderedConfig| -> Vec<String> {
-        let plan = plan_incrementally(previous, desired, &AppliedConfig::new(previous), &ids).unwrap();
+        let plan =
+            plan_incrementally(previous, desired, &AppliedConfig::new(previous), &ids).unwrap();
         plan.steps.iter().map(ToString::to_string).collect()
     };
     let add_steps = [

@@ -1,6 +1,6 @@
 //! Plans the replacement of fleet certificates and their addition to or removal from binds.
 
-use super::{PlanBuilder, AppliedConfig, RuntimeState, Step};
+use super::{AppliedConfig, PlanBuilder, RuntimeState, Step};
 use crate::certificates::InstalledCertificate;
 use crate::render::{CertificateList, RenderedConfig};
 
@@ -53,7 +53,8 @@ fn compare_list<'l>(
         return Ok(&[]);
     }
     let loaded_files = loaded.files.iter().cloned();
-    let (retained, removed): (Vec<_>, Vec<_>) = loaded_files.partition(|file| list.files.contains(file));
+    let (retained, removed): (Vec<_>, Vec<_>) =
+        loaded_files.partition(|file| list.files.contains(file));
     // HAProxy can only append, and it serves the earlier of two certificates for the same name.
     let added = list.files.strip_prefix(retained.as_slice()).ok_or_else(|| {
         let name = &list.name;

@@ -1,6 +1,6 @@
 //! Plans enabling and disabling health checks, and reverts drift in their settings.
 
-use super::{PlanBuilder, AppliedConfig, Step, ServerRef};
+use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};
 use crate::runtime::ServerState;
 
@@ -19,7 +19,10 @@ impl HealthChecks {
     /// # Errors
     /// Returns a reload reason if the process has not loaded the desired check, because only a loaded check can be
     /// enabled.
-    pub(super) fn for_backend(applied: &AppliedConfig, backend: &RenderedBackend) -> Result<Self, String> {
+    pub(super) fn for_backend(
+        applied: &AppliedConfig,
+        backend: &RenderedBackend,
+    ) -> Result<Self, String> {
         let is_loaded = applied.loaded_checks.get(&backend.name) == backend.check_digest.as_ref();
         if backend.can_toggle_checks && backend.check_digest.is_some() && !is_loaded {
             let name = &backend.name;
@@ -68,7 +71,9 @@ impl HealthChecks {
             return Ok(());
         }
         if state.check_state.is_none() && self.were_enabled {
-            return Err(format!("HAProxy does not report the health check state of {target}"));
+            return Err(format!(
+                "HAProxy does not report the health check state of {target}"
+            ));
         }
         if state.is_check_enabled() {
             if !self.were_enabled {
@@ -92,7 +97,12 @@ impl HealthChecks {
 
 /// Adds the steps that restore the health check port and address. Only a manual command changes them, so any difference
 /// is drift.
-fn compare_check_address(builder: &mut PlanBuilder, server: &RenderedServer, state: &ServerState, target: ServerRef) {
+fn compare_check_address(
+    builder: &mut PlanBuilder,
+    server: &RenderedServer,
+    state: &ServerState,
+    target: ServerRef,
+) {
     if state.check_port != server.check_port {
         let actual = state.check_port.unwrap_or(server.port);
         let message = format!("the health check port of {target} was changed to {actual}");

@@ -6,7 +6,7 @@ use hafleet_model::Digest;
 
 use super::{PlanBuilder, Step};
 use crate::patterns::PatternEdit;
-use crate::render::{RenderedSpecFile, RenderedConfig};
+use crate::render::{RenderedConfig, RenderedSpecFile};
 
 /// Returns the digests, by name, of the attached files that can be edited at runtime.
 pub(super) fn digests(rendered: &RenderedConfig) -> BTreeMap<String, Digest> {
@@ -33,7 +33,9 @@ pub(super) fn compare(
         if applied_digest == Some(&file.digest()) {
             continue;
         }
-        let mut previous = previous.iter().filter(|previous| previous.name() == file.name());
+        let mut previous = previous
+            .iter()
+            .filter(|previous| previous.name() == file.name());
         let previous = previous.find(|previous| Some(&previous.digest()) == applied_digest);
         let edit = match previous {
             Some(previous) => PatternEdit::between(previous.text(), file.text(), usage),

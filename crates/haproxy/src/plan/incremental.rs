@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{PlanBuilder, AppliedConfig, Plan, RunningMap, Step, ServerRef, backends, files, maps};
-use crate::render::{RenderedConfig, RenderedBackend, RenderedServer};
+use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backends, files, maps};
+use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
 /// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if HAProxy has to be
 /// queried.
@@ -60,22 +60,35 @@ pub(crate) fn plan_incrementally(
             return None;
         }
         if previous.digest() != desired.digest() {
-            builder.steps.push(Step::ReplaceCertificate(desired.clone()));
+            builder
+                .steps
+                .push(Step::ReplaceCertificate(desired.clone()));
         }
     }
-    files::compare(&mut builder, &files::digests(previous), previous.spec_files(), desired);
+    files::compare(
+        &mut builder,
+        &files::digests(previous),
+        previous.spec_files(),
+        desired,
+    );
     Some(builder.ordered().ok()?.into_plan(false))
 }
 
 /// Adds the steps for the servers of one backend. Both server lists are sorted by name.
-fn compare(builder: &mut PlanBuilder, previous: &RenderedBackend, desired: &RenderedBackend) -> Option<()> {
+fn compare(
+    builder: &mut PlanBuilder,
+    previous: &RenderedBackend,
+    desired: &RenderedBackend,
+) -> Option<()> {
     let settings = |backend: &RenderedBackend| (backend.is_dynamic, backend.check_digest);
     if previous.backups != desired.backups || settings(previous) != settings(desired) {
         return None;
     }
     let mut old = previous.servers.iter().peekable();
     let remove = |builder: &mut PlanBuilder, server: &RenderedServer| {
-        builder.steps.push(Step::RemoveServer(ServerRef::for_server(server)));
+        builder
+            .steps
+            .push(Step::RemoveServer(ServerRef::for_server(server)));
         previous.is_dynamic.then_some(())
     };
     for server in &desired.servers {
@@ -90,7 +103,12 @@ fn compare(builder: &mut PlanBuilder, previous: &RenderedBackend, desired: &Rend
             Some(existing) => compare_server(builder, existing, server)?,
             None => {
                 let args = server.args()?;
-                builder.add_server(ServerRef::for_server(server), args, server.is_checked, server.admin);
+                builder.add_server(
+                    ServerRef::for_server(server),
+                    args,
+                    server.is_checked,
+                    server.admin,
+                );
             }
         }
     }
@@ -98,7 +116,11 @@ fn compare(builder: &mut PlanBuilder, previous: &RenderedBackend, desired: &Rend
 }
 
 /// Adds the steps for a server that exists in both configurations.
-fn compare_server(builder: &mut PlanBuilder, previous: &RenderedServer, desired: &RenderedServer) -> Option<()> {
+fn compare_server(
+    builder: &mut PlanBuilder,
+    previous: &RenderedServer,
+    desired: &RenderedServer,
+) -> Option<()> {
     let is_same_endpoint = previous.fixed_options == desired.fixed_options
         && previous.check_options == desired.check_options
         && (previous.address, previous.port) == (desired.address, desired.port)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use hafleet_model::spec::load;
 use proptest::prelude::*;
 
-use super::super::{DYNAMIC_SERVERS, AppliedConfig, RuntimeState, plan};
+use super::super::{AppliedConfig, DYNAMIC_SERVERS, RuntimeState, plan};
 use super::*;
 use crate::fixture::node;
 use crate::runtime::{AdminState, ServersState};

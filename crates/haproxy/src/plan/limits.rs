@@ -1,7 +1,7 @@
 //! Plans changes of connection limits, and re-enables disabled frontends.
 
 use super::FrontendState;
-use super::{PlanBuilder, RuntimeState, Step, ServerRef};
+use super::{PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::render::RenderedConfig;
 
 /// Adds the steps that enable all frontends and set the connection limits of `desired`. If the configuration
@@ -36,7 +36,8 @@ pub(super) fn compare(
             && limit != actual
         {
             if is_unchanged {
-                let message = format!("maxconn of frontend {name} was changed from {limit} to {actual}");
+                let message =
+                    format!("maxconn of frontend {name} was changed from {limit} to {actual}");
                 builder.drift.push(message);
             }
             builder.steps.push(Step::SetFrontendMaxconn {
@@ -63,7 +64,9 @@ pub(super) fn compare(
         });
     }
     if let Some(actual) = running.lowered_maxconn {
-        builder.drift.push(format!("maxconn was lowered to {actual}"));
+        builder
+            .drift
+            .push(format!("maxconn was lowered to {actual}"));
         builder.steps.push(Step::ResetGlobalMaxconn);
     }
     Ok(())

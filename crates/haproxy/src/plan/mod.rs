@@ -5,17 +5,17 @@
 //! only what HAProxy does not report. A difference between the two is *drift*, an external change that the plan reports
 //! and reverts.
 
+mod applied_config;
 mod backends;
-mod incremental;
 mod certificates;
 mod checks;
 mod files;
-mod applied_config;
+mod incremental;
 mod limits;
 mod maps;
+mod raw_servers;
 mod servers;
 mod step;
-mod raw_servers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,15 +23,15 @@ use std::sync::Arc;
 use hafleet_model::report::ApplyMethod;
 
 use crate::binary::Version;
-use crate::render::{RenderedSpecFile, RenderedConfig};
+use crate::render::{RenderedConfig, RenderedSpecFile};
 use crate::runtime::{AdminState, MapEntry, ServersState};
 use crate::slow_start::SlowStarts;
 
-pub(crate) use backends::{backend_changes_are_valid, static_difference};
-pub(crate) use incremental::plan_incrementally;
-pub use certificates::RunningCrtList;
 pub use applied_config::{AppliedConfig, ServerForms};
-pub use step::{MapRef, Step, ServerRef};
+pub(crate) use backends::{backend_changes_are_valid, static_difference};
+pub use certificates::RunningCrtList;
+pub(crate) use incremental::plan_incrementally;
+pub use step::{MapRef, ServerRef, Step};
 
 /// The oldest version in which servers are added and removed at runtime. `add server` is experimental in 2.4 and 2.5,
 /// so it is not used there.
@@ -222,9 +222,8 @@ impl PlanBuilder {
             _ => 0,
         });
         for step in &self.steps {
-            step.command().map_err(|error| {
-                format!("cannot {step} through the Runtime API: {error}")
-            })?;
+            step.command()
+                .map_err(|error| format!("cannot {step} through the Runtime API: {error}"))?;
         }
         Ok(self)
     }
@@ -235,15 +234,22 @@ impl PlanBuilder {
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
         let servers = self.steps.iter().filter(is_server).count();
         if servers > MAX_RUNTIME_SERVER_CHANGES {
-            let reason = format!("{servers} servers are added or removed, which is faster with a reload");
+            let reason =
+                format!("{servers} servers are added or removed, which is faster with a reload");
             return Plan {
                 drift: self.drift,
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
             };
         }
         let (change, reason) = match (self.steps.as_slice(), is_unchanged) {
-            ([], true) => (ApplyMethod::Nothing, "HAProxy already runs this configuration".to_owned()),
-            ([], false) => (ApplyMethod::Nothing, "HAProxy is already in the desired state".to_owned()),
+            ([], true) => (
+                ApplyMethod::Nothing,
+                "HAProxy already runs this configuration".to_owned(),
+            ),
+            ([], false) => (
+                ApplyMethod::Nothing,
+                "HAProxy is already in the desired state".to_owned(),
+            ),
             (steps, _) => {
                 // An override can require steps without changing the configuration, and is not drift.
                 let is_drift = is_unchanged && !self.drift.is_empty();
@@ -270,7 +276,9 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
     let is_unchanged = desired.digest() == applied.digest;
     // An older agent may have computed a different reload signature for the same text, so equal digests take
     // precedence.
-    if !is_unchanged && let Some(reason) = backends::reload_reason(applied, desired, running.version) {
+    if !is_unchanged
+        && let Some(reason) = backends::reload_reason(applied, desired, running.version)
+    {
         return Plan::without_steps(ApplyMethod::Reload, reason);
     }
     match collect_steps(running, applied, desired) {
@@ -280,7 +288,11 @@ pub fn plan(running: Option<&RuntimeState>, desired: &RenderedConfig) -> Plan {
 }
 
 /// Collects all runtime steps, or returns the reason why a reload is required.
-fn collect_steps(running: &RuntimeState, applied: &AppliedConfig, desired: &RenderedConfig) -> Result<PlanBuilder, String> {
+fn collect_steps(
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    desired: &RenderedConfig,
+) -> Result<PlanBuilder, String> {
     let is_unchanged = desired.digest() == applied.digest;
     let mut builder = PlanBuilder::default();
     limits::compare(&mut builder, running, desired, is_unchanged)?;
@@ -288,7 +300,12 @@ fn collect_steps(running: &RuntimeState, applied: &AppliedConfig, desired: &Rend
     raw_servers::compare(&mut builder, running, applied, desired)?;
     maps::compare(&mut builder, &running.maps, desired, is_unchanged)?;
     backends::remove(&mut builder, running, applied, desired);
-    files::compare(&mut builder, &applied.given, &running.attached_files, desired);
+    files::compare(
+        &mut builder,
+        &applied.given,
+        &running.attached_files,
+        desired,
+    );
     certificates::compare(&mut builder, running, applied, desired)?;
     builder.ordered()
 }

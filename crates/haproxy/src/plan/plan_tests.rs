@@ -30,7 +30,10 @@ fn unchanged_config_needs_no_steps() {
         Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 10 - 80"])),
         &rendered(A),
     );
-    assert_eq!((result.change, result.steps.len()), (ApplyMethod::Nothing, 0));
+    assert_eq!(
+        (result.change, result.steps.len()),
+        (ApplyMethod::Nothing, 0)
+    );
 }
 
 #[test]
@@ -75,8 +78,9 @@ fn reordering_known_backups_needs_reload() {
     let rows = [row("a"), row("b")];
     let rows = rows.each_ref().map(String::as_str);
     let mut running = running(&backups(&["a", "b"]), &rows);
-    let change =
-        |running: &RuntimeState, names: &[&str]| plan(Some(running), &rendered(&backups(names))).change;
+    let change = |running: &RuntimeState, names: &[&str]| {
+        plan(Some(running), &rendered(&backups(names))).change
+    };
     assert_eq!(change(&running, &["a", "b"]), ApplyMethod::Nothing);
     assert_eq!(change(&running, &["a", "b", "c"]), ApplyMethod::Runtime);
     assert_eq!(change(&running, &["a", "c", "b"]), ApplyMethod::Reload);
@@ -123,12 +127,18 @@ fn servers_are_added_and_removed_at_runtime() {
     );
     let both = [rows[0], "1 app 2 b 192.0.2.2 2 0 100 - 80"];
     let result = plan(Some(&running(&two_servers, &both)), &rendered(A));
-    assert_eq!(result.steps, [Step::RemoveServer(ServerRef::new("app", "b"))]);
+    assert_eq!(
+        result.steps,
+        [Step::RemoveServer(ServerRef::new("app", "b"))]
+    );
     let old = RuntimeState {
         version: Version::OLDEST,
         ..running(A, &rows)
     };
-    assert_eq!(plan(Some(&old), &rendered(&two_servers)).change, ApplyMethod::Reload);
+    assert_eq!(
+        plan(Some(&old), &rendered(&two_servers)).change,
+        ApplyMethod::Reload
+    );
 }
 
 #[test]
@@ -158,7 +168,11 @@ fn drift_is_reverted_and_reported() {
     ];
     for (rows, expected) in cases {
         let result = plan(Some(&running(A, rows)), &rendered(A));
-        assert_eq!(result.change, ApplyMethod::Runtime, "{expected}: {result:?}");
+        assert_eq!(
+            result.change,
+            ApplyMethod::Runtime,
+            "{expected}: {result:?}"
+        );
         assert_eq!(result.drift.len(), 1, "{expected}");
         assert!(result.drift[0].contains(expected), "{:?}", result.drift);
         assert!(result.reason.contains("drift"), "{}", result.reason);
@@ -166,7 +180,11 @@ fn drift_is_reverted_and_reported() {
     let mut desired = rendered(A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Maint));
     let result = plan(Some(&running(A, cases[0].0)), &desired);
-    assert_eq!(result.change, ApplyMethod::Nothing, "a requested state is not drift: {result:?}");
+    assert_eq!(
+        result.change,
+        ApplyMethod::Nothing,
+        "a requested state is not drift: {result:?}"
+    );
 }
 
 #[test]
@@ -175,7 +193,10 @@ fn requested_drain_is_not_drift() {
     let mut desired = rendered(A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Drain));
     let result = plan(Some(&running(A, &[row])), &desired);
-    assert_eq!((result.change, result.drift.len()), (ApplyMethod::Runtime, 0));
+    assert_eq!(
+        (result.change, result.drift.len()),
+        (ApplyMethod::Runtime, 0)
+    );
     assert!(!result.reason.contains("drift"), "{}", result.reason);
 }
 
@@ -195,7 +216,10 @@ fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, bits: u
 
 #[test]
 fn loaded_checks_are_toggled_at_runtime() {
-    let (off, on) = (rendered_with_check(""), rendered_with_check(", health_check: {type: http}"));
+    let (off, on) = (
+        rendered_with_check(""),
+        rendered_with_check(", health_check: {type: http}"),
+    );
     let other = rendered_with_check(", health_check: {type: http, path: /x}");
     let outcome = |running: &RuntimeState, desired: &RenderedConfig| {
         let result = plan(Some(running), desired);
@@ -226,7 +250,11 @@ fn unchecked_server_is_marked_up() {
     down.servers = running(A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
     let result = plan(Some(&down), &off);
     assert_eq!(result.steps[0].to_string(), "mark app/a as up");
-    assert!(result.drift[0].contains("marked down"), "{:?}", result.drift);
+    assert!(
+        result.drift[0].contains("marked down"),
+        "{:?}",
+        result.drift
+    );
 }
 
 #[test]
@@ -252,10 +280,18 @@ fn maxconn_change_needs_no_reload_and_is_not_drift() {
         maxconn: Some(5),
     };
     assert_eq!(result.steps, targets.clone().map(limit));
-    assert_eq!((result.change, result.drift.len()), (ApplyMethod::Runtime, 0));
+    assert_eq!(
+        (result.change, result.drift.len()),
+        (ApplyMethod::Runtime, 0)
+    );
     let previous = rendered(&servers(9));
     let applied = AppliedConfig::new(&previous);
-    let incremental = plan_incrementally(&previous, &rendered(&servers(5)), &applied, &BTreeMap::new());
+    let incremental = plan_incrementally(
+        &previous,
+        &rendered(&servers(5)),
+        &applied,
+        &BTreeMap::new(),
+    );
     assert_eq!(incremental.unwrap().steps, result.steps);
     let drifted = plan(Some(&running([9, 3])), &rendered(&servers(9)));
     assert_eq!((drifted.steps.len(), drifted.drift.len()), (1, 1));
@@ -282,7 +318,10 @@ fn other_changes_reload_with_a_reason() {
         applied: None,
         ..running(A, &rows)
     };
-    assert_eq!(plan(Some(&unknown), &rendered(A)).change, ApplyMethod::Reload);
+    assert_eq!(
+        plan(Some(&unknown), &rendered(A)).change,
+        ApplyMethod::Reload
+    );
 }
 
 /// Renders a configuration with the fleet certificate `pem`, whose fingerprint is `sha1`.
@@ -294,7 +333,8 @@ fn with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
         pem: Confidential::new(pem),
         sha1: sha1.into(),
     };
-    let held = InstalledCertificates::empty_in(std::path::Path::new("/data")).replaced_with(vec![certificate]);
+    let held = InstalledCertificates::empty_in(std::path::Path::new("/data"))
+        .replaced_with(vec![certificate]);
     let text = "version: 1\nfrontends: [{name: web, binds: [{port: 443, tls: {certificates: [www]}}], default_backend: app}]\nbackends: [{name: app}]\n";
     let node = node();
     let machine = crate::render::HaproxyPlatform::default();
@@ -334,7 +374,11 @@ fn loaded_certificate_is_replaced_at_runtime() {
             Some(Some("AA")),
         ),
         ("replaced manually", previous.clone(), Some(Some("CC"))),
-        ("fingerprint not queried", with_certificate("two", "bb"), None),
+        (
+            "fingerprint not queried",
+            with_certificate("two", "bb"),
+            None,
+        ),
     ];
     for (case, desired, served) in cases {
         let result = plan(Some(&serving(&previous, served)), &desired);

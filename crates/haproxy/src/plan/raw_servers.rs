@@ -3,8 +3,8 @@
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
 //! servers are not treated as drift.
 
-use super::{DYNAMIC_SERVERS, PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef};
-use crate::render::{TextBackend, TextServer, RenderedConfig};
+use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef, Step};
+use crate::render::{RenderedConfig, TextBackend, TextServer};
 use crate::runtime::AdminState;
 
 /// Adds the steps from the raw servers of `applied` to those of `desired`.
@@ -29,7 +29,9 @@ pub(super) fn compare(
             let target = ServerRef::new(name, server_name);
             let raw_server = || {
                 let mut raw_server = desired.raw_servers().iter();
-                raw_server.find(|raw_server| (&raw_server.backend, &raw_server.name) == (name, server_name))
+                raw_server.find(|raw_server| {
+                    (&raw_server.backend, &raw_server.name) == (name, server_name)
+                })
             };
             match previous.get(server_name) {
                 Some(previous) if previous == server => {}
@@ -72,7 +74,9 @@ fn compare_server(
 ) -> Result<(), String> {
     let is_reweighted = previous.weight != server.weight;
     if previous.options != server.options || (is_reweighted && !backend.is_weighted) {
-        return Err(format!("settings of {target} other than its address changed"));
+        return Err(format!(
+            "settings of {target} other than its address changed"
+        ));
     }
     if previous.address != server.address {
         builder.steps.push(Step::SetAddress {
@@ -105,9 +109,7 @@ fn add(
     (server, requested): (&TextServer, Option<AdminState>),
 ) -> Result<(), String> {
     if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
-        return Err(format!(
-            "server {target} cannot be added at runtime"
-        ));
+        return Err(format!("server {target} cannot be added at runtime"));
     }
     let admin = requested.unwrap_or_else(|| configured_state(server));
     builder.add_server(target, server.add_server_args(), server.is_checked(), admin);
@@ -126,9 +128,7 @@ fn remove(
         }
         let target = ServerRef::new(name, &state.name);
         if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
-            return Err(format!(
-                "server {target} cannot be removed at runtime"
-            ));
+            return Err(format!("server {target} cannot be removed at runtime"));
         }
         builder.steps.push(Step::RemoveServer(target));
     }

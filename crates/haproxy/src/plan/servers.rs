@@ -1,8 +1,8 @@
 //! Plans runtime changes to servers.
 
 use super::checks::HealthChecks;
-use super::{DYNAMIC_SERVERS, PlanBuilder, AppliedConfig, RuntimeState, Step, ServerRef, backends};
-use crate::render::{RawServer, RenderedConfig, RenderedBackend, RenderedServer};
+use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef, Step, backends};
+use crate::render::{RawServer, RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
 /// Adds the steps that reconcile the running servers with `desired`.
@@ -29,7 +29,9 @@ pub(super) fn compare(
             match running.servers.get(&server.backend, &server.name) {
                 None => add(builder, running, server, form.is_some())?,
                 // An older agent may have recorded the same form in a different spelling.
-                Some(state) if form == Some(&*server.fixed_options) || (is_unchanged && form.is_some()) => {
+                Some(state)
+                    if form == Some(&*server.fixed_options) || (is_unchanged && form.is_some()) =>
+                {
                     let history = ServerHistory {
                         is_unchanged,
                         is_in_slow_start: running.slow_starts.contains(server),
@@ -89,11 +91,21 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
 
 /// Applies an override to a raw server, or reverts it once it is lifted. The server's other runtime state is left
 /// alone.
-fn compare_raw_override(builder: &mut PlanBuilder, running: &RuntimeState, applied: &AppliedConfig, server: &RawServer) {
+fn compare_raw_override(
+    builder: &mut PlanBuilder,
+    running: &RuntimeState,
+    applied: &AppliedConfig,
+    server: &RawServer,
+) {
     let previous = applied.raw_server_override(server);
     // The server or its backend may be inside an `.if` block whose condition is false on this node.
     let state = running.servers.get(&server.backend, &server.name);
-    let (Some(state), Some(desired)) = (state, server.admin_override.or(previous.map(|_| server.configured_state))) else {
+    let (Some(state), Some(desired)) = (
+        state,
+        server
+            .admin_override
+            .or(previous.map(|_| server.configured_state)),
+    ) else {
         return;
     };
     let actual = state.admin();
@@ -118,9 +130,7 @@ fn add(
     was_applied: bool,
 ) -> Result<(), String> {
     let target = ServerRef::for_server(server);
-    let args = server
-        .args()
-        .filter(|_| running.version >= DYNAMIC_SERVERS);
+    let args = server.args().filter(|_| running.version >= DYNAMIC_SERVERS);
     let Some(args) = args else {
         return Err(format!(
             "server {target} is missing and cannot be added at runtime in HAProxy {}",
@@ -145,14 +155,21 @@ struct ServerHistory {
     admin: AdminState,
 }
 
-fn compare_server(builder: &mut PlanBuilder, server: &RenderedServer, state: &ServerState, history: ServerHistory) {
+fn compare_server(
+    builder: &mut PlanBuilder,
+    server: &RenderedServer,
+    state: &ServerState,
+    history: ServerHistory,
+) {
     let target = || ServerRef::for_server(server);
     let new_address = server
         .address
         .filter(|desired| state.address != Some(*desired) || state.port != server.port);
     if let Some(address) = new_address {
         if history.is_unchanged {
-            let actual = state.address.map_or("-".to_owned(), |actual| actual.to_string());
+            let actual = state
+                .address
+                .map_or("-".to_owned(), |actual| actual.to_string());
             builder.drift.push(format!(
                 "the address of {} was changed to {actual} port {}",
                 target(),
@@ -185,7 +202,9 @@ fn compare_server(builder: &mut PlanBuilder, server: &RenderedServer, state: &Se
     if state.admin() != server.admin {
         if history.admin == server.admin {
             let actual = state.admin().as_str();
-            builder.drift.push(format!("{} is in state {actual}", target()));
+            builder
+                .drift
+                .push(format!("{} is in state {actual}", target()));
         }
         builder.steps.push(Step::SetState {
             target: target(),

@@ -82,21 +82,13 @@ pub enum Step {
         state: AdminState,
     },
     /// Enables a server's health check (`enable health`).
-    EnableCheck {
-        target: ServerRef,
-    },
+    EnableCheck { target: ServerRef },
     /// Disables a server's health check (`disable health`).
-    DisableCheck {
-        target: ServerRef,
-    },
+    DisableCheck { target: ServerRef },
     /// Marks a server as up until a health check fails (`set server … health up`).
-    MarkUp {
-        target: ServerRef,
-    },
+    MarkUp { target: ServerRef },
     /// Marks a server as down until its health checks pass (`set server … health down`).
-    MarkDown {
-        target: ServerRef,
-    },
+    MarkDown { target: ServerRef },
     /// Creates a server (`add server`, then `enable health` if it has a check). The server stays in maintenance until
     /// its state is set.
     AddServer {
@@ -153,14 +145,9 @@ pub enum Step {
         edit: PatternEdit,
     },
     /// Re-enables a frontend (`enable frontend`).
-    EnableFrontend {
-        frontend: String,
-    },
+    EnableFrontend { frontend: String },
     /// Sets a frontend's connection limit (`set maxconn frontend`).
-    SetFrontendMaxconn {
-        frontend: String,
-        maxconn: u32,
-    },
+    SetFrontendMaxconn { frontend: String, maxconn: u32 },
     /// Sets a server's connection limit (`set maxconn server`).
     SetServerMaxconn {
         target: ServerRef,
@@ -176,9 +163,7 @@ pub enum Step {
         port: Option<u16>,
     },
     /// Resets the health check address to the server's own (`set server … check-addr`).
-    ResetCheckAddress {
-        target: ServerRef,
-    },
+    ResetCheckAddress { target: ServerRef },
     /// Replaces a loaded certificate (`set ssl cert`, `commit ssl cert`).
     ReplaceCertificate(InstalledCertificate),
     /// Loads a certificate and adds it to a bind (`new ssl cert`, `set ssl cert`, `commit ssl cert`, `add ssl
@@ -248,7 +233,9 @@ impl Step {
             Self::SetEntry { map, key, value } => {
                 Command::new(&["set", "map", &map.command_arg(), key, value])
             }
-            Self::RemoveEntry { map, key } => Command::new(&["del", "map", &map.command_arg(), key]),
+            Self::RemoveEntry { map, key } => {
+                Command::new(&["del", "map", &map.command_arg(), key])
+            }
             Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.command_arg()]),
             // The edit starts by looking up the file's ID.
             Self::EditFile { .. } => Ok(Command::from_static("show map")),
@@ -314,9 +301,9 @@ impl Step {
             | Self::DisableCheck { .. }
             | Self::SetCheckPort { .. }
             | Self::ResetCheckAddress { .. } => "health checks",
-            Self::SetFrontendMaxconn { .. } | Self::SetServerMaxconn { .. } | Self::ResetGlobalMaxconn => {
-                "connection limits"
-            }
+            Self::SetFrontendMaxconn { .. }
+            | Self::SetServerMaxconn { .. }
+            | Self::ResetGlobalMaxconn => "connection limits",
             Self::MarkUp { .. } | Self::MarkDown { .. } => "server health",
             Self::AddBackend { .. } | Self::PublishBackend(_) => "backends added",
             Self::RemoveBackend(_) => "backends removed",

@@ -113,7 +113,16 @@ pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
 /// Returns the configuration and PID file of a process started by any agent, or `None` for other processes.
 pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
     let arguments = process.command_line();
-    let [_, daemon_flag, config_flag, config, pid_file_flag, pid_file, ..] = arguments.as_slice() else {
+    let [
+        _,
+        daemon_flag,
+        config_flag,
+        config,
+        pid_file_flag,
+        pid_file,
+        ..,
+    ] = arguments.as_slice()
+    else {
         return None;
     };
     let is_agent_command = daemon_flag == "-D" && config_flag == "-f" && pid_file_flag == "-p";

@@ -109,7 +109,10 @@ impl ProcessId {
     /// Returns whether the process was started as `path` in this mount namespace.
     pub(crate) fn was_started_as(self, path: &Path) -> bool {
         let arguments = self.command_line();
-        arguments.first().is_some_and(|argument| Path::new(argument) == path) && self.shares("mnt")
+        arguments
+            .first()
+            .is_some_and(|argument| Path::new(argument) == path)
+            && self.shares("mnt")
     }
 
     /// Returns the listening TCP sockets. The list is empty if the process cannot be inspected.
@@ -207,7 +210,9 @@ pub(crate) fn reap_daemons(except: Option<ProcessId>) {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()) {
         let is_exited_daemon = |stat: &Stat| {
-            stat.parent == std::process::id() && stat.session != own_stat.session && stat.has_exited()
+            stat.parent == std::process::id()
+                && stat.session != own_stat.session
+                && stat.has_exited()
         };
         if let Some(stat) = Stat::read(pid).filter(is_exited_daemon) {
             let started = stat.started;
@@ -256,14 +261,24 @@ mod tests {
         let process = ProcessId::of(child.id()).unwrap();
         let mut exited = std::pin::pin!(process.wait_for_exit());
         let short_timeout = std::time::Duration::from_millis(20);
-        assert!(tokio::time::timeout(short_timeout, &mut exited).await.is_err());
+        assert!(
+            tokio::time::timeout(short_timeout, &mut exited)
+                .await
+                .is_err()
+        );
         assert!(process.signal(Signal::KILL).unwrap());
         let long_timeout = std::time::Duration::from_secs(10);
-        tokio::time::timeout(long_timeout, &mut exited).await.unwrap();
+        tokio::time::timeout(long_timeout, &mut exited)
+            .await
+            .unwrap();
         // The wait also completes for a zombie, and after the PID has been released.
-        tokio::time::timeout(long_timeout, process.wait_for_exit()).await.unwrap();
+        tokio::time::timeout(long_timeout, process.wait_for_exit())
+            .await
+            .unwrap();
         child.wait().unwrap();
-        tokio::time::timeout(long_timeout, process.wait_for_exit()).await.unwrap();
+        tokio::time::timeout(long_timeout, process.wait_for_exit())
+            .await
+            .unwrap();
     }
 
     #[test]

@@ -12,18 +12,18 @@ mod sock_diag;
 mod start;
 
 pub(crate) use applied::{
-    AppliedState, ManagedProcess, Restored, find_managed, read_applied, shares_pid_namespace,
-    agent_start_paths, write_applied,
+    AppliedState, ManagedProcess, Restored, agent_start_paths, find_managed, read_applied,
+    shares_pid_namespace, write_applied,
 };
 pub use identity::ProcessId;
 pub(crate) use identity::{adopt_daemons, all, reap_daemons};
 pub use proc_net::ListeningSocket;
 pub(crate) use proc_net::{
-    client_connection_counts, first_closed, port_owner, holds_socket, listening, listening_in_namespace, listening_or_expected,
-    max_rtt, still_open, foreign_listeners,
+    client_connection_counts, first_closed, foreign_listeners, holds_socket, listening,
+    listening_in_namespace, listening_or_expected, max_rtt, port_owner, still_open,
 };
 pub use service::{ProcessMode, ServiceError};
 pub(crate) use service::{call as call_service, find_by_config, reload_master};
 pub(crate) use sock_diag::peer_socket;
 pub use start::StartError;
-pub(crate) use start::{StartOptions, try_start, haproxy_environment};
+pub(crate) use start::{StartOptions, haproxy_environment, try_start};

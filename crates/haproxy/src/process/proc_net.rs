@@ -99,7 +99,8 @@ pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     }
     let listeners = local_listeners();
     let listening: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
-    let ephemeral = parse_ephemeral_ports(&fs::read_to_string(EPHEMERAL_PORTS_SYSCTL).unwrap_or_default());
+    let ephemeral =
+        parse_ephemeral_ports(&fs::read_to_string(EPHEMERAL_PORTS_SYSCTL).unwrap_or_default());
     let is_client_connection = |port: &u16| listening.contains(port) || !ephemeral.contains(port);
     let established = sock_diag::established().unwrap_or_default().into_iter();
     let established = established.filter(|(_, port)| is_client_connection(port));
@@ -149,7 +150,10 @@ impl ForeignListener {
 /// Returns the listening TCP sockets that none of `managed` holds. The list is empty if one of `managed` cannot be
 /// inspected, because its sockets would look foreign.
 pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
-    let held: Option<Vec<_>> = managed.iter().map(|process| socket_inodes(process.pid)).collect();
+    let held: Option<Vec<_>> = managed
+        .iter()
+        .map(|process| socket_inodes(process.pid))
+        .collect();
     let Some(managed_inodes) = held.map(|held| held.concat()) else {
         return Vec::new();
     };

@@ -68,7 +68,8 @@ impl ProcessMode {
 
     /// Returns a message if the settings are invalid.
     pub(crate) fn validation_error(&self) -> Option<String> {
-        let has_program = |arguments: &[String]| arguments.first().is_some_and(|program| !program.is_empty());
+        let has_program =
+            |arguments: &[String]| arguments.first().is_some_and(|program| !program.is_empty());
         match self {
             Self::Own => None,
             Self::Systemd { unit } if unit.is_empty() || unit.starts_with('-') => {
@@ -81,7 +82,9 @@ impl ProcessMode {
             Self::Command { reload, .. } if !has_program(reload) => {
                 Some("reload_command does not specify a program".to_owned())
             }
-            Self::Command { start, .. } if start.as_deref().is_some_and(|start| !has_program(start)) => {
+            Self::Command { start, .. }
+                if start.as_deref().is_some_and(|start| !has_program(start)) =>
+            {
                 Some("start_command does not specify a program".to_owned())
             }
             _ => None,
@@ -97,7 +100,8 @@ impl ProcessMode {
     pub(crate) fn start_command(&self) -> Vec<String> {
         match self {
             Self::Command {
-                start: Some(arguments), ..
+                start: Some(arguments),
+                ..
             } => arguments.clone(),
             other => other.command_for("start"),
         }
@@ -122,16 +126,10 @@ impl ProcessMode {
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error("{command} could not be run")]
-    Run {
-        command: String,
-        source: io::Error,
-    },
+    Run { command: String, source: io::Error },
     /// The command timed out. Transient.
     #[error("{command} timed out after {} s", timeout.as_secs())]
-    TimedOut {
-        command: String,
-        timeout: Duration,
-    },
+    TimedOut { command: String, timeout: Duration },
     #[error("{command} failed ({status}): {stderr}")]
     Failed {
         command: String,
@@ -144,9 +142,7 @@ pub enum ServiceError {
     NoMaster,
     /// The external supervisor has not started HAProxy.
     #[error("HAProxy is not running, and its supervisor did not start it within {} s", waited.as_secs())]
-    NotStarted {
-        waited: Duration,
-    },
+    NotStarted { waited: Duration },
     /// The command succeeded, but no process loaded the new configuration.
     #[error("{command} succeeded, but no process with the new configuration responded within {} s{master}", waited.as_secs())]
     ConfigNotLoaded {
@@ -224,7 +220,11 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
 
 /// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. They are
 /// recognised by the file name of `binary`. Processes in containers are included only if `include_containers`.
-pub(crate) fn find_by_config(binary: &Path, config: &Path, include_containers: bool) -> Vec<ProcessId> {
+pub(crate) fn find_by_config(
+    binary: &Path,
+    config: &Path,
+    include_containers: bool,
+) -> Vec<ProcessId> {
     let config_id = file_id(config);
     // HAProxy may have been given the whole directory with `-f`.
     let directory_id = config.parent().and_then(file_id);
@@ -242,7 +242,9 @@ pub(crate) fn find_by_config(binary: &Path, config: &Path, include_containers: b
             let argument = Path::new(argument);
             let argument_id = || file_id_for_process(*process, argument);
             argument == config
-                || argument_id().is_some_and(|argument_id| [config_id, directory_id].contains(&Some(argument_id)))
+                || argument_id().is_some_and(|argument_id| {
+                    [config_id, directory_id].contains(&Some(argument_id))
+                })
         });
         uses_config && (include_containers || shares_pid_namespace(*process))
     };
@@ -272,8 +274,14 @@ mod tests {
         let systemd = ProcessMode::Systemd {
             unit: "haproxy.service".into(),
         };
-        assert_eq!(systemd.reload_command(), ["systemctl", "reload", "haproxy.service"]);
-        assert_eq!(systemd.start_command(), ["systemctl", "start", "haproxy.service"]);
+        assert_eq!(
+            systemd.reload_command(),
+            ["systemctl", "reload", "haproxy.service"]
+        );
+        assert_eq!(
+            systemd.start_command(),
+            ["systemctl", "start", "haproxy.service"]
+        );
         let command = ProcessMode::Command {
             reload: vec!["a b".into(), "$(c)".into()],
             start: None,

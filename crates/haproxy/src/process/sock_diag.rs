@@ -72,7 +72,8 @@ pub(super) fn connected_socket(
         let address_at = |at| Some(canonical(read_address(body, at)?));
         // If the connection is gone, the kernel returns a listener on that port instead. It also reports an orphaned
         // socket as owned by root.
-        let is_match = address_at(LOCAL_OFFSETS)? == canonical(local) && address_at(REMOTE_OFFSETS)? == canonical(remote);
+        let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
+            && address_at(REMOTE_OFFSETS)? == canonical(remote);
         let socket = HeldSocket {
             inode: read_inode(body)?,
             user: u32_at(body, 64)?,
@@ -178,7 +179,8 @@ fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
         extensions: 0,
     };
     let mut message = encode_request(family, query);
-    let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
+    let mut put =
+        |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(6, &REQUEST_ONE.to_ne_bytes());
     put(HEADER_LEN + 10, &remote.port().to_be_bytes());
     for (offset, address) in [(HEADER_LEN + 12, local), (HEADER_LEN + 28, remote)] {
@@ -201,7 +203,8 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
     let mut message = vec![0_u8; HEADER_LEN + 56];
     let length = u32::try_from(message.len()).unwrap_or_default();
-    let mut put = |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
+    let mut put =
+        |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, &length.to_ne_bytes());
     put(4, &BY_FAMILY.to_ne_bytes());
     put(6, &REQUEST_DUMP.to_ne_bytes());
@@ -214,7 +217,10 @@ fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
 }
 
 /// Processes one datagram and returns whether the response is complete. A message without `NLM_F_MULTI` completes it.
-fn read_messages(mut bytes: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>) -> io::Result<bool> {
+fn read_messages(
+    mut bytes: &[u8],
+    on_socket: &mut impl FnMut(&[u8]) -> Option<()>,
+) -> io::Result<bool> {
     let malformed = || io::Error::from(io::ErrorKind::InvalidData);
     while !bytes.is_empty() {
         let length = u32_at(bytes, 0).ok_or_else(malformed)?;
@@ -289,7 +295,11 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 /// Returns the peer's socket of `stream`, if both ends are established and a process on this machine holds it.
 pub(crate) fn peer_socket(stream: &TcpStream) -> Option<HeldSocket> {
     let (local, remote) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
-    peer_socket_of(rustix::fs::fstat(stream.as_fd()).ok()?.st_ino, local, remote)
+    peer_socket_of(
+        rustix::fs::fstat(stream.as_fd()).ok()?.st_ino,
+        local,
+        remote,
+    )
 }
 
 /// Like [`peer_socket`], for the socket with `own_inode` at `local` that is connected to `remote`.

@@ -23,25 +23,21 @@ pub enum StartError {
     Rejected(Diagnostics),
     /// HAProxy did not start in time and was killed. Transient.
     #[error("HAProxy did not start within {} s and was killed", timeout.as_secs())]
-    TimedOut {
-        timeout: Duration,
-    },
+    TimedOut { timeout: Duration },
     #[error("{} could not be run", binary.display())]
-    Run {
-        binary: PathBuf,
-        source: io::Error,
-    },
+    Run { binary: PathBuf, source: io::Error },
     /// HAProxy started, but exited before it could be inspected.
     #[error("HAProxy exited immediately after starting: {stderr}")]
-    ExitedImmediately {
-        stderr: String,
-    },
+    ExitedImmediately { stderr: String },
 }
 
 impl StartError {
     /// Builds the error from HAProxy's `stderr` about the file `config`, which contains `rendered`.
     pub(crate) fn from_stderr(stderr: &str, config: &Path, rendered: &RenderedConfig) -> Self {
-        Self::Rejected(alerts_or_stderr(parse_diagnostics(stderr, config, rendered), stderr))
+        Self::Rejected(alerts_or_stderr(
+            parse_diagnostics(stderr, config, rendered),
+            stderr,
+        ))
     }
 }
 
@@ -64,7 +60,9 @@ pub(crate) struct StartOptions<'a> {
 ///
 /// `-sf` is never used, so a failed start does not affect the running process. If HAProxy exits with an error, the
 /// inner `Err` contains its standard error.
-pub(crate) async fn try_start(options: StartOptions<'_>) -> Result<Result<ProcessId, String>, StartError> {
+pub(crate) async fn try_start(
+    options: StartOptions<'_>,
+) -> Result<Result<ProcessId, String>, StartError> {
     let _ = file::remove(options.pid_file);
     let mut command = Command::new(options.binary);
     command.arg("-D").arg("-f").arg(options.config);
@@ -103,16 +101,18 @@ pub(crate) async fn try_start(options: StartOptions<'_>) -> Result<Result<Proces
     if !output.status.success() {
         return Ok(Err(stderr.into_owned()));
     }
-    let process = process_of_pid_file(options.pid_file).ok_or_else(|| StartError::ExitedImmediately {
-        stderr: stderr.trim().to_owned(),
-    })?;
+    let process =
+        process_of_pid_file(options.pid_file).ok_or_else(|| StartError::ExitedImmediately {
+            stderr: stderr.trim().to_owned(),
+        })?;
     Ok(Ok(process))
 }
 
 /// Returns the environment for HAProxy: this process's, without the variables that concern only the agent.
 pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)> {
-    let is_agent_only =
-        |name: &OsStr, value: &OsStr| name == "NOTIFY_SOCKET" || memory::is_malloc_tuning(name, value);
+    let is_agent_only = |name: &OsStr, value: &OsStr| {
+        name == "NOTIFY_SOCKET" || memory::is_malloc_tuning(name, value)
+    };
     std::env::vars_os().filter(move |(name, value)| !is_agent_only(name, value))
 }
 
@@ -121,7 +121,9 @@ pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)
 fn process_of_pid_file(pid_file: &Path) -> Option<ProcessId> {
     let names_pid_file = |process: &ProcessId| {
         let arguments = process.command_line();
-        arguments.iter().any(|argument| Path::new(argument) == pid_file)
+        arguments
+            .iter()
+            .any(|argument| Path::new(argument) == pid_file)
     };
     let text = std::fs::read_to_string(pid_file).ok()?;
     match text.lines().next() {

@@ -15,8 +15,8 @@ use super::verify;
 use crate::files::{FileError, Files};
 use crate::plan::AppliedConfig;
 use crate::process::{
-    AppliedState, ListeningSocket, ManagedProcess, ProcessId, Restored, find_managed, read_applied,
-    agent_start_paths,
+    AppliedState, ListeningSocket, ManagedProcess, ProcessId, Restored, agent_start_paths,
+    find_managed, read_applied,
 };
 use crate::render::Listener;
 use crate::runtime::{AdminState, RuntimeSocket};
@@ -109,7 +109,11 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
             None
         }
     };
-    let is_managed = |state: &&AppliedState| managed.iter().any(|candidate| candidate.process == state.process);
+    let is_managed = |state: &&AppliedState| {
+        managed
+            .iter()
+            .any(|candidate| candidate.process == state.process)
+    };
     let unmatched = recorded.as_deref().filter(|state| !is_managed(state));
     let relocated = unmatched.and_then(|state| find_relocated(state, files));
     let mut previous_dir_lock = None;
@@ -132,7 +136,11 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
             .is_none_or(|current| current.process != candidate.process)
         {
             let _ = candidate.process.signal(Signal::USR1);
-            old.add(candidate.process, candidate.generation, hard_stop_after(files));
+            old.add(
+                candidate.process,
+                candidate.generation,
+                hard_stop_after(files),
+            );
         }
     }
     let generations = managed.iter().map(|candidate| candidate.generation);
@@ -185,7 +193,10 @@ fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess
 /// Returns whether the recorded process is in `managed` and its runtime socket does not contradict that it is active.
 /// An unresponsive socket does not rule it out: the process may hang, or the socket file may have been deleted.
 async fn is_still_active(state: &AppliedState, files: &Files, managed: &[ManagedProcess]) -> bool {
-    if !managed.iter().any(|candidate| candidate.process == state.process) {
+    if !managed
+        .iter()
+        .any(|candidate| candidate.process == state.process)
+    {
         return false;
     }
     let socket = ActiveProcess::from_applied_state(state, files).socket;
@@ -207,7 +218,9 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
         Some(state) => restore_recorded_config(files, state)?,
         None => false,
     };
-    let current = recorded.as_deref().map(|state| ActiveProcess::from_applied_state(state, files));
+    let current = recorded
+        .as_deref()
+        .map(|state| ActiveProcess::from_applied_state(state, files));
     Ok(Adopted {
         generation: recorded.as_ref().map_or(0, |state| state.generation),
         was_applied: recorded.is_some(),
@@ -224,7 +237,9 @@ pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
 pub(super) fn hard_stop_after(files: &Files) -> Option<Duration> {
     let texts = [files.read_config(), files.read_previous()];
     let texts = texts.into_iter().filter_map(|text| text.ok().flatten());
-    let limits: Option<Vec<_>> = texts.map(|text| old_processes::hard_stop_after(&text)).collect();
+    let limits: Option<Vec<_>> = texts
+        .map(|text| old_processes::hard_stop_after(&text))
+        .collect();
     limits?.into_iter().max()
 }
 

@@ -62,7 +62,10 @@ impl Proxy {
     pub async fn plan_fast(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
         let maps = self.map_ids(rendered).await;
         if let Some((plan, applied)) = self.incremental_plan(rendered, &maps)
-            && let ChangedFiles::Unchanged = self.inspector.check_external_files(&applied, rendered).await
+            && let ChangedFiles::Unchanged = self
+                .inspector
+                .check_external_files(&applied, rendered)
+                .await
         {
             return Ok(plan);
         }
@@ -100,7 +103,10 @@ impl Proxy {
             && current.slow_starts.is_empty()
             && current.omitted.is_empty();
         let applied = current.applied.filter(|_| is_state_known)?;
-        Some((plan::plan_incrementally(previous, rendered, &applied, maps)?, applied))
+        Some((
+            plan::plan_incrementally(previous, rendered, &applied, maps)?,
+            applied,
+        ))
     }
 
     /// Plans and executes the change to `rendered`, the configuration of the spec's `revision`.
@@ -153,7 +159,8 @@ impl Proxy {
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.
-            let (carried, binary_check) = tokio::join!(self.save_server_state(rendered), self.check_binary());
+            let (carried, binary_check) =
+                tokio::join!(self.save_server_state(rendered), self.check_binary());
             let replaced = match binary_check {
                 Ok(()) => self.replace(rendered, revision).await,
                 Err(error) => Err(error),
@@ -173,7 +180,8 @@ impl Proxy {
         }
         self.was_applied = true;
         let process = self.process();
-        *self.inspector.shared.last_applied.lock() = process.map(|process| (process, rendered.clone()));
+        *self.inspector.shared.last_applied.lock() =
+            process.map(|process| (process, rendered.clone()));
         self.prune_manual_states(rendered);
         self.inspector.files().remove_unused_maps(rendered);
         self.inspector.certificates().sweep(rendered);
@@ -208,7 +216,11 @@ impl Proxy {
     }
 
     /// Returns the complete configuration file for a process whose runtime socket is `socket`.
-    pub(super) fn config_text(&self, rendered: &RenderedConfig, socket: &Path) -> Result<String, ApplyError> {
+    pub(super) fn config_text(
+        &self,
+        rendered: &RenderedConfig,
+        socket: &Path,
+    ) -> Result<String, ApplyError> {
         let prelude = self.inspector.prelude(rendered, socket).map_err(|error| {
             ApplyError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
         })?;
@@ -216,7 +228,10 @@ impl Proxy {
     }
 
     /// Writes the auxiliary files that the configuration refers to.
-    pub(super) fn write_aux_files(&self, rendered: &RenderedConfig) -> Result<UnsyncedFiles, ApplyError> {
+    pub(super) fn write_aux_files(
+        &self,
+        rendered: &RenderedConfig,
+    ) -> Result<UnsyncedFiles, ApplyError> {
         let files = self.inspector.files();
         let previous_files = match rendered.spec_files().is_empty() {
             true => None,

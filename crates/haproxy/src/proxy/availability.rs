@@ -31,8 +31,14 @@ impl Inspector {
     ///
     /// The kernel would reject most of these binds. However, another HAProxy of the same user would share the port
     /// (`SO_REUSEPORT`) and receive some of the connections.
-    pub fn port_conflicts(&self, desired: &RenderedConfig, existing: &[Listener]) -> Vec<Diagnostic> {
-        let conflicts = self.conflicting_listeners(desired.listeners(), existing).into_iter();
+    pub fn port_conflicts(
+        &self,
+        desired: &RenderedConfig,
+        existing: &[Listener],
+    ) -> Vec<Diagnostic> {
+        let conflicts = self
+            .conflicting_listeners(desired.listeners(), existing)
+            .into_iter();
         let diagnostics = conflicts.map(|(listener, message)| {
             let path = desired.origin_of_listener(&listener);
             Diagnostic::new(path.unwrap_or_default(), message)
@@ -49,8 +55,11 @@ impl Inspector {
         desired: &[Listener],
         existing: &[Listener],
     ) -> Vec<(Listener, String)> {
-        let is_new =
-            |listener: &&Listener| !existing.iter().any(|other| other.has_same_address(listener));
+        let is_new = |listener: &&Listener| {
+            !existing
+                .iter()
+                .any(|other| other.has_same_address(listener))
+        };
         let mut new = desired.iter().filter(is_new).peekable();
         if new.peek().is_none() || self.is_in_another_network() {
             return Vec::new();
@@ -102,7 +111,11 @@ impl Inspector {
         // Compare only the bind, because the reason contains a PID that may change.
         let bind = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
         let mut omitted = current.omitted.iter();
-        omitted.all(|recorded| unavailable.iter().any(|entry| bind(entry) == bind(recorded)))
+        omitted.all(|recorded| {
+            unavailable
+                .iter()
+                .any(|entry| bind(entry) == bind(recorded))
+        })
     }
 
     /// Returns the parts of the configuration that the active process omits, each with the reason.
@@ -127,10 +140,15 @@ fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
 }
 
 /// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
-pub(super) fn add_binds(obstacles: &mut UnavailableBinds, text: &str, conflicts: &[(Listener, String)]) {
+pub(super) fn add_binds(
+    obstacles: &mut UnavailableBinds,
+    text: &str,
+    conflicts: &[(Listener, String)],
+) {
     obstacles.add(text, |listener| {
         let mut conflicts = conflicts.iter();
-        let (_, message) = conflicts.find(|(conflicting, _)| conflicting.has_same_address(listener))?;
+        let (_, message) =
+            conflicts.find(|(conflicting, _)| conflicting.has_same_address(listener))?;
         Some(message.clone())
     });
 }

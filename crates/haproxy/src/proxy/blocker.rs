@@ -11,7 +11,7 @@ use hafleet_model::spec::Network;
 
 use super::Inspector;
 use crate::files::FileError;
-use crate::patterns::{PatternType, PatternEdit, PatternUsage};
+use crate::patterns::{PatternEdit, PatternType, PatternUsage};
 use crate::process::ProcessId;
 use crate::render::BLOCKLIST_MAP;
 use crate::runtime::{PatternRef, RuntimeError, RuntimeSocket};
@@ -148,7 +148,9 @@ impl Blocker {
             values: PatternType::Text,
         };
         if let Some(edit) = PatternEdit::between(&actual, &desired.into(), usage) {
-            socket.edit_patterns(&PatternRef::for_map(map.id), &edit).await?;
+            socket
+                .edit_patterns(&PatternRef::for_map(map.id), &edit)
+                .await?;
         }
         Ok(())
     }

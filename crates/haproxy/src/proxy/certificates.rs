@@ -29,7 +29,9 @@ impl Proxy {
         let mut names = Vec::new();
         for certificate in held.iter() {
             let applied_digest = applied.certificates.get_mut(certificate.path());
-            let Some(applied_digest) = applied_digest.filter(|applied_digest| **applied_digest != certificate.digest()) else {
+            let Some(applied_digest) =
+                applied_digest.filter(|applied_digest| **applied_digest != certificate.digest())
+            else {
                 continue;
             };
             let replaced = socket.replace_certificate(certificate.path(), certificate.pem());

@@ -10,7 +10,7 @@ use hafleet_model::with_causes;
 use super::Inspector;
 use crate::check::CheckError;
 use crate::external_files::ExternalFiles;
-use crate::patterns::{PatternType, PatternEdit, PatternUsage};
+use crate::patterns::{PatternEdit, PatternType, PatternUsage};
 use crate::plan::{AppliedConfig, Step};
 use crate::render::RenderedConfig;
 use crate::text::{FileKind, NamedFile, named_files};
@@ -51,7 +51,11 @@ impl Inspector {
     }
 
     /// Checks whether external files have changed since they were loaded, and whether HAProxy accepts them.
-    pub(super) async fn check_external_files(&self, applied: &AppliedConfig, rendered: &RenderedConfig) -> ChangedFiles {
+    pub(super) async fn check_external_files(
+        &self,
+        applied: &AppliedConfig,
+        rendered: &RenderedConfig,
+    ) -> ChangedFiles {
         let changed = applied.files.changed();
         if changed.is_empty() {
             return ChangedFiles::Unchanged;

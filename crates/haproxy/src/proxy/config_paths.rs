@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::Inspector;
 use crate::import::{BaseDirs, ReferencedFile, referenced_files};
-use crate::process::{ProcessId, shares_pid_namespace};
 use crate::instances::{config_arguments, is_master};
+use crate::process::{ProcessId, shares_pid_namespace};
 
 impl Inspector {
     /// Returns the files that the configuration `text` refers to, with the paths from which this node's HAProxy reads

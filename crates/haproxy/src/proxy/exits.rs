@@ -36,7 +36,11 @@ impl ExitHistory {
         self.last = Some(process);
         self.last_status = status;
         let status = status.map(|status| status.to_string());
-        tracing::error!(pid = process.pid, how = status, "HAProxy exited unexpectedly");
+        tracing::error!(
+            pid = process.pid,
+            how = status,
+            "HAProxy exited unexpectedly"
+        );
         self.record_at(Instant::now(), SystemTime::now());
     }
 
@@ -54,14 +58,19 @@ impl ExitHistory {
     }
 
     fn crash_loop_at(&self, now: Instant) -> Option<CrashLoop> {
-        let (first, _) = self.recent.get(self.recent.len().checked_sub(CRASH_LOOP_EXITS)?)?;
+        let (first, _) = self
+            .recent
+            .get(self.recent.len().checked_sub(CRASH_LOOP_EXITS)?)?;
         let (last, _) = self.recent.back()?;
         let span = last.saturating_duration_since(*first);
         let since = self.since?.duration_since(SystemTime::UNIX_EPOCH);
         (now.saturating_duration_since(*last) < span.max(MIN_STABLE_UPTIME)).then(|| CrashLoop {
             count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
             since_ms: i64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(i64::MAX),
-            how: self.last_status.map(|status| status.to_string()).unwrap_or_default(),
+            how: self
+                .last_status
+                .map(|status| status.to_string())
+                .unwrap_or_default(),
         })
     }
 }
@@ -77,16 +86,35 @@ mod tests {
         let mut history = ExitHistory::default();
         let mut exit_at = |minutes| {
             history.record_at(at(minutes), time + Duration::from_secs(60 * minutes));
-            let reported = |later| history.crash_loop_at(at(later)).map(|reported| reported.count);
-            (reported(minutes), reported(minutes + 19), reported(minutes + 21))
+            let reported = |later| {
+                history
+                    .crash_loop_at(at(later))
+                    .map(|reported| reported.count)
+            };
+            (
+                reported(minutes),
+                reported(minutes + 19),
+                reported(minutes + 21),
+            )
         };
         assert_eq!(exit_at(0), (None, None, None));
         assert_eq!(exit_at(70), (None, None, None));
-        assert_eq!(exit_at(80), (None, None, None), "the first exit is outside the window");
+        assert_eq!(
+            exit_at(80),
+            (None, None, None),
+            "the first exit is outside the window"
+        );
         assert_eq!(exit_at(90), (Some(3), Some(3), None));
         assert_eq!(exit_at(100), (Some(4), Some(4), None));
-        assert_eq!(history.crash_loop_at(at(100)).unwrap().since_ms, 70 * 60_000);
+        assert_eq!(
+            history.crash_loop_at(at(100)).unwrap().since_ms,
+            70 * 60_000
+        );
         history.record_at(at(400), time);
-        assert_eq!(history.crash_loop_at(at(400)), None, "old exits are forgotten");
+        assert_eq!(
+            history.crash_loop_at(at(400)),
+            None,
+            "old exits are forgotten"
+        );
     }
 }

@@ -19,9 +19,9 @@ use tokio::sync::watch;
 
 use super::adopt::ActiveProcess;
 use super::blocker::BlockTally;
-use super::manual_states::ManualStates;
 use super::changed_files::{ChangedFiles, RejectedFiles};
 use super::config_paths::{config_dir, start_dir};
+use super::manual_states::ManualStates;
 use super::old_stats::OldStats;
 use super::runtime_apply::is_known_valid;
 use super::{OpenError, PlanError, Settings, runtime_state};
@@ -33,11 +33,12 @@ use crate::files::Files;
 use crate::plan::{AppliedConfig, Plan, RuntimeState};
 use crate::process::ProcessId;
 use crate::render::{
-    AddressFamilies, RenderedSpecFile, HaproxyPlatform, Prelude, RenderError, RenderedConfig, UnquotablePathError, quote_word,
+    AddressFamilies, HaproxyPlatform, Prelude, RenderError, RenderedConfig, RenderedSpecFile,
+    UnquotablePathError, quote_word,
 };
 use crate::runtime::RuntimeError;
 use crate::sandbox::Sandbox;
-use crate::user::{RunAs, PrivilegeDrop, ProcessUser};
+use crate::user::{PrivilegeDrop, ProcessUser, RunAs};
 use crate::{plan, render};
 
 pub use stats::RawStats;
@@ -342,7 +343,9 @@ impl Inspector {
         };
         let environment = environment.unwrap_or_default().into_iter();
         StartContext {
-            variables: environment.filter(|(name, _)| is_user_defined(name)).collect(),
+            variables: environment
+                .filter(|(name, _)| is_user_defined(name))
+                .collect(),
             directory: start_dir(&processes),
             config_dir: processes.first().and_then(|process| config_dir(*process)),
         }
@@ -351,9 +354,15 @@ impl Inspector {
     /// Validates `rendered` unless it passed validation moments ago, as it has on the leader when the spec was written.
     pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
         let is_fresh = |validation: &Validation| {
-            validation.digest == rendered.digest() && validation.validated_at.elapsed() < VALIDATION_TTL
+            validation.digest == rendered.digest()
+                && validation.validated_at.elapsed() < VALIDATION_TTL
         };
-        let has_passed = self.shared.last_validation.lock().as_ref().is_some_and(is_fresh);
+        let has_passed = self
+            .shared
+            .last_validation
+            .lock()
+            .as_ref()
+            .is_some_and(is_fresh);
         match has_passed {
             true => Ok(()),
             false => self.check(rendered).await.map(drop),
@@ -370,7 +379,9 @@ impl Inspector {
         let has_addresses = || rendered.servers().all(|server| server.address.is_some());
         let is_accepted = is_known_valid(&current, rendered) && has_addresses();
         let validation = self.shared.last_validation.lock();
-        let warnings = validation.as_ref().map(|validation| validation.warnings.clone());
+        let warnings = validation
+            .as_ref()
+            .map(|validation| validation.warnings.clone());
         warnings.filter(|_| is_accepted)
     }
 
@@ -390,7 +401,11 @@ impl Inspector {
         socket: &Path,
     ) -> Result<Prelude, UnquotablePathError> {
         let files = &self.shared.files;
-        let prelude = Prelude::new(socket, &files.maps_dir(rendered), &files.server_state_path())?;
+        let prelude = Prelude::new(
+            socket,
+            &files.maps_dir(rendered),
+            &files.server_state_path(),
+        )?;
         Ok(self.adapt_prelude(prelude, rendered.body_without_servers()))
     }
 
@@ -472,18 +487,17 @@ impl Inspector {
             return Ok(plan::plan(None, rendered));
         };
         if !current.omitted.is_empty() && !self.omissions_persist(&current) {
-            let reason = format!(
-                "HAProxy was started without {}",
-                current.omitted.join("; ")
-            );
+            let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
         }
         let may_avoid_reload = current.applied.as_ref().is_some_and(|applied| {
-            applied.digest == rendered.digest() || plan::static_difference(applied, rendered).is_none()
+            applied.digest == rendered.digest()
+                || plan::static_difference(applied, rendered).is_none()
         });
         let running = if may_avoid_reload {
             let files = &self.shared.files;
-            let certificates = runtime_state::certificates_to_query(rendered, current.applied.as_deref());
+            let certificates =
+                runtime_state::certificates_to_query(rendered, current.applied.as_deref());
             match runtime_state::query(&current, rendered, files, &certificates).await {
                 Ok(running) => RuntimeState {
                     attached_files: self.attached_files_of(current.process),
@@ -527,7 +541,9 @@ impl Inspector {
     /// Returns the attached files of the configuration that this agent last applied to `process`.
     fn attached_files_of(&self, process: ProcessId) -> Vec<RenderedSpecFile> {
         let applied = self.shared.last_applied.lock();
-        let applied = applied.as_ref().filter(|(applied_to, _)| *applied_to == process);
+        let applied = applied
+            .as_ref()
+            .filter(|(applied_to, _)| *applied_to == process);
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.spec_files().to_vec())
     }
 

@@ -146,7 +146,11 @@ impl LogFollower {
             .borrow()
             .as_ref()
             .map(|serving| serving.process);
-        serving != Some(self.process) && client_connection_counts(&[self.process]).iter().sum::<u32>() == 0
+        serving != Some(self.process)
+            && client_connection_counts(&[self.process])
+                .iter()
+                .sum::<u32>()
+                == 0
     }
 }
 
@@ -172,7 +176,10 @@ mod tests {
         };
         let serve = async {
             let (mut haproxy, _) = listener.accept().await.unwrap();
-            haproxy.read_exact(&mut [0; FOLLOW_COMMAND.len()]).await.unwrap();
+            haproxy
+                .read_exact(&mut [0; FOLLOW_COMMAND.len()])
+                .await
+                .unwrap();
             haproxy.write_all(output).await.unwrap();
         };
         let (result, ()) = tokio::join!(follower.forward_lines(), serve);

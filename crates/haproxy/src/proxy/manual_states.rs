@@ -14,7 +14,9 @@ use super::adopt::ActiveProcess;
 use crate::files;
 use crate::plan::ServerRef;
 use crate::render::{Prelude, RenderedConfig, servers_in_text};
-use crate::runtime::{AdminState, RuntimeSocket, ServerState, ServersState, SocketLocator, first_responsive};
+use crate::runtime::{
+    AdminState, RuntimeSocket, ServerState, ServersState, SocketLocator, first_responsive,
+};
 use crate::text;
 
 /// The manually set admin state of each such server. It is cheap to clone, and clones share their state.
@@ -66,7 +68,10 @@ impl Proxy {
                 manual_states.0.lock().retain(|target, _| {
                     let is_ready = states.get_target(target).is_some_and(is_in_service);
                     if is_ready {
-                        tracing::info!(server = target, "server was put back into service manually");
+                        tracing::info!(
+                            server = target,
+                            "server was put back into service manually"
+                        );
                     }
                     !is_ready
                 });
@@ -106,15 +111,23 @@ impl Proxy {
                 .servers()
                 .any(|server| is_target(&server.backend, &server.name))
                 || raw_servers.any(|server| {
-                    is_target(&server.backend, &server.name) && server.configured_state == AdminState::Ready
+                    is_target(&server.backend, &server.name)
+                        && server.configured_state == AdminState::Ready
                 })
         });
     }
 
     /// Returns the servers of a managed HAProxy that were taken out of service externally.
-    async fn manual_states_of_managed(&self, current: &ActiveProcess) -> BTreeMap<String, AdminState> {
+    async fn manual_states_of_managed(
+        &self,
+        current: &ActiveProcess,
+    ) -> BTreeMap<String, AdminState> {
         // After an interrupted apply, the states may be hafleet's own doing.
-        let Some(states) = self.query_server_states().await.filter(|_| !self.was_interrupted) else {
+        let Some(states) = self
+            .query_server_states()
+            .await
+            .filter(|_| !self.was_interrupted)
+        else {
             return BTreeMap::new();
         };
         let Some(applied) = &current.applied else {
@@ -166,7 +179,9 @@ impl Proxy {
     /// Returns the configuration and a responsive runtime socket of the unmanaged HAProxy, if it is running and has
     /// one.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
-        let config = self.unmanaged_config().filter(|_| !self.managed_processes().is_empty())?;
+        let config = self
+            .unmanaged_config()
+            .filter(|_| !self.managed_processes().is_empty())?;
         let locator = SocketLocator {
             master: self.inspector.settings().master_socket.as_deref(),
             shares_network: !self.inspector.is_in_another_network(),
@@ -193,11 +208,12 @@ fn out_of_service<'a>(
     states: impl Iterator<Item = &'a ServerState>,
 ) -> BTreeMap<String, AdminState> {
     let disabled = states.filter(|state| !is_in_service(state));
-    disabled.map(|state| {
-        let target = ServerRef::new(&state.backend, &state.name);
-        (target.to_string(), state.admin())
-    })
-    .collect()
+    disabled
+        .map(|state| {
+            let target = ServerRef::new(&state.backend, &state.name);
+            (target.to_string(), state.admin())
+        })
+        .collect()
 }
 
 /// Returns the `server-state-file` paths in `config`, except for hafleet's own.

@@ -6,30 +6,30 @@
 
 mod adopt;
 mod apply;
+mod availability;
 mod blocker;
-mod manual_states;
 mod certificates;
 mod changed_files;
-mod exits;
+mod config_paths;
 mod error;
-mod traffic;
+mod exits;
 mod inspector;
 mod log_stream;
-mod config_paths;
-mod pending_servers;
+mod manual_states;
 mod old_processes;
 mod old_stats;
 mod pending_removals;
+mod pending_servers;
 mod prepare;
 mod replace;
+mod resolve_step;
 mod restore;
-mod runtime_state;
 mod runtime_apply;
+mod runtime_state;
 mod server_state;
 mod service;
 mod settings;
-mod resolve_step;
-mod availability;
+mod traffic;
 mod verify;
 
 use std::time::{Duration, Instant};
@@ -47,28 +47,28 @@ use crate::certificates::Certificates;
 use crate::check::CheckError;
 use crate::files::{self, FileError};
 use crate::handover;
-use crate::process::{ProcessId, adopt_daemons, all, peer_socket, holds_socket, agent_start_paths};
-use crate::render::{RenderError, RenderedConfig};
 use crate::instances::{is_haproxy, is_master};
+use crate::process::{ProcessId, adopt_daemons, agent_start_paths, all, holds_socket, peer_socket};
+use crate::render::{RenderError, RenderedConfig};
 
 pub use crate::handover::{FirewallChoice, HandoverChoice};
 pub use apply::ApplyOutcome;
-pub use blocker::{BlockError, Blocker, BlockCounts};
-pub use manual_states::ManualStates;
+pub use blocker::{BlockCounts, BlockError, Blocker};
 pub use error::{ApplyError, OpenError, PlanError};
-pub use traffic::NodeTraffic;
 pub use inspector::{Inspector, RawStats};
 pub use log_stream::LogEvent;
+pub use manual_states::ManualStates;
 pub use old_processes::OldProcess;
 pub use restore::RestoreOutcome;
 pub use settings::Settings;
+pub use traffic::NodeTraffic;
 pub use verify::VerifyError;
 
 use adopt::ActiveProcess;
 use exits::ExitHistory;
-use pending_servers::PendingServers;
 use old_processes::OldProcesses;
 use pending_removals::PendingRemovals;
+use pending_servers::PendingServers;
 use restore::RestartBackoff;
 
 /// How long to wait for a previous agent to release the directory lock.
@@ -136,8 +136,13 @@ impl Proxy {
             tracing::warn!(%version, "this HAProxy version reports success before it has started, so failed starts are \
                  detected late; use 3.1.1 or newer");
         }
-        let config = settings.config_file.as_deref().map(prepare::canonicalize_parent);
-        let files = lock_directories(&settings).await?.with_config(config.as_deref());
+        let config = settings
+            .config_file
+            .as_deref()
+            .map(prepare::canonicalize_parent);
+        let files = lock_directories(&settings)
+            .await?
+            .with_config(config.as_deref());
         let chain = handover::chain_name(&settings.node.id);
         prepare::clean_up_firewall(&files, &chain).await;
         let adopted = match settings.process.is_service() {
@@ -149,7 +154,10 @@ impl Proxy {
             }
         };
         let default_dir = files.dir().join("certificates");
-        let secrets_dir = settings.secrets_dir.as_deref().map(prepare::canonicalize_parent);
+        let secrets_dir = settings
+            .secrets_dir
+            .as_deref()
+            .map(prepare::canonicalize_parent);
         let certificates = match secrets_dir {
             Some(dir) => Certificates::open_replacing(default_dir, &dir.join("certificates"))?,
             None => Certificates::open(&default_dir)?,
@@ -383,14 +391,19 @@ impl Inspector {
     /// A connection made by an HAProxy also yields `None`, because HAProxy acts on behalf of its clients. This is
     /// checked only for UIDs that satisfy `is_privileged`. The call blocks, for several milliseconds if HAProxy has
     /// many connections.
-    pub fn local_user(&self, stream: &TcpStream, is_privileged: impl Fn(u32) -> bool) -> Option<u32> {
+    pub fn local_user(
+        &self,
+        stream: &TcpStream,
+        is_privileged: impl Fn(u32) -> bool,
+    ) -> Option<u32> {
         let peer = peer_socket(stream)?;
         if !is_privileged(peer.user) {
             return Some(peer.user);
         }
         // If an HAProxy cannot be inspected, assume that it may own any socket of its user.
         let may_hold = |process: &ProcessId| {
-            holds_socket(*process, peer).unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
+            holds_socket(*process, peer)
+                .unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
         let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
         // HAProxy may have closed the socket just before it was inspected.
@@ -399,7 +412,8 @@ impl Inspector {
 
     /// Returns all HAProxy processes on this machine, including old processes and those of other nodes.
     fn all_haproxy_processes(&self) -> Vec<ProcessId> {
-        let is_any_haproxy = |process: &ProcessId| is_haproxy(*process) || agent_start_paths(*process).is_some();
+        let is_any_haproxy =
+            |process: &ProcessId| is_haproxy(*process) || agent_start_paths(*process).is_some();
         let mut processes: Vec<_> = all().filter(is_any_haproxy).collect();
         if self.settings().process.is_service() {
             // The service's binary may have any name.

@@ -51,7 +51,8 @@ impl OldProcesses {
             stopped_at: Instant::now(),
             limit,
         });
-        self.processes.sort_by_key(|old| (old.generation, old.process));
+        self.processes
+            .sort_by_key(|old| (old.generation, old.process));
         if self.processes.len() > WARNING_THRESHOLD {
             let count = self.processes.len();
             tracing::warn!(
@@ -106,7 +107,10 @@ impl OldProcesses {
 
     /// Waits for all processes to exit, and kills those that remain after `grace`.
     pub(super) async fn shut_down(&mut self, grace: Duration) {
-        if tokio::time::timeout(grace, self.wait_for_exit()).await.is_ok() {
+        if tokio::time::timeout(grace, self.wait_for_exit())
+            .await
+            .is_ok()
+        {
             return;
         }
         for old in &self.processes {

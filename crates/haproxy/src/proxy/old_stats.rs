@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hafleet_statistics::{TrafficTotals, Statistics};
+use hafleet_statistics::{Statistics, TrafficTotals};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::RawStats;
 use super::adopt::ActiveProcess;
-use super::traffic::{TrafficAccumulator, NodeTraffic};
+use super::traffic::{NodeTraffic, TrafficAccumulator};
 use crate::process::ProcessId;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, Session};
 
@@ -50,12 +50,18 @@ impl OldStats {
         }
         let mut state = self.state.lock().await;
         let process = current.process;
-        if state.sessions.iter().any(|(attached, _)| *attached == process) {
+        if state
+            .sessions
+            .iter()
+            .any(|(attached, _)| *attached == process)
+        {
             return;
         }
         match open(current).await {
             Ok(session) => state.sessions.push((process, session)),
-            Err(error) => tracing::debug!(%error, "cannot collect the final statistics of an old process"),
+            Err(error) => {
+                tracing::debug!(%error, "cannot collect the final statistics of an old process")
+            }
         }
     }
 
@@ -77,7 +83,9 @@ impl OldStats {
             }
             state.accumulator.record_final(process, counters);
             if collects_raw_stats {
-                state.final_stats.extend(query_raw_stats(&mut session).await);
+                state
+                    .final_stats
+                    .extend(query_raw_stats(&mut session).await);
             }
         }
     }
@@ -112,13 +120,17 @@ impl OldStats {
         }
         // A soft-stopped process accepts no new connections but remains the active one until it is replaced, so prefer
         // its session.
-        if let Some((process, active)) = active.filter(|(process, _)| !samples.contains_key(process)) {
+        if let Some((process, active)) =
+            active.filter(|(process, _)| !samples.contains_key(process))
+        {
             match active {
                 Ok(counters) => samples.insert(process, counters),
                 Err(error) => return Some(Err(error)),
             };
         }
-        let old = samples.iter().filter(|(process, _)| Some(**process) != serving);
+        let old = samples
+            .iter()
+            .filter(|(process, _)| Some(**process) != serving);
         Some(Ok(NodeTraffic {
             old: old
                 .map(|(process, counters)| (process.pid, counters.connections))
@@ -152,14 +164,19 @@ async fn open(current: &ActiveProcess) -> Result<Session, RuntimeError> {
     let socket = RuntimeSocket::new(&current.socket).with_timeout(QUERY_TIMEOUT);
     let mut session = socket.session().await?;
     // By default, HAProxy closes a connection that has been idle for 10 s.
-    session.query(&Command::from_static("set timeout cli 1d")).await?;
+    session
+        .query(&Command::from_static("set timeout cli 1d"))
+        .await?;
     Ok(session)
 }
 
 /// Queries a process's traffic counters. Returns `None` if it has exited.
 async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
     let page = session.query(&Command::show_traffic()).await.ok()?;
-    Statistics::parse(&page).ok().as_ref().map(TrafficTotals::from_statistics)
+    Statistics::parse(&page)
+        .ok()
+        .as_ref()
+        .map(TrafficTotals::from_statistics)
 }
 
 /// Queries the frontend, backend, server and process statistics. Returns `None` if the process has exited.
@@ -169,6 +186,9 @@ async fn query_raw_stats(session: &mut Session) -> Option<RawStats> {
             .query(&Command::with_type_mask("show stat -1", 7))
             .await
             .ok()?,
-        info: session.query(&Command::from_static("show info")).await.ok()?,
+        info: session
+            .query(&Command::from_static("show info"))
+            .await
+            .ok()?,
     })
 }

@@ -15,7 +15,7 @@ use hafleet_statistics::{Row, RowKind, Statistics};
 use super::Proxy;
 use super::pending_removals::PendingRemovals;
 use super::runtime_apply::commands;
-use crate::plan::{Step, ServerRef};
+use crate::plan::{ServerRef, Step};
 use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 
 /// The polling interval is the time already waited divided by this number. Polling backs off because each poll blocks
@@ -162,7 +162,10 @@ fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
 
 /// Marks `target`, which is in maintenance, as down until a check passes. It is drained first, because it would
 /// otherwise be up briefly.
-pub(super) async fn hold_back(session: &mut Session, target: &ServerRef) -> Result<(), RuntimeError> {
+pub(super) async fn hold_back(
+    session: &mut Session,
+    target: &ServerRef,
+) -> Result<(), RuntimeError> {
     let drain = Step::SetState {
         target: target.clone(),
         state: AdminState::Drain,
@@ -201,14 +204,18 @@ impl Proxy {
         due: BTreeSet<String>,
     ) -> Result<(), RuntimeError> {
         let command = Command::with_type_mask("show stat -1", RowKind::Backend.mask());
-        let backends = parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?, &command)?;
+        let backends =
+            parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?, &command)?;
         for name in due {
             let id = backends.backend(&name).and_then(|row| row.number("iid"));
             let servers = match id {
                 Some(id) => socket.raw_server_stat(id).await?,
                 None => continue,
             };
-            for target in self.pending_servers.update(&name, &parse_statistics(&servers, &command)?) {
+            for target in self
+                .pending_servers
+                .update(&name, &parse_statistics(&servers, &command)?)
+            {
                 for command in commands(&Step::MarkUp { target })? {
                     socket.execute(&command).await?;
                 }

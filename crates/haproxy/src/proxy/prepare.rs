@@ -8,8 +8,8 @@ use super::adopt::ActiveProcess;
 use super::{Inspector, Proxy};
 use crate::files::{self, Files};
 use crate::handover::{
-    self, SelectedHandover, Firewall, FirewallChoice, FirewallError, HandoverChoice, HandoverError, SynAction,
-    HandoverObstacles, Strategy, Window,
+    self, Firewall, FirewallChoice, FirewallError, HandoverChoice, HandoverError,
+    HandoverObstacles, SelectedHandover, Strategy, SynAction, Window,
 };
 use crate::process::{find_managed, listening};
 use crate::runtime::RuntimeSocket;
@@ -130,7 +130,11 @@ impl Proxy {
         }
     }
 
-    async fn prepare_window(&self, manner: SynAction, old: &ActiveProcess) -> Result<Window, HandoverError> {
+    async fn prepare_window(
+        &self,
+        manner: SynAction,
+        old: &ActiveProcess,
+    ) -> Result<Window, HandoverError> {
         let chain = handover::chain_name(&self.node().id);
         let sockets = listening(old.process).unwrap_or_default();
         let sockets: Vec<_> = sockets.iter().map(|socket| socket.address).collect();
@@ -197,9 +201,7 @@ pub(super) async fn clean_up_firewall(files: &Files, chain: &str) {
     if is_clean {
         let _ = files::remove(&path);
     } else {
-        tracing::warn!(
-            "could not yet remove inactive handover rules from the firewall"
-        );
+        tracing::warn!("could not yet remove inactive handover rules from the firewall");
     }
 }
 

@@ -14,14 +14,14 @@ use hafleet_model::spec::Diagnostics;
 use rustix::process::Signal;
 
 use super::adopt::ActiveProcess;
-use super::prepare::{PreparedHandover, sharing_obstacle};
 use super::availability::add_binds;
+use super::prepare::{PreparedHandover, sharing_obstacle};
 use super::{ApplyError, Blocker, Proxy, VerifyError, verify};
 use crate::binary::Binary;
 use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, HandoverError, Strategy};
 use crate::partial::UnavailableBinds;
 use crate::plan::AppliedConfig;
-use crate::process::{StartOptions, ProcessId, StartError, try_start};
+use crate::process::{ProcessId, StartError, StartOptions, try_start};
 use crate::render::{Listener, RenderedConfig};
 use crate::slow_start::SlowStarts;
 
@@ -92,7 +92,10 @@ impl Proxy {
         self.write_aux_files(rendered)?.sync()?;
         self.hand_over(NextProcess {
             rendered,
-            applied: Arc::new(AppliedConfig::new(rendered).with_external_files(self.inspector.external_files(rendered))),
+            applied: Arc::new(
+                AppliedConfig::new(rendered)
+                    .with_external_files(self.inspector.external_files(rendered)),
+            ),
             revision,
             generation: self.generation,
             obstacles: omitted_binds(&text, &conflicts),
@@ -103,7 +106,10 @@ impl Proxy {
     }
 
     /// Starts the process described by `next` and soft-stops the previous one.
-    pub(super) async fn hand_over(&mut self, next: NextProcess<'_>) -> Result<Option<String>, ApplyError> {
+    pub(super) async fn hand_over(
+        &mut self,
+        next: NextProcess<'_>,
+    ) -> Result<Option<String>, ApplyError> {
         let old = self.inspector.live_process();
         // Read the blocklist counters now, because they are lost with the old process.
         Blocker::new(self.inspector()).counts().await;
@@ -142,12 +148,17 @@ impl Proxy {
             let is_passing = prepared.choice.strategy == Strategy::PassFds;
             is_auto && is_passing && sharing_obstacle(&next.text).is_some()
         });
-        self.inspector.files().replace_config(&next.startup_text())?;
+        self.inspector
+            .files()
+            .replace_config(&next.startup_text())?;
         let mut replaced = match (prepared, &old) {
             (Some(prepared), Some(old)) if prepared.choice.stops_old_first => {
                 self.replace_stopping_first(next, old, prepared).await
             }
-            (prepared, old) => self.replace_overlapping(next, prepared.zip(old.as_ref())).await,
+            (prepared, old) => {
+                self.replace_overlapping(next, prepared.zip(old.as_ref()))
+                    .await
+            }
         };
         // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Stop the
         // old process first.
@@ -205,7 +216,12 @@ impl Proxy {
         .await;
         let window_result = prepared.close_window().await;
         self.retire(old.process, old.generation);
-        Ok(Some(describe_handover(&prepared, old.process, close_result, window_result)))
+        Ok(Some(describe_handover(
+            &prepared,
+            old.process,
+            close_result,
+            window_result,
+        )))
     }
 
     /// Closes the old process's sockets and then starts the new process. New connections are delayed meanwhile if the
@@ -249,7 +265,12 @@ impl Proxy {
             self.restart_previous(next, old).await;
             return Err(error);
         }
-        Ok(Some(describe_handover(&prepared, old.process, close_result, window_result)))
+        Ok(Some(describe_handover(
+            &prepared,
+            old.process,
+            close_result,
+            window_result,
+        )))
     }
 
     /// Restarts the last good configuration after its process has closed its sockets.
@@ -277,10 +298,15 @@ impl Proxy {
     ///
     /// # Errors
     /// Fails if no listener would remain.
-    fn conflicting_listeners(&self, rendered: &RenderedConfig) -> Result<Vec<(Listener, String)>, StartError> {
+    fn conflicting_listeners(
+        &self,
+        rendered: &RenderedConfig,
+    ) -> Result<Vec<(Listener, String)>, StartError> {
         let held = self.current.borrow().clone();
         let held = held.map(|current| current.listeners).unwrap_or_default();
-        let conflicts = self.inspector.conflicting_listeners(rendered.listeners(), &held);
+        let conflicts = self
+            .inspector
+            .conflicting_listeners(rendered.listeners(), &held);
         if conflicts.is_empty() || conflicts.len() < rendered.listeners().len() {
             return Ok(conflicts);
         }
@@ -316,7 +342,11 @@ impl Proxy {
     }
 
     /// Waits until `process` is serving, and stops it if it fails to.
-    async fn verify(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), VerifyError> {
+    async fn verify(
+        &mut self,
+        next: &NextProcess<'_>,
+        process: ProcessId,
+    ) -> Result<(), VerifyError> {
         let timeout = self.inspector.settings().verify_timeout;
         let verified = verify::wait_until_serving(process, &next.socket, timeout, || ()).await;
         if verified.is_err() {
@@ -327,7 +357,11 @@ impl Proxy {
 
     /// Records `process` as active, or stops it if that fails. This precedes the soft stop of the old process, so a
     /// process is still serving if the agent dies at any point.
-    async fn activate(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), ApplyError> {
+    async fn activate(
+        &mut self,
+        next: &NextProcess<'_>,
+        process: ProcessId,
+    ) -> Result<(), ApplyError> {
         let current = next.to_active(process);
         if let Err(error) = self.persist_full_config(next, &current) {
             self.abort_process(process, next.generation).await;
@@ -339,7 +373,11 @@ impl Proxy {
 
     /// Persists the applied state with the complete configuration file, so that omitted binds can be restored once they
     /// are available.
-    pub(super) fn persist_full_config(&self, next: &NextProcess<'_>, current: &ActiveProcess) -> Result<(), ApplyError> {
+    pub(super) fn persist_full_config(
+        &self,
+        next: &NextProcess<'_>,
+        current: &ActiveProcess,
+    ) -> Result<(), ApplyError> {
         if !next.obstacles.is_empty() {
             self.inspector.files().overwrite_config(&next.text)?;
         }

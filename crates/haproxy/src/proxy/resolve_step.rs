@@ -26,7 +26,8 @@ pub(super) async fn resolve_arguments(
     if let Some(address) = args.first_mut()
         && address.parse::<SocketAddr>().is_err()
     {
-        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(&*address)).await;
+        let resolved =
+            tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(&*address)).await;
         let resolved = resolved.ok().and_then(Result::ok);
         // HAProxy also prefers IPv4 at startup.
         let resolved = resolved.and_then(|resolved| resolved.min_by_key(SocketAddr::is_ipv6));

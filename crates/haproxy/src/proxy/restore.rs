@@ -20,9 +20,10 @@ use super::{ApplyError, Proxy, verify};
 use crate::aux_files::rename_in_crt_lists;
 use crate::files::FileError;
 use crate::partial::UnavailableBinds;
-use crate::plan::{AppliedConfig, Step, ServerRef};
+use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::process::{
-    AppliedState, StartOptions, ProcessId, Restored, StartError, try_start, call_service, read_applied,
+    AppliedState, ProcessId, Restored, StartError, StartOptions, call_service, read_applied,
+    try_start,
 };
 use crate::render::{MAPS_DIR_VAR, Prelude, RenderedConfig};
 use crate::runtime::{AdminState, RuntimeError, RuntimeSocket};
@@ -67,7 +68,8 @@ pub(super) struct RestartBackoff {
 impl RestartBackoff {
     /// Returns whether the backoff after the last attempt has elapsed at `now`.
     fn is_ready(&self, now: Instant) -> bool {
-        let delay = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(self.consecutive.saturating_sub(1));
+        let delay =
+            Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF).delay(self.consecutive.saturating_sub(1));
         self.elapsed(now).is_none_or(|since| since >= delay)
     }
 
@@ -146,8 +148,12 @@ impl Proxy {
             return Ok(None);
         }
         adopt::recover_config_file(self.inspector.files())?;
-        let last = self.read_last_config()?.filter(|last| last.recorded.is_some());
-        let Some(last) = last.filter(|last| self.inspector.unavailable_binds(&last.text).is_empty()) else {
+        let last = self
+            .read_last_config()?
+            .filter(|last| last.recorded.is_some());
+        let Some(last) =
+            last.filter(|last| self.inspector.unavailable_binds(&last.text).is_empty())
+        else {
             return Ok(None);
         };
         self.restarts.record_attempt(started_at);
@@ -204,7 +210,10 @@ impl Proxy {
             .iter()
             .flat_map(|recorded| recorded.known.certificates.keys());
         for path in certificates.filter(|path| !Path::new(path).exists()) {
-            let moved = self.inspector.certificates().relocated_path(Path::new(path));
+            let moved = self
+                .inspector
+                .certificates()
+                .relocated_path(Path::new(path));
             if let Some(moved) = moved.filter(|moved| moved.exists()) {
                 let moved = moved.display().to_string();
                 if let Err(error) = rename_in_crt_lists(&maps, path, &moved) {
@@ -213,7 +222,8 @@ impl Proxy {
                 body = body.replace(path, &moved);
             }
         }
-        let prelude = Prelude::new(&files.socket(generation), &maps, &files.server_state_path()).ok()?;
+        let prelude =
+            Prelude::new(&files.socket(generation), &maps, &files.server_state_path()).ok()?;
         let prelude = self.inspector.adapt_prelude(prelude, &body);
         Some(format!("{prelude}{body}"))
     }
@@ -299,7 +309,9 @@ impl Proxy {
         let settings = self.inspector.settings();
         let socket = files.socket(last.generation);
         let is_moved = socket_in(&last.text).as_ref() != Some(&socket);
-        let refreshed = self.with_current_paths(last, last.generation).filter(|_| is_moved);
+        let refreshed = self
+            .with_current_paths(last, last.generation)
+            .filter(|_| is_moved);
         let text = refreshed.unwrap_or_else(|| last.text.clone());
         if text != last.text {
             files.replace_config(&text)?;
@@ -332,13 +344,16 @@ impl Proxy {
         self.generation += 1;
         let generation = self.generation;
         let text = self.with_current_paths(last, generation);
-        let (text, recorded) = text.zip(last.recorded.as_ref()).ok_or_else(foreign_config_error)?;
+        let (text, recorded) = text
+            .zip(last.recorded.as_ref())
+            .ok_or_else(foreign_config_error)?;
         let body = Prelude::split_file(&text).map_or(text.as_str(), |(_, body)| body);
         let rendered = RenderedConfig::from_text(body, "");
         let next = NextProcess {
             rendered: &rendered,
             applied: Arc::new(
-                AppliedConfig::clone(&recorded.known).with_external_files(self.inspector.external_files(&rendered)),
+                AppliedConfig::clone(&recorded.known)
+                    .with_external_files(self.inspector.external_files(&rendered)),
             ),
             revision: recorded.revision,
             generation,
@@ -354,7 +369,12 @@ impl Proxy {
     }
 
     /// Records the restored process as active and reapplies the admin states of its servers.
-    async fn activate_restored(&mut self, last: &LastConfig, started: StartedProcess, text: &str) -> ActiveProcess {
+    async fn activate_restored(
+        &mut self,
+        last: &LastConfig,
+        started: StartedProcess,
+        text: &str,
+    ) -> ActiveProcess {
         let recorded = last.recorded.as_ref();
         let default_socket = || self.inspector.files().socket(last.generation);
         let startup_text = RenderedConfig::from_text(&started.startup_text, "");
@@ -364,7 +384,9 @@ impl Proxy {
             process: started.process,
             generation: last.generation,
             socket: socket_in(text).unwrap_or_else(default_socket),
-            applied: recorded.map(|recorded| Arc::new(AppliedConfig::clone(&recorded.known).with_external_files(files))),
+            applied: recorded.map(|recorded| {
+                Arc::new(AppliedConfig::clone(&recorded.known).with_external_files(files))
+            }),
             revision: recorded.map(|recorded| recorded.revision),
             sockets: verify::listening_sockets(started.process, &listeners),
             listeners: listeners.into(),
@@ -460,6 +482,9 @@ mod tests {
         let starts: Vec<_> = (0..600).filter(|second| try_start(*second)).collect();
         assert_eq!(starts[..7], [0, 1, 3, 7, 15, 31, 63]);
         assert!(starts.len() < 20, "{starts:?}");
-        assert!(try_start(2_000) && try_start(2_001), "a long uptime resets the backoff");
+        assert!(
+            try_start(2_000) && try_start(2_001),
+            "a long uptime resets the backoff"
+        );
     }
 }

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use super::adopt::ActiveProcess;
 use super::resolve_step::resolve_arguments;
 use super::{ApplyError, Proxy, pending_servers, runtime_state};
-use crate::plan::{self, AppliedConfig, Plan, Step, ServerRef};
-use crate::render::{SPEC_FILES_DIR, RenderedConfig};
+use crate::plan::{self, AppliedConfig, Plan, ServerRef, Step};
+use crate::render::{RenderedConfig, SPEC_FILES_DIR};
 use crate::runtime::{AdminState, Command, PatternRef, RuntimeError, RuntimeSocket, Session};
 
 /// How long an accepted command may take to have an effect.
@@ -33,7 +33,10 @@ impl Proxy {
         plan: Plan,
     ) -> Result<Plan, ApplyError> {
         let Some(current) = self.current.borrow().clone() else {
-            return Ok(Plan::without_steps(ApplyMethod::Start, "HAProxy is not running"));
+            return Ok(Plan::without_steps(
+                ApplyMethod::Start,
+                "HAProxy is not running",
+            ));
         };
         self.stopwatch.start("write the configuration");
         let text = self.config_text(rendered, &current.socket)?;
@@ -80,7 +83,8 @@ impl Proxy {
             slow_starts: current.slow_starts.retarget(rendered),
             ..current.clone()
         };
-        if updated.applied != current.applied || updated.revision != current.revision || !is_on_disk {
+        if updated.applied != current.applied || updated.revision != current.revision || !is_on_disk
+        {
             self.persist_state(&updated, revision, &text)?;
         }
         self.current.send_replace(Some(updated));
@@ -100,7 +104,8 @@ impl Proxy {
         }
         let socket = RuntimeSocket::new(&current.socket);
         let mut session = socket.session().await?;
-        let pending_servers = pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
+        let pending_servers =
+            pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
         let root = self.inspector.files().maps_root();
         for step in steps {
@@ -131,7 +136,10 @@ impl Proxy {
             ..current.clone()
         };
         let deadline = Instant::now() + EFFECT_TIMEOUT;
-        while let Some(command) = self.first_outstanding_change(&after, rendered, steps).await? {
+        while let Some(command) = self
+            .first_outstanding_change(&after, rendered, steps)
+            .await?
+        {
             if Instant::now() >= deadline {
                 let message = "the command was accepted but had no effect".to_owned();
                 return Err(RuntimeError::Rejected { command, message });
@@ -154,7 +162,8 @@ impl Proxy {
             _ => None,
         });
         let replaced: Vec<_> = replaced.collect();
-        let runtime_state = runtime_state::query(after, rendered, self.inspector.files(), &replaced).await?;
+        let runtime_state =
+            runtime_state::query(after, rendered, self.inspector.files(), &replaced).await?;
         let remaining = plan::plan(Some(&runtime_state), rendered);
         let mut outstanding = remaining.steps.iter().filter(|step| match step {
             Step::RemoveServer(target) => !self.pending_removals.contains(target),
@@ -200,7 +209,8 @@ pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig)
                     let mut others = rendered.backends().iter();
                     applied.servers.has_form(&backend.name, form)
                         || others.any(|other| {
-                            applied.servers.has_form(&other.name, form) && other.accepts_same_servers(backend)
+                            applied.servers.has_form(&other.name, form)
+                                && other.accepts_same_servers(backend)
                         })
                 })
             })

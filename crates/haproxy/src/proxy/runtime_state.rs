@@ -10,7 +10,8 @@ use super::adopt::ActiveProcess;
 use crate::certificates::InstalledCertificate;
 use crate::files::Files;
 use crate::plan::{
-    FrontendState, AppliedConfig, RuntimeState, RunningFrontend, RunningCrtList, RunningMap, ServerRef,
+    AppliedConfig, FrontendState, RunningCrtList, RunningFrontend, RunningMap, RuntimeState,
+    ServerRef,
 };
 use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeError, RuntimeSocket, ServersState};
@@ -42,7 +43,8 @@ pub(super) async fn query(
     });
     // A frontend is not open if all of its binds were omitted, and that is not drift.
     let is_complete = current.omitted.is_empty();
-    let frontends = frontends.filter(|frontend| is_complete || frontend.state == FrontendState::Open);
+    let frontends =
+        frontends.filter(|frontend| is_complete || frontend.state == FrontendState::Open);
     let has_dynamic_backends = current
         .applied
         .as_ref()
@@ -81,7 +83,8 @@ async fn certificate_lists(
     for path in socket.certificate_lists().await? {
         let list_path = Path::new(&path);
         let mut desired = rendered.certificate_lists().iter();
-        if let Some(list) = desired.find(|list| list_path.starts_with(&root) && list.matches_path(list_path))
+        if let Some(list) =
+            desired.find(|list| list_path.starts_with(&root) && list.matches_path(list_path))
             && let Some(files) = socket.certificates_in(&path).await?
         {
             lists.insert(list.name.clone(), RunningCrtList { path, files });
@@ -104,7 +107,10 @@ pub(super) fn certificates_to_query<'r>(
     let certificates = rendered.certificates().iter();
     let (unchanged, changed): (Vec<_>, Vec<_>) = certificates.partition(is_applied);
     if !changed.is_empty() {
-        return changed.into_iter().map(InstalledCertificate::path).collect();
+        return changed
+            .into_iter()
+            .map(InstalledCertificate::path)
+            .collect();
     }
     let count = unchanged.len();
     let first = NEXT_OFFSET.fetch_add(CERTIFICATES_PER_QUERY, Ordering::Relaxed) % count.max(1);
@@ -120,7 +126,10 @@ async fn server_limits(
     current: &ActiveProcess,
     rendered: &RenderedConfig,
 ) -> Result<BTreeMap<ServerRef, u32>, RuntimeError> {
-    let had_limits = current.applied.as_ref().is_some_and(|applied| applied.has_limits);
+    let had_limits = current
+        .applied
+        .as_ref()
+        .is_some_and(|applied| applied.has_limits);
     if !had_limits && rendered.servers().all(|server| server.maxconn.is_none()) {
         return Ok(BTreeMap::new());
     }

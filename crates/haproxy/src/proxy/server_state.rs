@@ -12,11 +12,11 @@ use super::Proxy;
 use super::adopt::ActiveProcess;
 use super::runtime_apply::commands;
 use crate::files;
-use crate::plan::{AppliedConfig, Step, ServerRef};
+use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::render::RenderedConfig;
 use crate::runtime::{RuntimeError, RuntimeSocket};
-use crate::state_file;
 use crate::slow_start::SlowStarts;
+use crate::state_file;
 
 /// How long a reload waits for the host names of servers to resolve.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,9 +56,17 @@ impl Proxy {
         let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
-                let (text, slow_starts) = state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
-                let (rows, pending_servers) = state_file::pending_server_rows(&reply, &text, rendered);
-                (text + &rows, CarriedState { slow_starts, pending_servers })
+                let (text, slow_starts) =
+                    state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
+                let (rows, pending_servers) =
+                    state_file::pending_server_rows(&reply, &text, rendered);
+                (
+                    text + &rows,
+                    CarriedState {
+                        slow_starts,
+                        pending_servers,
+                    },
+                )
             }
             Err(error) => {
                 let error = with_causes(&error);
@@ -69,7 +77,8 @@ impl Proxy {
                 return empty;
             }
         };
-        let text = state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
+        let text =
+            state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
             return empty;
@@ -118,15 +127,24 @@ impl Proxy {
 /// omitted.
 async fn resolve_all(names: BTreeSet<String>) -> BTreeMap<String, Vec<IpAddr>> {
     let lookups = names.into_iter().map(|name| async move {
-        let lookup = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0)));
-        let mut addresses: Vec<_> = lookup.await.ok()?.ok()?.map(|address| address.ip()).collect();
+        let lookup =
+            tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0)));
+        let mut addresses: Vec<_> = lookup
+            .await
+            .ok()?
+            .ok()?
+            .map(|address| address.ip())
+            .collect();
         addresses.sort_by_key(IpAddr::is_ipv6);
         Some((name, addresses))
     });
     join_all(lookups).await.into_iter().flatten().collect()
 }
 
-async fn set_weights(current: &ActiveProcess, weights: Vec<(ServerRef, u16)>) -> Result<(), RuntimeError> {
+async fn set_weights(
+    current: &ActiveProcess,
+    weights: Vec<(ServerRef, u16)>,
+) -> Result<(), RuntimeError> {
     let mut session = RuntimeSocket::new(&current.socket).session().await?;
     for (target, weight) in weights {
         let step = Step::SetWeight { target, weight };

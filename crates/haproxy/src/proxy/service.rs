@@ -53,7 +53,9 @@ impl Proxy {
             Some(old) => Some(self.prepare_handover(old, &next.text, None).await?),
             None => None,
         };
-        self.inspector.files().replace_config(&next.startup_text())?;
+        self.inspector
+            .files()
+            .replace_config(&next.startup_text())?;
         let mut open_result = Ok(());
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
             open_result = self.open_window(prepared, old).await;
@@ -179,7 +181,11 @@ impl Proxy {
     }
 
     /// Verifies the process that loaded the new configuration, and records it as active.
-    async fn verify_and_activate(&mut self, next: &NextProcess<'_>, process: ProcessId) -> Result<(), ApplyError> {
+    async fn verify_and_activate(
+        &mut self,
+        next: &NextProcess<'_>,
+        process: ProcessId,
+    ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
         // While a container's master re-executes itself, the link may point through an old process that then exits.
         let link = || self.inspector.link_container_socket(&next.socket);
@@ -235,7 +241,8 @@ impl Proxy {
         if current.process.is_alive() {
             self.retire(current.process, current.generation);
         }
-        self.current.send_replace(Some(current.with_process(process)));
+        self.current
+            .send_replace(Some(current.with_process(process)));
     }
 
     /// Returns the number of failed reloads since the last successful one (`show proc`), or `None` if the master CLI is
@@ -290,7 +297,8 @@ impl Inspector {
 
     /// Returns whether HAProxy runs in a different network namespace.
     pub(super) fn is_in_another_network(&self) -> bool {
-        self.container_process().is_some_and(|process| !process.shares("net"))
+        self.container_process()
+            .is_some_and(|process| !process.shares("net"))
     }
 
     /// Links `socket` on the host to the runtime socket inside the container. The link is refreshed because the
@@ -315,7 +323,8 @@ impl Inspector {
         let client = RuntimeSocket::new(socket).with_timeout(QUERY_TIMEOUT);
         let info = client.info().await.ok().filter(|info| !info.is_stopping)?;
         let processes = self.service_processes();
-        processes.into_iter()
+        processes
+            .into_iter()
             .find(|process| process.namespace_pid() == info.pid)
     }
 }
@@ -370,7 +379,10 @@ mod tests {
                      1162            master          5 [failed: 1]   0d00h02m07s     2.6.12\n\
                      # workers\n1271            worker          1               0d00h00m00s     2.6.12\n";
         assert_eq!(parse_failed_reloads(reply), Some(1));
-        assert_eq!(parse_failed_reloads(&reply.replace(" [failed: 1]", "")), Some(0));
+        assert_eq!(
+            parse_failed_reloads(&reply.replace(" [failed: 1]", "")),
+            Some(0)
+        );
         assert_eq!(parse_failed_reloads("Unknown command\n"), None);
     }
 }

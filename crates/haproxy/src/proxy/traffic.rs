@@ -27,7 +27,9 @@ impl NodeTraffic {
 
     /// Returns the number of connections to the active process.
     pub fn serving_connections(&self) -> u64 {
-        self.total.connections.saturating_sub(self.old_connections())
+        self.total
+            .connections
+            .saturating_sub(self.old_connections())
     }
 
     /// Adds old processes that were stopped before the first query, for which only the connection count is known.
@@ -107,7 +109,9 @@ mod tests {
     fn totals_are_monotonic_across_processes() {
         let mut accumulator = TrafficAccumulator::default();
         let mut sum = |current: &[(u32, TrafficTotals)]| {
-            let current = current.iter().map(|(pid, counters)| (process(*pid), *counters));
+            let current = current
+                .iter()
+                .map(|(pid, counters)| (process(*pid), *counters));
             let total = accumulator.sum(current.collect());
             (total.connections, total.requests, total.errors)
         };
@@ -131,7 +135,10 @@ mod tests {
         accumulator.sum([(process(7), counters(1, 10, 0))].into());
         accumulator.record_final(process(7), counters(0, 12, 1));
         let total = accumulator.sum([(process(8), counters(0, 1, 0))].into());
-        assert_eq!((total.connections, total.requests, total.errors), (0, 13, 1));
+        assert_eq!(
+            (total.connections, total.requests, total.errors),
+            (0, 13, 1)
+        );
     }
 
     #[test]
@@ -147,6 +154,9 @@ mod tests {
             is_serving: true,
         };
         let traffic = traffic.with_old_processes(&[old(7, 4), old(6, 3)]);
-        assert_eq!((traffic.total.connections, traffic.old_connections()), (8, 5));
+        assert_eq!(
+            (traffic.total.connections, traffic.old_connections()),
+            (8, 5)
+        );
     }
 }

@@ -21,27 +21,21 @@ pub enum VerifyError {
     #[error("process {0} exited")]
     Exited(u32),
     #[error("process {pid} does not respond on its runtime socket")]
-    Unresponsive {
-        pid: u32,
-        source: RuntimeError,
-    },
+    Unresponsive { pid: u32, source: RuntimeError },
     /// A different process responds on the runtime socket.
     #[error("process {found} responds on the runtime socket of process {expected}")]
-    WrongProcess {
-        expected: u32,
-        found: u32,
-    },
+    WrongProcess { expected: u32, found: u32 },
     /// A listener was closed or disabled.
     #[error("process {pid} is no longer listening on {address}")]
-    ListenerClosed {
-        pid: u32,
-        address: SocketAddr,
-    },
+    ListenerClosed { pid: u32, address: SocketAddr },
 }
 
 /// Returns the listening sockets of `process`, which has just started serving. The configured `listeners` are the
 /// fallback if the process cannot be inspected.
-pub(super) fn listening_sockets(process: ProcessId, listeners: &[Listener]) -> Arc<[ListeningSocket]> {
+pub(super) fn listening_sockets(
+    process: ProcessId,
+    listeners: &[Listener],
+) -> Arc<[ListeningSocket]> {
     listening_or_expected(process, |address| {
         let mut listeners = listeners.iter();
         listeners.any(|listener| listener.is_bound_to(address))

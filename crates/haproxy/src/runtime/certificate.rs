@@ -68,7 +68,9 @@ impl RuntimeSocket {
 
     /// Returns the paths of the loaded CA files (`show ssl ca-file`).
     pub(crate) async fn ca_files(&self) -> Result<Vec<String>, RuntimeError> {
-        let reply = self.query(&Command::from_static("show ssl ca-file")).await?;
+        let reply = self
+            .query(&Command::from_static("show ssl ca-file"))
+            .await?;
         let lines =
             loaded_files(&reply).map(|line| line.rsplit_once(" - ").map_or(line, |(path, _)| path));
         Ok(lines.map(str::to_owned).collect())
@@ -87,8 +89,13 @@ impl RuntimeSocket {
     ) -> Result<(), RuntimeError> {
         let set = command(&["set", "ssl", "cert", path])?;
         let commit = command(&["commit", "ssl", "cert", path])?;
-        let result = match self.query_with_payload(&set, Some(pem.expose().trim_end())).await {
-            Ok(reply) if reply.contains("Transaction ") => self.execute_expecting(&commit, "Success!").await,
+        let result = match self
+            .query_with_payload(&set, Some(pem.expose().trim_end()))
+            .await
+        {
+            Ok(reply) if reply.contains("Transaction ") => {
+                self.execute_expecting(&commit, "Success!").await
+            }
             Ok(reply) => Err(rejected(&set, &reply)),
             Err(error) => Err(error),
         };
@@ -102,7 +109,9 @@ impl RuntimeSocket {
 
     /// Returns the paths of the loaded certificate lists (`show ssl crt-list`).
     pub(crate) async fn certificate_lists(&self) -> Result<Vec<String>, RuntimeError> {
-        let reply = self.query(&Command::from_static("show ssl crt-list")).await?;
+        let reply = self
+            .query(&Command::from_static("show ssl crt-list"))
+            .await?;
         Ok(listed_paths(&reply))
     }
 
@@ -138,14 +147,19 @@ impl RuntimeSocket {
         path: &str,
     ) -> Result<(), RuntimeError> {
         let remove = command(&["del", "ssl", "crt-list", list, path])?;
-        self.execute_expecting(&remove, "deleted in crtlist").await?;
+        self.execute_expecting(&remove, "deleted in crtlist")
+            .await?;
         // HAProxy rejects this while another bind uses the certificate.
         let unload = command(&["del", "ssl", "cert", path])?;
         self.query(&unload).await.map(drop)
     }
 
     /// Runs `command`, which succeeds only if the reply contains `confirmation`.
-    async fn execute_expecting(&self, command: &Command, confirmation: &str) -> Result<(), RuntimeError> {
+    async fn execute_expecting(
+        &self,
+        command: &Command,
+        confirmation: &str,
+    ) -> Result<(), RuntimeError> {
         let reply = self.query(command).await?;
         match reply.contains(confirmation) {
             true => Ok(()),
@@ -210,7 +224,10 @@ mod tests {
     #[test]
     fn parses_certificate_details_and_file_list() {
         let reply = "Filename: /a.pem\nStatus: Used\nSerial: 36E6\nSHA1 FingerPrint: DCDD2B\nSubject: /CN=one\n";
-        assert_eq!(field_value(reply, "SHA1 FingerPrint:").as_deref(), Some("DCDD2B"));
+        assert_eq!(
+            field_value(reply, "SHA1 FingerPrint:").as_deref(),
+            Some("DCDD2B")
+        );
         assert_eq!(host_names(reply), ["one"]);
         let with_sans =
             "Subject Alternative Name: DNS:a.example, DNS:*.b.example, \nSubject: /C=NL/CN=one\n";

@@ -6,9 +6,7 @@ use hafleet_statistics::TrafficTotals;
 
 /// An argument that could terminate the command or start another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "invalid Runtime API argument {0:?}: expected printable ASCII without spaces, ';' or '\\'"
-)]
+#[error("invalid Runtime API argument {0:?}: expected printable ASCII without spaces, ';' or '\\'")]
 pub struct CommandError(String);
 
 /// A validated Runtime API command line.

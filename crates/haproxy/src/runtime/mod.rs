@@ -6,14 +6,14 @@
 mod backends;
 mod certificate;
 mod command;
-mod rate_tables;
 mod info;
+mod locator;
 mod maps;
 mod patterns;
+mod rate_tables;
 mod servers;
 mod session;
 mod tables;
-mod locator;
 
 use std::fmt;
 use std::io;
@@ -21,30 +21,27 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hafleet_statistics::{TrafficTotals, Statistics};
+use hafleet_statistics::{Statistics, TrafficTotals};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 
 pub use certificate::ServedCertificate;
 pub use command::{Command, CommandError};
-pub use rate_tables::{ClientRates, keep_busiest};
 pub use info::Info;
+pub(crate) use locator::{SocketLocator, first_responsive, is_local_address};
 pub use maps::{LoadedMap, MapEntry};
 pub(crate) use patterns::PatternRef;
+pub use rate_tables::{ClientRates, keep_busiest};
 pub(crate) use servers::admin_state;
 pub use servers::{AdminState, ServerState, ServersState};
 pub use session::Session;
-pub(crate) use locator::{SocketLocator, first_responsive, is_local_address};
 
 /// A failure to run a Runtime API command.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// The socket does not exist or has no listener. This is transient, and expected while HAProxy is down.
     #[error("cannot connect to the runtime socket {}", socket.display())]
-    Unreachable {
-        socket: PathBuf,
-        source: io::Error,
-    },
+    Unreachable { socket: PathBuf, source: io::Error },
     /// The reply was not complete within the timeout. This is transient.
     #[error("the runtime socket {} did not respond to {command:?} within {} ms", socket.display(), deadline.as_millis())]
     TimedOut {
@@ -61,16 +58,10 @@ pub enum RuntimeError {
     },
     /// The connection closed before the empty line that terminates a reply. This is transient.
     #[error("the runtime socket {} closed before the response to {command:?} was complete", socket.display())]
-    ClosedEarly {
-        socket: PathBuf,
-        command: String,
-    },
+    ClosedEarly { socket: PathBuf, command: String },
     /// The reply exceeds the size limit.
     #[error("the response to {command:?} exceeds {limit} bytes")]
-    TooLong {
-        command: String,
-        limit: usize,
-    },
+    TooLong { command: String, limit: usize },
     /// HAProxy rejected the command. Retrying it on the same process does not help.
     #[error("HAProxy rejected {command:?}: {message}")]
     Rejected {
@@ -80,10 +71,7 @@ pub enum RuntimeError {
     },
     /// The reply does not have the documented format.
     #[error("malformed response to {command:?}: {reason}")]
-    Malformed {
-        command: String,
-        reason: String,
-    },
+    Malformed { command: String, reason: String },
 }
 
 /// The initial capacity of the reply buffer in bytes, which is enough for most replies.
@@ -231,7 +219,8 @@ impl RuntimeSocket {
     /// # Errors
     /// Fails if the query fails.
     pub async fn servers_state_file(&self) -> Result<String, RuntimeError> {
-        self.query(&Command::from_static("show servers state")).await
+        self.query(&Command::from_static("show servers state"))
+            .await
     }
 
     /// Runs `show stat`.
@@ -275,7 +264,8 @@ impl RuntimeSocket {
 
     /// Returns the unparsed output of `show stat` for the row types in `mask`.
     pub(crate) async fn raw_stat(&self, mask: u8) -> Result<String, RuntimeError> {
-        self.query(&Command::with_type_mask("show stat -1", mask)).await
+        self.query(&Command::with_type_mask("show stat -1", mask))
+            .await
     }
 
     /// Returns the unparsed output of `show stat` for the servers of the backend whose `iid` is `id`.
@@ -286,7 +276,9 @@ impl RuntimeSocket {
     async fn connect(&self) -> Result<Box<dyn Stream>, RuntimeError> {
         let connected = match self.kind {
             SocketKind::Tcp(address) => TcpStream::connect(address).await.map(boxed),
-            SocketKind::Unix | SocketKind::Master => UnixStream::connect(&self.path).await.map(boxed),
+            SocketKind::Unix | SocketKind::Master => {
+                UnixStream::connect(&self.path).await.map(boxed)
+            }
         };
         connected.map_err(|source| RuntimeError::Unreachable {
             socket: self.path.clone(),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::maps::parse_list;
 use super::{Command, CommandError, RuntimeError, RuntimeSocket, check_confirmation, malformed};
-use crate::patterns::{PatternEdit, Entry, entries};
+use crate::patterns::{Entry, PatternEdit, entries};
 
 /// The maximum batch size in bytes. A command must fit into HAProxy's buffer (`tune.bufsize`, 16 KiB by default).
 const MAX_BATCH_BYTES: usize = 8 * 1024;
@@ -58,10 +58,19 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if HAProxy rejects a command or does not respond. An incremental edit may be partially applied.
-    pub(crate) async fn edit_patterns(&self, patterns: &PatternRef, edit: &PatternEdit) -> Result<(), RuntimeError> {
+    pub(crate) async fn edit_patterns(
+        &self,
+        patterns: &PatternRef,
+        edit: &PatternEdit,
+    ) -> Result<(), RuntimeError> {
         match edit {
-            PatternEdit::Incremental { added: more, changed: set, removed: less } => {
-                self.execute_batches(patterns.edit_batches(more, set, less)?).await
+            PatternEdit::Incremental {
+                added: more,
+                changed: set,
+                removed: less,
+            } => {
+                self.execute_batches(patterns.edit_batches(more, set, less)?)
+                    .await
             }
             PatternEdit::Replace(text) => {
                 let entries = entries(text, patterns.has_values()).collect();
@@ -100,9 +109,14 @@ impl RuntimeSocket {
     }
 
     /// Sends `batches` in order. HAProxy's reply is empty unless it rejects a command.
-    pub(super) async fn execute_batches(&self, batches: Vec<CommandBatch>) -> Result<(), RuntimeError> {
+    pub(super) async fn execute_batches(
+        &self,
+        batches: Vec<CommandBatch>,
+    ) -> Result<(), RuntimeError> {
         for (command, payload) in batches {
-            let reply = self.query_with_payload(&command, payload.as_deref()).await?;
+            let reply = self
+                .query_with_payload(&command, payload.as_deref())
+                .await?;
             check_confirmation(&command, &reply).map_err(|error| match error {
                 RuntimeError::Rejected { message, .. } => rejected(message),
                 error => error,

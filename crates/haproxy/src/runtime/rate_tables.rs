@@ -30,9 +30,20 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if the query fails or the table does not store request rates.
-    pub async fn client_rates(&self, table: &str, threshold: u32) -> Result<ClientRates, RuntimeError> {
+    pub async fn client_rates(
+        &self,
+        table: &str,
+        threshold: u32,
+    ) -> Result<ClientRates, RuntimeError> {
         let threshold = threshold.to_string();
-        let args = ["show", "table", table, "data.http_req_rate", "gt", &threshold];
+        let args = [
+            "show",
+            "table",
+            table,
+            "data.http_req_rate",
+            "gt",
+            &threshold,
+        ];
         let command = command(Command::new(&args))?;
         let reply = self.query(&command).await?;
         parse(&reply).map(keep_busiest).map_err(malformed(&command))
@@ -42,7 +53,11 @@ impl RuntimeSocket {
     ///
     /// # Errors
     /// Fails if HAProxy rejects a command or does not respond. Some clients may have been stored.
-    pub async fn set_client_rates(&self, table: &str, clients: &ClientRates) -> Result<(), RuntimeError> {
+    pub async fn set_client_rates(
+        &self,
+        table: &str,
+        clients: &ClientRates,
+    ) -> Result<(), RuntimeError> {
         let commands = clients.iter().map(|(client, count)| {
             let (client, count) = (client.to_string(), count.to_string());
             Command::new(&["set", "table", table, "key", &client, "data.gpc0", &count])

@@ -147,7 +147,10 @@ async fn session_failures_have_distinct_errors() {
     let socket = socket.with_timeout(Duration::from_millis(30));
     let mut session = socket.session().await.unwrap();
     let timed_out = session.query(&command).await.unwrap_err();
-    assert!(matches!(timed_out, RuntimeError::TimedOut { .. }), "{timed_out}");
+    assert!(
+        matches!(timed_out, RuntimeError::TimedOut { .. }),
+        "{timed_out}"
+    );
 
     let (_dir, socket) = mock_session_socket(&[b"\n> ", b"half"], false).await;
     let truncated = socket.session().await.unwrap().query(&command).await;
@@ -156,11 +159,17 @@ async fn session_failures_have_distinct_errors() {
     let (_dir, socket) = mock_session_socket(&[b"\n> ", &[b'x'; 4096]], false).await;
     let mut session = socket.with_max_reply(1000).session().await.unwrap();
     let too_long = session.query(&command).await.unwrap_err();
-    assert!(matches!(too_long, RuntimeError::TooLong { .. }), "{too_long}");
+    assert!(
+        matches!(too_long, RuntimeError::TooLong { .. }),
+        "{too_long}"
+    );
 
     let (_dir, socket) = mock_session_socket(&[b"Permission denied\n\n> "], false).await;
     let rejected = socket.session().await.unwrap_err();
-    assert!(matches!(rejected, RuntimeError::Rejected { .. }), "{rejected}");
+    assert!(
+        matches!(rejected, RuntimeError::Rejected { .. }),
+        "{rejected}"
+    );
 }
 
 const MAPS: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \

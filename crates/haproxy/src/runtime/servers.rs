@@ -109,7 +109,9 @@ impl ServersState {
         let version = lines.next().unwrap_or_default().trim();
         if version != "1" {
             let version: String = version.chars().take(40).collect();
-            return Err(format!("unsupported format version {version:?}, expected 1"));
+            return Err(format!(
+                "unsupported format version {version:?}, expected 1"
+            ));
         }
         let header = lines
             .next()
@@ -141,7 +143,9 @@ impl ServersState {
         };
         let backends = backends.into_iter();
         Ok(Self {
-            backends: backends.map(|(name, servers)| (name, by_name(servers))).collect(),
+            backends: backends
+                .map(|(name, servers)| (name, by_name(servers)))
+                .collect(),
         })
     }
 }
@@ -177,8 +181,12 @@ enum Column {
 }
 
 /// Parses one row. This is a hot path: it runs for every server on every change.
-fn parse_row(cells: &[&str], indices: &[Option<usize>; COLUMNS.len()]) -> Result<ServerState, String> {
-    let optional_cell = |column: Column| indices[column as usize].and_then(|index| cells.get(index));
+fn parse_row(
+    cells: &[&str],
+    indices: &[Option<usize>; COLUMNS.len()],
+) -> Result<ServerState, String> {
+    let optional_cell =
+        |column: Column| indices[column as usize].and_then(|index| cells.get(index));
     let cell = |column: Column| {
         let cell = optional_cell(column).copied();
         cell.ok_or_else(|| format!("missing column {}", COLUMNS[column as usize]))

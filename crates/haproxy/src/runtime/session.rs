@@ -4,7 +4,10 @@
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::{Command, INITIAL_REPLY_CAPACITY, RuntimeError, RuntimeSocket, Stream, check_confirmation, rejection_message, decode_lossy};
+use super::{
+    Command, INITIAL_REPLY_CAPACITY, RuntimeError, RuntimeSocket, Stream, check_confirmation,
+    decode_lossy, rejection_message,
+};
 
 /// The terminator of a reply in interactive mode.
 const PROMPT: &[u8] = b"\n> ";

@@ -16,8 +16,8 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    DryRunRequest, CheckRequest, READY_LINE, ResourceLimits, EXIT_SETUP_FAILED, SandboxRequest, ReadAccess, TEMPLATE_STACK_BYTES, TEMPLATE_LIMITS, seccomp, filesystem,
-    privileges,
+    CheckRequest, DryRunRequest, EXIT_SETUP_FAILED, READY_LINE, ReadAccess, ResourceLimits,
+    SandboxRequest, TEMPLATE_LIMITS, TEMPLATE_STACK_BYTES, filesystem, privileges, seccomp,
 };
 use crate::template::{Template, TemplateError};
 
@@ -53,7 +53,12 @@ fn handle_request() -> Result<(), Error> {
             confine(&ReadAccess::Nothing, TEMPLATE_LIMITS, false, false)?;
             write_response(&expand(template))
         }
-        SandboxRequest::Try => write_response(&confine(&ReadAccess::Nothing, TEMPLATE_LIMITS, false, false)?),
+        SandboxRequest::Try => write_response(&confine(
+            &ReadAccess::Nothing,
+            TEMPLATE_LIMITS,
+            false,
+            false,
+        )?),
     }
 }
 
@@ -85,12 +90,7 @@ fn write_response(response: &impl Serialize) -> Result<(), Error> {
 fn exec_check(check: &CheckRequest) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let mut haproxy = check.haproxy_command();
-    confine(
-        &check.reach,
-        check.limits,
-        check.must_filter,
-        false,
-    )?;
+    confine(&check.reach, check.limits, check.must_filter, false)?;
     let error = haproxy.exec();
     Ok(exec_error(check, &error))
 }
@@ -104,7 +104,10 @@ fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
         let socket = UnixListener::bind(path)?;
         socket.set_nonblocking(true)?;
         fcntl_setfd(&socket, FdFlags::empty())?;
-        haproxy.env(format!("{SOCKET_VAR_PREFIX}{index}"), socket.as_raw_fd().to_string());
+        haproxy.env(
+            format!("{SOCKET_VAR_PREFIX}{index}"),
+            socket.as_raw_fd().to_string(),
+        );
         // Leak the descriptor so that HAProxy inherits it.
         let _ = socket.into_raw_fd();
     }

@@ -46,9 +46,9 @@ impl ExitReason {
         }
         let memory = limits.memory >> 20;
         Self::LimitExceeded(match stderr {
-            stderr if stderr.contains("memory allocation of") => format!(
-                "exceeded the limit of {memory} MiB of memory and was terminated"
-            ),
+            stderr if stderr.contains("memory allocation of") => {
+                format!("exceeded the limit of {memory} MiB of memory and was terminated")
+            }
             stderr if stderr.contains("overflowed its stack") => format!(
                 "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
                 super::TEMPLATE_STACK_BYTES >> 20
@@ -80,7 +80,8 @@ mod tests {
             memory: 1 << 30,
             time: 30,
         };
-        let classify = |status, stderr| ExitReason::classify(ExitStatus::from_raw(status), stderr, limits);
+        let classify =
+            |status, stderr| ExitReason::classify(ExitStatus::from_raw(status), stderr, limits);
         let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
         let cases = [
             (xcpu, "", "30 s of CPU time"),
@@ -103,6 +104,9 @@ mod tests {
         }
         assert_eq!(classify(1 << 8, ""), ExitReason::Normal);
         let failed = i32::from(EXIT_SETUP_FAILED) << 8;
-        assert_eq!(classify(failed, "no\n"), ExitReason::SetupFailed("no".to_owned()));
+        assert_eq!(
+            classify(failed, "no\n"),
+            ExitReason::SetupFailed("no".to_owned())
+        );
     }
 }

@@ -14,11 +14,11 @@
 //!
 //! Input that exceeds a limit or causes a crash kills only the child.
 
-mod seccomp;
 mod child;
 mod exit;
 mod filesystem;
 mod privileges;
+mod seccomp;
 
 use std::io::{self, BufWriter, Read as _};
 use std::path::{Path, PathBuf};
@@ -62,7 +62,10 @@ static IS_ENTRY_POINT_INSTALLED: AtomicBool = AtomicBool::new(false);
 ///
 /// Every binary that uses [`Sandbox::current_exe`] must call this at the start of `main`, before it spawns threads.
 pub fn serve() -> Option<ExitCode> {
-    if std::env::args_os().nth(1).is_some_and(|argument| argument == SUBCOMMAND) {
+    if std::env::args_os()
+        .nth(1)
+        .is_some_and(|argument| argument == SUBCOMMAND)
+    {
         return Some(child::run());
     }
     IS_ENTRY_POINT_INSTALLED.store(true, Ordering::Relaxed);
@@ -197,7 +200,10 @@ impl Sandbox {
 
     /// Runs a request that does not execute HAProxy, and blocks until the child responds. The child enforces its own
     /// timeout.
-    pub(crate) fn run_request<T: DeserializeOwned>(&self, request: &SandboxRequest) -> Result<T, SandboxError> {
+    pub(crate) fn run_request<T: DeserializeOwned>(
+        &self,
+        request: &SandboxRequest,
+    ) -> Result<T, SandboxError> {
         let mut child = self.command()?.spawn()?;
         // The child reads the whole request before it writes, so this cannot deadlock. If it has already exited, its
         // status explains why.
@@ -206,15 +212,23 @@ impl Sandbox {
         }
         let (mut response, mut stderr) = (Vec::new(), Vec::new());
         if let Some(stdout_pipe) = child.stdout.take() {
-            stdout_pipe.take(MAX_RESPONSE_BYTES).read_to_end(&mut response)?;
+            stdout_pipe
+                .take(MAX_RESPONSE_BYTES)
+                .read_to_end(&mut response)?;
         }
         if let Some(stderr_pipe) = child.stderr.take() {
-            stderr_pipe.take(MAX_STDERR_BYTES).read_to_end(&mut stderr)?;
+            stderr_pipe
+                .take(MAX_STDERR_BYTES)
+                .read_to_end(&mut stderr)?;
         }
         let status = child.wait()?;
         if !status.success() {
             let stderr = String::from_utf8_lossy(&stderr);
-            return Err(SandboxError::Exited(ExitReason::classify(status, &stderr, TEMPLATE_LIMITS)));
+            return Err(SandboxError::Exited(ExitReason::classify(
+                status,
+                &stderr,
+                TEMPLATE_LIMITS,
+            )));
         }
         Ok(serde_json::from_slice(&response).map_err(io::Error::from)?)
     }

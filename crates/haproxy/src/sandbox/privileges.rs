@@ -37,7 +37,9 @@ pub(super) fn set_limits(limits: ResourceLimits) -> io::Result<()> {
 /// executed afterwards cannot gain privileges.
 pub(super) fn drop_privileges() -> io::Result<()> {
     let read_capability = CapabilitySet::DAC_READ_SEARCH;
-    let may_read = thread::capabilities(None)?.permitted.contains(read_capability);
+    let may_read = thread::capabilities(None)?
+        .permitted
+        .contains(read_capability);
     // In a container, root may lack the capability, or other UIDs may be unmapped. The process then stays root without
     // capabilities, and can still read files that root owns.
     let is_nobody = may_read && geteuid().is_root() && become_nobody().is_ok();

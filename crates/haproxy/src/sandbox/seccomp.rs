@@ -97,11 +97,19 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
     forbidden.insert(libc::SYS_clone, vec![not_a_thread]);
     // A process may signal itself, as it does when it aborts.
     let own_pid = u64::from(std::process::id());
-    let other_process = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own_pid)?;
-    forbidden.insert(libc::SYS_tgkill, vec![SeccompRule::new(vec![other_process])?]);
+    let other_process =
+        SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own_pid)?;
+    forbidden.insert(
+        libc::SYS_tgkill,
+        vec![SeccompRule::new(vec![other_process])?],
+    );
     if serves_clients {
-        let has_destination = SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
-        forbidden.insert(libc::SYS_sendto, vec![SeccompRule::new(vec![has_destination])?]);
+        let has_destination =
+            SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
+        forbidden.insert(
+            libc::SYS_sendto,
+            vec![SeccompRule::new(vec![has_destination])?],
+        );
         // HAProxy 3.3 and later respond with `sendmsg`. The filter cannot inspect its destination, which is in memory,
         // but a dry-run configuration names none.
         forbidden.remove(&libc::SYS_sendmsg);
@@ -120,7 +128,10 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
     // These calls take their arguments in memory, which a filter cannot inspect. On ENOSYS, libc falls back to the
     // older calls.
     let unsupported = [libc::SYS_clone3, libc::SYS_openat2];
-    let unsupported = unsupported.into_iter().map(|call| (call, Vec::new())).collect();
+    let unsupported = unsupported
+        .into_iter()
+        .map(|call| (call, Vec::new()))
+        .collect();
     Ok([compile(forbidden, EPERM)?, compile(unsupported, ENOSYS)?])
 }
 

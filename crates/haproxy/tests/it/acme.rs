@@ -39,15 +39,26 @@ fn challenge_response_precedes_other_rules_and_needs_no_reload() {
         let (_home, mut proxy) = Home::with_proxy().await;
         let text = format!("{CERTIFICATES}{SPEC}");
         apply(&mut proxy, &text, 1).await;
-        assert_eq!(request_challenge("www.example.com").0, 403, "the fleet has no account key yet");
-        proxy.inspector().certificates().set_acme_thumbprint(Some("THUMB-1"));
+        assert_eq!(
+            request_challenge("www.example.com").0,
+            403,
+            "the fleet has no account key yet"
+        );
+        proxy
+            .inspector()
+            .certificates()
+            .set_acme_thumbprint(Some("THUMB-1"));
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         let key_authorization = (200, "to_k-en.THUMB-1".to_owned());
         for host in ["WWW.example.com.:8080", "[2001:db8::1]"] {
             assert_eq!(request_challenge(host), key_authorization, "{host}");
         }
-        assert_eq!(request_challenge("blog.example.com").0, 403, "challenges for other hosts are not intercepted");
+        assert_eq!(
+            request_challenge("blog.example.com").0,
+            403,
+            "challenges for other hosts are not intercepted"
+        );
         assert_eq!(curl(&["http://127.0.0.1:8080/alive"]).status, 200);
     });
 }
@@ -56,7 +67,10 @@ fn challenge_response_precedes_other_rules_and_needs_no_reload() {
 fn templates_and_haproxy_cfg_can_respond_to_challenges() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        proxy.inspector().certificates().set_acme_thumbprint(Some("THUMB-2"));
+        proxy
+            .inspector()
+            .certificates()
+            .set_acme_thumbprint(Some("THUMB-2"));
         let config = |rules: &str| {
             format!(
                 "defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n\
@@ -68,13 +82,20 @@ fn templates_and_haproxy_cfg_can_respond_to_challenges() {
             format!("{CERTIFICATES}{field}: |\n  {text}")
         };
         let lines = ACME_CHALLENGE_RULES.join("\n    ");
-        for (revision, text) in [spec_with("template", "{{ acme }}"), spec_with("haproxy_cfg", &lines)]
-            .iter()
-            .enumerate()
+        for (revision, text) in [
+            spec_with("template", "{{ acme }}"),
+            spec_with("haproxy_cfg", &lines),
+        ]
+        .iter()
+        .enumerate()
         {
             apply(&mut proxy, text, revision as u64 + 1).await;
             let key_authorization = (200, "to_k-en.THUMB-2".to_owned());
-            assert_eq!(request_challenge("www.example.com"), key_authorization, "{text}");
+            assert_eq!(
+                request_challenge("www.example.com"),
+                key_authorization,
+                "{text}"
+            );
         }
         let without_rules = load(&spec_with("haproxy_cfg", "")).unwrap().spec;
         let error = proxy.render(&without_rules).unwrap_err().to_string();

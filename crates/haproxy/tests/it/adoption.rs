@@ -7,8 +7,10 @@ use std::time::Duration;
 use hafleet_haproxy::{OpenError, Proxy};
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
-use crate::harness::{Home, apply, is_running, revision, sandboxed, wait_until, wait_for_old_processes};
-use crate::web::{spawn_app, served_by};
+use crate::harness::{
+    Home, apply, is_running, revision, sandboxed, wait_for_old_processes, wait_until,
+};
+use crate::web::{served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -100,7 +102,11 @@ fn unrecorded_process_is_soft_stopped() {
         // Simulate an agent that died after starting a process but before recording it.
         let config = home.path().canonicalize().unwrap().join("haproxy.cfg");
         let original = home.config();
-        std::fs::write(&config, original.replace("haproxy-1.sock", "haproxy-2.sock")).unwrap();
+        std::fs::write(
+            &config,
+            original.replace("haproxy-1.sock", "haproxy-2.sock"),
+        )
+        .unwrap();
         std::fs::write(home.path().join("haproxy.cfg.previous"), &original).unwrap();
         let status = Command::new("haproxy")
             .args(["-D", "-f"])
@@ -112,7 +118,11 @@ fn unrecorded_process_is_soft_stopped() {
         assert!(status.unwrap().success());
         let proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
-        assert_eq!(home.config(), original, "the file matches the running process");
+        assert_eq!(
+            home.config(),
+            original,
+            "the file matches the running process"
+        );
         let mut proxy = proxy;
         wait_for_old_processes(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
@@ -156,7 +166,10 @@ fn haproxy_in_container_is_not_adopted() {
         );
         let a = spawn_app("a").await;
         apply(&mut proxy, &spec(a, 10), 1).await;
-        assert!(is_listening().await, "the container's HAProxy was not stopped");
+        assert!(
+            is_listening().await,
+            "the container's HAProxy was not stopped"
+        );
         container.kill().unwrap();
         container.wait().unwrap();
     });
@@ -211,7 +224,10 @@ fn foreign_process_is_never_signalled() {
             ApplyMethod::Start
         );
         proxy.stop(Duration::from_secs(2)).await;
-        assert!(foreign.try_wait().unwrap().is_none(), "the foreign process still runs");
+        assert!(
+            foreign.try_wait().unwrap().is_none(),
+            "the foreign process still runs"
+        );
         foreign.kill().unwrap();
         foreign.wait().unwrap();
     });

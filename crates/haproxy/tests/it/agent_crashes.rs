@@ -11,8 +11,10 @@ use rustix::process::Signal;
 use tokio::net::TcpStream;
 
 use crate::firewall::hafleet_rules;
-use crate::harness::{Home, apply, is_running, kill, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::harness::{
+    Home, apply, is_running, kill, run_with_timeout, sandboxed_as_root, settings_in, wait_until,
+};
+use crate::web::{Traffic, served_by, spawn_app};
 
 /// The environment variables that configure the agent that will be killed.
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
@@ -54,7 +56,12 @@ fn settings(dir: &Path, strategy: &str) -> Settings {
 fn spawn_victim(home: &Home, strategy: &str, app: u16) -> Child {
     let _ = std::fs::remove_file(home.path().join("started"));
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "agent_crashes::victim_agent", "--nocapture", "--ignored"])
+        .args([
+            "--exact",
+            "agent_crashes::victim_agent",
+            "--nocapture",
+            "--ignored",
+        ])
         .env(VICTIM_DIR_VAR, home.path())
         .env(STRATEGY_VAR, strategy)
         .env(APP_PORT_VAR, app.to_string())

@@ -9,7 +9,7 @@ use hafleet_haproxy::{ApplyOutcome, Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 const CHECK: &str = "health_check: {type: http, interval: 50ms}";
 
@@ -54,8 +54,13 @@ fn backend_is_added_and_removed_under_traffic() {
         let traffic = Traffic::start(web(), 4);
         traffic.wait_for_responses(20).await;
         let assert_change = |applied: &ApplyOutcome, proxy: &Proxy| {
-            let is_runtime_change = applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
-            assert_eq!(is_runtime_change, supports_runtime_backends(proxy), "{applied:?}");
+            let is_runtime_change =
+                applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
+            assert_eq!(
+                is_runtime_change,
+                supports_runtime_backends(proxy),
+                "{applied:?}"
+            );
         };
 
         let both = spec(&[("new", CHECK, b), app]);
@@ -101,7 +106,11 @@ fn only_first_backend_of_a_template_needs_reload() {
         assert!(first.plan.reason.contains(reason), "{first:?}");
         let second = apply(&mut proxy, &spec(&all), 3).await;
         let is_runtime_change = second.change == ApplyMethod::Runtime;
-        assert_eq!(is_runtime_change, supports_runtime_backends(&proxy), "{second:?}");
+        assert_eq!(
+            is_runtime_change,
+            supports_runtime_backends(&proxy),
+            "{second:?}"
+        );
         assert_eq!(served_by(web(), "two.com", "/").await, "a");
     });
 }

@@ -80,9 +80,17 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(request_status(&mut keep_alive).await, 200);
         let blocked = networks(&[BLOCKED_CLIENT, "198.51.100.0/24"]);
         blocker.block(&blocked).await.unwrap();
-        assert_eq!(request_status(&mut keep_alive).await, 403, "on an open connection");
+        assert_eq!(
+            request_status(&mut keep_alive).await,
+            403,
+            "on an open connection"
+        );
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
-        assert_eq!(status_from(BLOCKED_CLIENT, 8081).await, 0, "the TCP connection is closed");
+        assert_eq!(
+            status_from(BLOCKED_CLIENT, 8081).await,
+            0,
+            "the TCP connection is closed"
+        );
         assert_eq!(status_from("127.0.0.6", 8080).await, 200);
         assert_eq!(status_from("127.0.0.6", 8081).await, 200);
         let count = async || {

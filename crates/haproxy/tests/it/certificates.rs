@@ -9,9 +9,9 @@ use hafleet_haproxy::{CheckError, FleetCertificate, Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::{CertificateName, Confidential};
 
-use crate::restore::simulate_reboot;
 use crate::harness::{Home, apply, is_running, render_spec, revision, sandboxed, wait_until};
-use crate::web::{spawn_app, served_by};
+use crate::restore::simulate_reboot;
+use crate::web::{served_by, spawn_app};
 
 /// Generates a certificate for `subject`, with its key and the SHA-1 fingerprint that HAProxy reports.
 fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
@@ -53,7 +53,9 @@ async fn served_cn_for(port: u16, host: &str) -> String {
         .await
         .unwrap();
     let output_text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let line = output_text.lines().find_map(|line| line.strip_prefix("subject="));
+    let line = output_text
+        .lines()
+        .find_map(|line| line.strip_prefix("subject="));
     let subject = line.unwrap_or("none").replace(' ', "");
     subject.trim_start_matches("CN=").to_owned()
 }
@@ -67,8 +69,15 @@ fn spec(certificates: &str, extra: &str, app: SocketAddr) -> String {
 }
 
 fn store(proxy: &Proxy, certificates: &[&FleetCertificate]) {
-    let certificates = certificates.iter().map(|certificate| (*certificate).clone()).collect();
-    proxy.inspector().certificates().store(certificates).unwrap();
+    let certificates = certificates
+        .iter()
+        .map(|certificate| (*certificate).clone())
+        .collect();
+    proxy
+        .inspector()
+        .certificates()
+        .store(certificates)
+        .unwrap();
 }
 
 #[test]
@@ -82,7 +91,10 @@ fn a_certificate_is_replaced_in_the_running_process() {
         let first = apply(&mut proxy, &text, 1).await;
         assert_eq!(first.change, ApplyMethod::Start);
         assert_eq!(served_cn(8443).await, "one.example.com");
-        assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Nothing);
+        assert_eq!(
+            apply(&mut proxy, &text, 1).await.change,
+            ApplyMethod::Nothing
+        );
 
         let two = certificate(&home, "www.pem", "two.example.com");
         store(&proxy, &[&two]);
@@ -100,7 +112,10 @@ fn a_certificate_is_replaced_in_the_running_process() {
         socket.replace_certificate(&path, &one.pem).await.unwrap();
         assert_eq!(served_cn(8443).await, "one.example.com");
         let repaired = apply(&mut proxy, &text, 1).await;
-        assert_eq!((repaired.change, repaired.pid), (ApplyMethod::Runtime, first.pid));
+        assert_eq!(
+            (repaired.change, repaired.pid),
+            (ApplyMethod::Runtime, first.pid)
+        );
         assert_eq!(served_cn(8443).await, "two.example.com");
 
         // A process started from the files also has the new certificate.
@@ -195,7 +210,10 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
         let mut proxy = home.open().await;
         let restart = proxy.restore_last().await.unwrap().unwrap();
         assert!(restart.omitted.join("\n").contains("c9"), "{restart:?}");
-        assert_eq!(served_by(([127, 0, 0, 1], 8080).into(), "x", "/").await, "a");
+        assert_eq!(
+            served_by(([127, 0, 0, 1], 8080).into(), "x", "/").await,
+            "a"
+        );
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(
@@ -243,13 +261,18 @@ fn rejected_spec_does_not_block_certificate_refresh() {
 
         store(&proxy, &[&certificate(&home, "www.pem", "two.example.com")]);
         let broken = spec("www.pem", ", raw: [nonsense]", app);
-        let result = proxy.apply(&render_spec(&proxy, &broken), revision(2)).await;
+        let result = proxy
+            .apply(&render_spec(&proxy, &broken), revision(2))
+            .await;
         assert!(result.is_err(), "{result:?}");
         assert_eq!(served_cn(8443).await, "one.example.com");
         assert_eq!(proxy.refresh_certificates().await.unwrap(), ["www.pem"]);
         assert_eq!(served_cn(8443).await, "two.example.com");
         let unchanged = apply(&mut proxy, &text, 1).await;
-        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, first.pid));
+        assert_eq!(
+            (unchanged.change, unchanged.pid),
+            (ApplyMethod::Nothing, first.pid)
+        );
     });
 }
 
@@ -268,7 +291,11 @@ fn fleet_certificate_overrides_node_file() {
         let fleet_certificate = certificate(&home, "www.pem", "fleet.example.com");
         store(&proxy, &[&fleet_certificate]);
         let overridden = apply(&mut proxy, &text, 1).await;
-        assert_eq!(overridden.change, ApplyMethod::Reload, "the fleet's file was never loaded");
+        assert_eq!(
+            overridden.change,
+            ApplyMethod::Reload,
+            "the fleet's file was never loaded"
+        );
         assert_eq!(served_cn(8443).await, "fleet.example.com");
 
         store(&proxy, &[]);
@@ -318,7 +345,11 @@ fn certificate_is_validated_before_it_is_stored() {
         let other = certificate(&home, "www.pem", "two.example.com");
         let key_offset = |pem: &str| pem.find("-----BEGIN PRIVATE").unwrap();
         let (good, other) = (good.pem.expose(), other.pem.expose());
-        let mixed = format!("{}{}", &good[..key_offset(good)], &other[key_offset(other)..]);
+        let mixed = format!(
+            "{}{}",
+            &good[..key_offset(good)],
+            &other[key_offset(other)..]
+        );
         let result = inspector.check_certificate(&Confidential::new(mixed)).await;
         let Err(CheckError::Invalid(diagnostics)) = result else {
             panic!("{result:?}");

@@ -7,7 +7,7 @@ use hafleet_model::report::ApplyMethod;
 use rustix::process::Signal;
 
 use crate::harness::{Home, apply, is_running, kill, render_spec, revision, sandboxed, wait_until};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
@@ -15,7 +15,10 @@ fn socket(home: &Home, generation: u64) -> RuntimeSocket {
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
     let arguments: Vec<_> = command.split(' ').collect();
-    socket.execute(&Command::new(&arguments).unwrap()).await.unwrap();
+    socket
+        .execute(&Command::new(&arguments).unwrap())
+        .await
+        .unwrap();
 }
 
 fn spec(app: u16) -> String {
@@ -95,7 +98,10 @@ fn shut_down_frontend_is_repaired_by_reload() {
         let applied = apply(&mut proxy, &spec(app.port()), 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(applied.plan.reason.contains("frontend web was shut down"));
-        assert_eq!(served_by("127.0.0.1:8080".parse().unwrap(), "x", "/").await, "a");
+        assert_eq!(
+            served_by("127.0.0.1:8080".parse().unwrap(), "x", "/").await,
+            "a"
+        );
     });
 }
 
@@ -145,7 +151,10 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let manual_pid = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
         let manual_pid: u32 = manual_pid.trim().parse().unwrap();
         kill(manual_pid, Signal::KILL);
-        wait_until("the manually started HAProxy exits", async || !is_running(manual_pid)).await;
+        wait_until("the manually started HAProxy exits", async || {
+            !is_running(manual_pid)
+        })
+        .await;
 
         // A start by the agent also restores `drain`, from the first request on.
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();

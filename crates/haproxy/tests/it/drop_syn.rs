@@ -10,7 +10,7 @@ use hafleet_model::report::ApplyMethod;
 use tokio::net::TcpStream;
 
 use crate::harness::{Home, apply, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 /// The environment variable that passes the directory to the agent that will be killed.
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
@@ -76,7 +76,11 @@ fn drop_syn_loses_no_connections() {
         assert!(!applied.handover.unwrap().contains("but"));
         traffic.wait_for_responses(100).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
-        assert_eq!(iptables_rules(), "", "the rules are removed after the reload");
+        assert_eq!(
+            iptables_rules(),
+            "",
+            "the rules are removed after the reload"
+        );
         assert!(!home.path().join("drop-syn").exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -113,12 +117,16 @@ fn armed_rules_expire_after_agent_crash() {
         victim.kill().unwrap();
         victim.wait().unwrap();
         let killed_at = Instant::now();
-        assert!(iptables_rules().contains("-j DROP"), "the rules are still installed");
+        assert!(
+            iptables_rules().contains("-j DROP"),
+            "the rules are still installed"
+        );
         let blocked =
             tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web())).await;
         assert!(blocked.is_err(), "the rules still block SYNs");
         wait_until("new connections pass again", async || {
-            let attempt = tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
+            let attempt =
+                tokio::time::timeout(Duration::from_millis(100), TcpStream::connect(web()));
             matches!(attempt.await, Ok(Ok(_)))
         })
         .await;

@@ -191,7 +191,10 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
             .unwrap_or(0)
     });
     let socket = RuntimeSocket::new(path.unwrap());
-    wait_until("the health checks settle", async || checks_have_settled(&socket).await).await;
+    wait_until("the health checks settle", async || {
+        checks_have_settled(&socket).await
+    })
+    .await;
     for state in socket.servers_state().await.unwrap().iter() {
         let is_checked = state.is_check_enabled();
         let state = ServerState {
@@ -223,7 +226,10 @@ async fn snapshot(home: &Home) -> BTreeSet<String> {
     let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
     for host in ["a.com", "b.a.com", "x.b.a.com", "y.a.com", "z", "c1.com"] {
         for path in ["/", "/p", "/p/q/r", "/pq"] {
-            rows.insert(format!("{host} {path} {}", served_by(web, host, path).await));
+            rows.insert(format!(
+                "{host} {path} {}",
+                served_by(web, host, path).await
+            ));
         }
     }
     rows

@@ -256,7 +256,8 @@ fn every_example_applies_and_serves_requests() {
             let spec = loaded.spec;
             let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
             let tls = binds.filter_map(|bind| bind.tls.as_ref());
-            let certificate_files = tls.flat_map(|tls| tls.certificates.iter().chain(&tls.client_ca));
+            let certificate_files =
+                tls.flat_map(|tls| tls.certificates.iter().chain(&tls.client_ca));
             for file in certificate_files {
                 home.write_certificate(file, file.trim_end_matches(".pem"));
             }
@@ -274,12 +275,18 @@ fn every_example_applies_and_serves_requests() {
                 let arguments = arguments.replace("@CERTS@", &certs);
                 let mut response = String::new();
                 // A site returns 503 until its servers are up and have passed their checks.
-                wait_until(&format!("{name}: {arguments} gets a response"), async || {
-                    response = curl_summary(&arguments);
-                    !response.starts_with("503")
-                })
+                wait_until(
+                    &format!("{name}: {arguments} gets a response"),
+                    async || {
+                        response = curl_summary(&arguments);
+                        !response.starts_with("503")
+                    },
+                )
                 .await;
-                assert!(response.contains(expected), "{name}: {arguments}: {response}");
+                assert!(
+                    response.contains(expected),
+                    "{name}: {arguments}: {response}"
+                );
                 observed.push(ObservedRequest::from_curl(&arguments, response));
             }
             let tcp_cases: &[(&str, u16, &str)] = match name {
@@ -307,8 +314,14 @@ fn every_example_applies_and_serves_requests() {
                 ObservedRequest::from_tcp(from, *port, frontend.unwrap().default_backend.clone())
             }));
             // A dry run must predict the same results.
-            let tests: Vec<_> = observed.iter().map(|request| request.test.clone()).collect();
-            for (request, trace) in observed.iter().zip(trace_requests(&home, example.spec, &tests).await) {
+            let tests: Vec<_> = observed
+                .iter()
+                .map(|request| request.test.clone())
+                .collect();
+            for (request, trace) in observed
+                .iter()
+                .zip(trace_requests(&home, example.spec, &tests).await)
+            {
                 request.assert_matches(&spec, &trace);
             }
         }

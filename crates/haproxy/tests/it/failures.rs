@@ -3,15 +3,15 @@
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use hafleet_haproxy::{ApplyOutcome, ApplyError, HandoverChoice, Proxy, Settings};
+use hafleet_haproxy::{ApplyError, ApplyOutcome, HandoverChoice, Proxy, Settings};
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 use rustix::process::Signal;
 
 use crate::harness::{
-    Home, apply, is_running, kill, apply_err, render_spec, revision, sandboxed, sandboxed_as_root,
-    settings_in, wait_until, wait_for_old_processes,
+    Home, apply, apply_err, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root,
+    settings_in, wait_for_old_processes, wait_until,
 };
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -47,8 +47,14 @@ fn port_conflict_omits_only_that_bind() {
         assert_eq!(applied.change, ApplyMethod::Reload);
         let omitted = proxy.inspector().omitted().join("\n");
         let holder = format!("(process {})", std::process::id());
-        assert!(omitted.contains("8081") && omitted.contains(&holder), "{omitted}");
-        assert!(home.config().contains(":8081"), "the file has the full configuration");
+        assert!(
+            omitted.contains("8081") && omitted.contains(&holder),
+            "{omitted}"
+        );
+        assert!(
+            home.config().contains(":8081"),
+            "the file has the full configuration"
+        );
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         traffic.wait_for_responses(50).await;
@@ -222,7 +228,10 @@ async fn assert_unchanged(proxy: &mut Proxy, config: &std::path::Path, before: &
     assert_eq!(std::fs::read_to_string(config).unwrap(), before);
     assert_eq!(proxy.applied_revision(), Some(revision(1)));
     let status = proxy.observe().await;
-    assert_eq!((status.health, status.pid), (DataPlaneHealth::Up, Some(pid)));
+    assert_eq!(
+        (status.health, status.pid),
+        (DataPlaneHealth::Up, Some(pid))
+    );
     assert_eq!(served_by(web(), "x", "/").await, "a");
 }
 

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::harness::{Home, apply, render_spec, sandboxed, settings_in, wait_until};
-use crate::web::{Traffic, spawn_app, http_get, curl, served_by};
+use crate::web::{Traffic, curl, http_get, served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -122,7 +122,10 @@ fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
             // A restarted agent finds the files unchanged.
             drop(proxy);
             let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
-            assert_eq!(apply(&mut proxy, &spec, 1).await.change, ApplyMethod::Nothing);
+            assert_eq!(
+                apply(&mut proxy, &spec, 1).await.change,
+                ApplyMethod::Nothing
+            );
             proxy.stop(Duration::ZERO).await;
         }
     });
@@ -189,9 +192,15 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             spec.to_string()
         };
         let first = apply(&mut proxy, &spec_with("page.txt", "a page\n"), 1).await;
-        let (traffic, keep_alive) = (Traffic::start(web(), 4), Traffic::start_keep_alive(web(), 4));
+        let (traffic, keep_alive) = (
+            Traffic::start(web(), 4),
+            Traffic::start_keep_alive(web(), 4),
+        );
         let mut connection = TcpStream::connect(web()).await.unwrap();
-        assert_eq!(request_on(&mut connection, "c.example", "/map").await, "none");
+        assert_eq!(
+            request_on(&mut connection, "c.example", "/map").await,
+            "none"
+        );
         request_on(&mut connection, "x", "/set").await;
         // Entries are added, changed, removed, and inserted before others.
         let runtime_cases = [
@@ -297,7 +306,10 @@ fn errors_in_spec_files_report_file_and_line() {
             "http-request deny if { path,map(paths.lst) a }",
         )
         .await;
-        assert!(diagnostic.path.starts_with("frontends[0].raw["), "{diagnostic:?}");
+        assert!(
+            diagnostic.path.starts_with("frontends[0].raw["),
+            "{diagnostic:?}"
+        );
         // Invalid content is neither sent to HAProxy nor written to disk.
         let spec = |list: &str| {
             json!({"version": 1, "files": {"a.lst": list},
@@ -334,13 +346,17 @@ fn one_entry_in_large_map_changes_at_runtime() {
                 1,
             ),
         ];
-        for (sequence, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate() {
+        for (sequence, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate()
+        {
             let desired = spec(text);
             let desired = render_spec(&proxy, &desired);
             let start = Instant::now();
             let plan = proxy.plan_fast(&desired).await.unwrap();
-            let applied =
-                proxy.execute(plan, &desired, crate::harness::revision(sequence as u64 + 2));
+            let applied = proxy.execute(
+                plan,
+                &desired,
+                crate::harness::revision(sequence as u64 + 2),
+            );
             let applied = applied.await.unwrap();
             eprintln!("{expected}: {:?} {:?}", start.elapsed(), proxy.take_steps());
             assert_eq!(

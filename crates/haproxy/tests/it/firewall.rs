@@ -28,7 +28,8 @@ pub(crate) fn hafleet_rules() -> String {
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     });
     let listings = listings.collect::<String>();
-    listings.lines()
+    listings
+        .lines()
         .filter(|line| line.to_ascii_lowercase().contains("hafleet-"))
         .collect::<Vec<_>>()
         .join("\n")

@@ -6,15 +6,15 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use hafleet_haproxy::HandoverChoice::{Auto, DropSyn, HoldSyn, Migrate};
-use hafleet_haproxy::{ApplyOutcome, ApplyError, FirewallChoice, HandoverChoice, Proxy, Settings};
+use hafleet_haproxy::{ApplyError, ApplyOutcome, FirewallChoice, HandoverChoice, Proxy, Settings};
 use hafleet_model::report::ApplyMethod;
 
 use crate::firewall::{are_installed, hafleet_rules};
 use crate::harness::{
-    Home, apply, is_running, apply_err, render_spec, revision, run_with_timeout, sandboxed_as_root, settings_in,
-    wait_until, wait_for_old_processes,
+    Home, apply, apply_err, is_running, render_spec, revision, run_with_timeout, sandboxed_as_root,
+    settings_in, wait_for_old_processes, wait_until,
 };
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 fn v4() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -32,7 +32,11 @@ fn spec(app: u16, seconds: u64, global: &str) -> String {
     )
 }
 
-fn with_handover(mut settings: Settings, choice: HandoverChoice, firewall: FirewallChoice) -> Settings {
+fn with_handover(
+    mut settings: Settings,
+    choice: HandoverChoice,
+    firewall: FirewallChoice,
+) -> Settings {
     settings.handover = choice;
     settings.firewall = firewall;
     settings.settle = Duration::from_millis(20);
@@ -64,7 +68,11 @@ async fn reload_under_traffic(settings: Settings, global: &str) -> String {
     ipv4.wait_for_responses(60).await;
     assert_eq!(ipv4.stop().await, Vec::<String>::new());
     assert_eq!(ipv6.stop().await, Vec::<String>::new());
-    assert_eq!(hafleet_rules(), "", "the rules are removed after the reload");
+    assert_eq!(
+        hafleet_rules(),
+        "",
+        "the rules are removed after the reload"
+    );
     assert!(!dir.join("drop-syn").exists());
     wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
@@ -179,7 +187,11 @@ fn noreuseport_failed_start_restores_last_configuration() {
         assert_ne!(restored_pid, first.pid);
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.observe().await.pid, Some(restored_pid), "the restored process was recorded");
+        assert_eq!(
+            proxy.observe().await.pid,
+            Some(restored_pid),
+            "the restored process was recorded"
+        );
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -269,7 +281,10 @@ fn held_xtables_lock_fails_harmlessly() {
         let is_transient = matches!(error, ApplyError::Handover(_)) && !error.is_permanent();
         assert!(is_transient, "{error}");
         assert_eq!(traffic.stop().await, Vec::<String>::new());
-        assert!(home.path().join("drop-syn").exists(), "the marker stays until the rules are cleaned up");
+        assert!(
+            home.path().join("drop-syn").exists(),
+            "the marker stays until the rules are cleaned up"
+        );
         holder.kill().unwrap();
         holder.wait().unwrap();
         wait_until("the lock is free", async || !is_held().await).await;
@@ -295,7 +310,12 @@ fn missing_cap_net_admin_is_reported_and_changes_nothing() {
         let status = Command::new("setpriv")
             .args(["--bounding-set", "-net_admin"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "handover::unprivileged_agent", "--nocapture", "--ignored"])
+            .args([
+                "--exact",
+                "handover::unprivileged_agent",
+                "--nocapture",
+                "--ignored",
+            ])
             .env(UNPRIVILEGED_DIR_VAR, home.path())
             .status();
         assert!(status.unwrap().success());
@@ -322,7 +342,11 @@ fn unprivileged_agent() {
             assert!(is_running(first.pid));
             assert_eq!(served_by(v4(), "x", "/").await, "a");
             let status = proxy.observe().await;
-            assert!(status.handover.contains("CAP_NET_ADMIN"), "{}", status.handover);
+            assert!(
+                status.handover.contains("CAP_NET_ADMIN"),
+                "{}",
+                status.handover
+            );
             proxy.stop(Duration::from_secs(2)).await;
         }
         let (mut proxy, a, _) = start_serving(settings_in(dir.as_ref()), "").await;

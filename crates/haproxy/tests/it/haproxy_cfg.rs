@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 fn web() -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], 8080))
@@ -79,7 +79,10 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
         let global = format!("lua-load {}", script.display());
         let text = spec(&server("one", spawn_app("a").await, ""), &global);
         apply(&mut proxy, &text, 1).await;
-        assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Nothing);
+        assert_eq!(
+            apply(&mut proxy, &text, 1).await.change,
+            ApplyMethod::Nothing
+        );
         write_backdated(&script, "site = = 2\n");
         for _ in 0..2 {
             let applied = apply(&mut proxy, &text, 1).await;
@@ -91,6 +94,9 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");
         assert!(applied.plan.reason.contains("site.lua"), "{applied:?}");
-        assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Nothing);
+        assert_eq!(
+            apply(&mut proxy, &text, 1).await.change,
+            ApplyMethod::Nothing
+        );
     });
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hafleet_haproxy::{ApplyOutcome, ApplyError, Proxy, RenderedConfig, Sandbox, Settings};
+use hafleet_haproxy::{ApplyError, ApplyOutcome, Proxy, RenderedConfig, Sandbox, Settings};
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
 use hafleet_model::{NodeId, Revision, Term};
@@ -71,7 +71,13 @@ fn test_name<F>() -> &'static str {
 
 /// Brings up the loopback interface and runs `test` with a timeout.
 pub(crate) fn run_with_timeout<F: AsyncFnOnce()>(test: F) {
-    let link = |arguments: &[&str]| Command::new("ip").arg("link").args(arguments).output().unwrap();
+    let link = |arguments: &[&str]| {
+        Command::new("ip")
+            .arg("link")
+            .args(arguments)
+            .output()
+            .unwrap()
+    };
     let is_up = String::from_utf8_lossy(&link(&["show", "lo"]).stdout).contains(",UP");
     assert!(is_up || link(&["set", "lo", "up"]).status.success());
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -201,7 +207,10 @@ pub(crate) fn revision(sequence: u64) -> Revision {
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition().await {
-        assert!(tokio::time::Instant::now() < deadline, "timed out waiting until {description}");
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 const KEYS: u16 = 100;
 
@@ -43,7 +43,8 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(8080, 100, &[b, c, d]), 1).await;
         let first = servers_by_key(8080).await;
-        let counts = ["b", "c", "d"].map(|name| first.values().filter(|server| *server == name).count());
+        let counts =
+            ["b", "c", "d"].map(|name| first.values().filter(|server| *server == name).count());
         assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
@@ -51,11 +52,14 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         let (_other_home, mut other) = Home::with_proxy().await;
         apply(&mut other, &spec(8081, 100, &[c, b, a]), 1).await;
         let expected = servers_by_key(8081).await;
-        wait_until("both processes map each key to the same server", async || {
-            servers_by_key(8080).await == expected
-        })
+        wait_until(
+            "both processes map each key to the same server",
+            async || servers_by_key(8080).await == expected,
+        )
         .await;
-        let moved = first.iter().filter(|(key, server)| expected[key] != **server);
+        let moved = first
+            .iter()
+            .filter(|(key, server)| expected[key] != **server);
         let had_to_move = |(key, server): (&u16, &String)| server == "d" || expected[key] == "a";
         assert!(moved.clone().count() > 0 && moved.clone().all(had_to_move));
 

@@ -7,7 +7,7 @@ use hafleet_haproxy::RuntimeSocket;
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -73,11 +73,19 @@ fn loaded_check_is_toggled_at_runtime() {
 
         let other = ", health_check: {type: tcp, interval: 20ms}";
         let applied = apply(&mut proxy, &spec(up, 10, other), 6).await;
-        assert_eq!(applied.change, ApplyMethod::Reload, "the check has a different type");
+        assert_eq!(
+            applied.change,
+            ApplyMethod::Reload,
+            "the check has a different type"
+        );
         let applied = apply(&mut proxy, &spec(up, 11, ""), 7).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let applied = apply(&mut proxy, &spec(up, 11, CHECK), 8).await;
-        assert_eq!(applied.change, ApplyMethod::Reload, "the process has no check loaded");
+        assert_eq!(
+            applied.change,
+            ApplyMethod::Reload,
+            "the process has no check loaded"
+        );
         wait_for_status(&socket(&home, 4), "down", "DOWN").await;
     });
 }
@@ -118,15 +126,29 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         assert_eq!(applied.change, ApplyMethod::Reload);
         let after = socket(&home, 2);
         let weight_after_reload = effective_weight(&after, "one").await;
-        assert!((30..100).contains(&weight_after_reload), "{weight_after_reload} %");
-        assert_eq!(effective_weight(&after, "two").await, 100, "the moved server's state is reset");
+        assert!(
+            (30..100).contains(&weight_after_reload),
+            "{weight_after_reload} %"
+        );
+        assert_eq!(
+            effective_weight(&after, "two").await,
+            100,
+            "the moved server's state is reset"
+        );
         let unchanged = apply(&mut proxy, &spec(11, other), 2).await;
-        assert_eq!(unchanged.change, ApplyMethod::Nothing, "slow start is not drift");
+        assert_eq!(
+            unchanged.change,
+            ApplyMethod::Nothing,
+            "slow start is not drift"
+        );
         let applied = apply(&mut proxy, &spec(12, other), 3).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let last = socket(&home, 3);
         let weight_after_second_reload = effective_weight(&last, "one").await;
-        assert!((weight_after_reload..100).contains(&weight_after_second_reload), "{weight_after_second_reload} %");
+        assert!(
+            (weight_after_reload..100).contains(&weight_after_second_reload),
+            "{weight_after_second_reload} %"
+        );
         wait_until("server one reaches its full weight", async || {
             proxy.observe().await;
             effective_weight(&last, "one").await == 100
@@ -149,7 +171,8 @@ fn reserve_port() -> (tokio::net::TcpSocket, u16) {
 /// Returns the result of the server's last check, such as `L7OK` or `L4CON`, or `None` if no result is available yet.
 async fn check_result(socket: &RuntimeSocket, server: &str) -> Option<String> {
     let check_status = stat(socket, server, "check_status").await;
-    let has_result = !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+    let has_result =
+        !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
     has_result.then_some(check_status)
 }
 

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
 use crate::harness::{Home, apply, sandboxed_as_root, wait_for_old_processes};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 /// Waits for `line` and returns its timestamp.
 async fn wait_for_line(log: &mut mpsc::Receiver<LogEvent>, line: &str) -> String {

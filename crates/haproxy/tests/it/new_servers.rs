@@ -6,9 +6,9 @@ use hafleet_haproxy::{Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::health::socket;
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{spawn_app, served_by};
+use crate::health::socket;
+use crate::web::{served_by, spawn_app};
 
 /// The tests rely on one successful check being enough, because waiting for `rise` would time out.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";

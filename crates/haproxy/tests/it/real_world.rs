@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::harness::{Home, apply, render_spec, sandboxed};
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 const DEFAULTS: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 5s\n    timeout server 5s\n";
 
@@ -31,7 +31,10 @@ fn disabled_nonlocal_and_conditional_binds_are_accepted() {
         };
         let text = [
             format!("listen here\n    bind :8081\n{}", respond_with("here")),
-            format!("listen off\n    bind :8082\n    disabled\n{}", respond_with("off")),
+            format!(
+                "listen off\n    bind :8082\n    disabled\n{}",
+                respond_with("off")
+            ),
             format!(
                 "listen floating\n    bind 192.0.2.99:8083 transparent\n{}",
                 respond_with("floating")
@@ -80,7 +83,9 @@ fn agent_never_connects_to_frontends_and_client_address_is_preserved() {
         }
         assert_eq!(served_by(localhost(8080), "x", "/").await, "127.0.0.1");
         assert_eq!(connections.load(Ordering::Relaxed), 0);
-        let client = tokio::net::TcpStream::connect(localhost(3306)).await.unwrap();
+        let client = tokio::net::TcpStream::connect(localhost(3306))
+            .await
+            .unwrap();
         crate::harness::wait_until("a client's connection arrives", async || {
             connections.load(Ordering::Relaxed) == 1
         })

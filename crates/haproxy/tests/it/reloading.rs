@@ -6,7 +6,7 @@ use hafleet_haproxy::{HandoverChoice, Proxy};
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
 use crate::harness::{Home, apply, is_running, render_spec, revision, sandboxed, wait_until};
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -41,7 +41,10 @@ fn least_disruptive_change_is_chosen() {
         assert_eq!(served_by(web(), "x", "/").await, "a");
 
         let unchanged = apply(&mut proxy, &spec("", &[("one", a, 100)]), 2).await;
-        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, first.pid));
+        assert_eq!(
+            (unchanged.change, unchanged.pid),
+            (ApplyMethod::Nothing, first.pid)
+        );
         assert_eq!(proxy.applied_revision(), Some(revision(2)));
 
         let moved = apply(&mut proxy, &spec("", &[("one", b, 50)]), 3).await;
@@ -49,7 +52,10 @@ fn least_disruptive_change_is_chosen() {
         assert_eq!(moved.plan.steps.len(), 2);
         assert_eq!(served_by(web(), "x", "/").await, "b");
         let line = format!("server one 127.0.0.1:{} weight 50", b.port());
-        assert!(home.config().contains(&line), "the file matches the running process");
+        assert!(
+            home.config().contains(&line),
+            "the file matches the running process"
+        );
 
         let timeouts = ", timeouts: {client: 77s}";
         let reloaded = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
@@ -62,7 +68,11 @@ fn least_disruptive_change_is_chosen() {
             (status.health, status.pid, status.old_processes),
             (DataPlaneHealth::Up, Some(reloaded.pid), 0)
         );
-        assert!(status.handover.starts_with("pass-fds"), "{}", status.handover);
+        assert!(
+            status.handover.starts_with("pass-fds"),
+            "{}",
+            status.handover
+        );
     });
 }
 
@@ -168,7 +178,10 @@ fn inspector_works_during_reload() {
             inspector.plan(&candidate).await.unwrap()
         });
         assert_eq!(applied.unwrap().change, ApplyMethod::Reload);
-        assert!(matches!(plan.change, ApplyMethod::Runtime | ApplyMethod::Reload));
+        assert!(matches!(
+            plan.change,
+            ApplyMethod::Runtime | ApplyMethod::Reload
+        ));
     });
 }
 
@@ -184,7 +197,10 @@ fn template_is_applied_verbatim() {
         );
         assert_eq!(apply(&mut proxy, &text, 1).await.change, ApplyMethod::Start);
         assert_eq!(served_by(web(), "x", "/").await, "a");
-        assert_eq!(apply(&mut proxy, &text, 2).await.change, ApplyMethod::Nothing);
+        assert_eq!(
+            apply(&mut proxy, &text, 2).await.change,
+            ApplyMethod::Nothing
+        );
         let changed = text.replace("timeout client 1s", "timeout client 2s");
         let applied = apply(&mut proxy, &changed, 3).await;
         assert_eq!(applied.plan.reason, "defaults changed");

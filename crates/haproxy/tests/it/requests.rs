@@ -122,7 +122,10 @@ fn access_is_controlled_by_cidr_and_password() {
             assert_eq!(status(client, &[], path), expected, "{client} {path}");
         }
         let status_with = |password| status("203.0.113.1", &["-u", password], "/staff/x");
-        assert_eq!((status_with("ada:s3cret word"), status_with("ada:other")), (200, 401));
+        assert_eq!(
+            (status_with("ada:s3cret word"), status_with("ada:other")),
+            (200, 401)
+        );
         let response = curl(&[
             "-H",
             "X-Forwarded-For: 203.0.113.1",
@@ -153,7 +156,10 @@ fn rate_limits_return_429() {
         let statuses = |client: &str, more: &[&str], path: &str, statuses: usize| -> Vec<u16> {
             (0..statuses).map(|_| status(client, more, path)).collect()
         };
-        assert_eq!(statuses("192.0.2.1", &[], "/", 5), [200, 200, 200, 429, 429]);
+        assert_eq!(
+            statuses("192.0.2.1", &[], "/", 5),
+            [200, 200, 200, 429, 429]
+        );
         assert_eq!(statuses("192.0.2.2", &[], "/", 1), [200], "another client");
         assert_eq!(statuses("10.0.0.1", &[], "/", 5), [200; 5], "exempt");
         assert_eq!(statuses("192.0.2.3", &[], "/assets/x", 5), [200; 5]);
@@ -200,19 +206,27 @@ fn header_rules_apply_and_values_are_literal() {
         assert_eq!(header(&over_tls, "strict-transport-security"), expected);
         let origin = "Origin: https://app.example";
         let cors_response = curl(&["-H", origin, WEB]);
-        let allowed = |response: &Response| header(response, "access-control-allow-origin").to_owned();
+        let allowed =
+            |response: &Response| header(response, "access-control-allow-origin").to_owned();
         assert_eq!(allowed(&cors_response), "https://app.example");
-        assert_eq!(header(&cors_response, "access-control-allow-credentials"), "true");
+        assert_eq!(
+            header(&cors_response, "access-control-allow-credentials"),
+            "true"
+        );
         assert_eq!(header(&cors_response, "vary"), "Origin");
         let preflight_arguments = ["-X", "OPTIONS", "-H", "Access-Control-Request-Method: PUT"];
         let headers = ["-H", "Access-Control-Request-Headers: x-a, x-b"];
-        let preflight = |origin| curl(&[&preflight_arguments[..], &headers, &["-H", origin, WEB]].concat());
+        let preflight =
+            |origin| curl(&[&preflight_arguments[..], &headers, &["-H", origin, WEB]].concat());
         let response = preflight(origin);
         assert_eq!(
             (response.status, allowed(&response).as_str()),
             (204, "https://app.example")
         );
-        assert_eq!(header(&response, "access-control-allow-headers"), "x-a, x-b");
+        assert_eq!(
+            header(&response, "access-control-allow-headers"),
+            "x-a, x-b"
+        );
         assert!(header(&response, "access-control-allow-methods").contains("PUT"));
         let other = preflight("Origin: https://evil.example");
         assert_eq!((other.status, allowed(&other).as_str()), (200, ""));
@@ -280,7 +294,11 @@ fn redirects_have_expected_location_and_are_not_open() {
             ("x.example", "/.well-known/acme-challenge/t", "http", "200"),
             ("plain.example", "/a", "http", "200"),
         ] {
-            assert_eq!(redirect_for(host, path, scheme), location, "{host}{path} over {scheme}");
+            assert_eq!(
+                redirect_for(host, path, scheme),
+                location,
+                "{host}{path} over {scheme}"
+            );
         }
     });
 }
@@ -296,7 +314,14 @@ fn requests_are_logged_as_json_or_clf() {
         apply(&mut proxy, &spec(&fields), 1).await;
         let url = format!("{WEB}/a%22?q=\"x\\{}", "y".repeat(1500));
         let user_agent = "Mozilla/5.0 (KHTML, like \"Gecko\") \\";
-        let response = curl(&["-g", "-A", user_agent, "-H", "X-Forwarded-For: 192.0.2.9", &url]);
+        let response = curl(&[
+            "-g",
+            "-A",
+            user_agent,
+            "-H",
+            "X-Forwarded-For: 192.0.2.9",
+            &url,
+        ]);
         assert_eq!(response.status, 200);
         let mut bytes = vec![0; 65536];
         let mut line = String::new();

@@ -13,10 +13,10 @@ use rustix::process::Signal;
 use tokio::net::TcpListener;
 
 use crate::harness::{
-    Home, apply, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root, settings_in,
-    wait_until, wait_for_old_processes,
+    Home, apply, is_running, kill, render_spec, revision, sandboxed, sandboxed_as_root,
+    settings_in, wait_for_old_processes, wait_until,
 };
-use crate::web::{spawn_app, served_by};
+use crate::web::{served_by, spawn_app};
 
 fn localhost(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
@@ -50,12 +50,20 @@ fn last_configuration_is_restored_and_recorded() {
         let home = Home::new();
         let app = spawn_app("a").await;
         let mut proxy = home.open().await;
-        assert_eq!(proxy.restore_last().await.unwrap(), None, "nothing was ever applied");
+        assert_eq!(
+            proxy.restore_last().await.unwrap(),
+            None,
+            "nothing was ever applied"
+        );
         let mut desired = render_spec(&proxy, &spec(app, ""));
         desired.set_admin("app", "one", AdminState::Maint);
         desired.set_admin("app", "two", AdminState::Drain);
         let first = proxy.apply(&desired, revision(7)).await.unwrap();
-        assert_eq!(proxy.restore_last().await.unwrap(), None, "HAProxy is already running");
+        assert_eq!(
+            proxy.restore_last().await.unwrap(),
+            None,
+            "HAProxy is already running"
+        );
         let original = home.config();
         simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
 
@@ -69,10 +77,17 @@ fn last_configuration_is_restored_and_recorded() {
         assert_eq!(admin_state(&home, 1, "one").await, AdminState::Maint);
         assert_eq!(admin_state(&home, 1, "two").await, AdminState::Drain);
         let unchanged = proxy.apply(&desired, revision(7)).await.unwrap();
-        assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, restart.pid));
+        assert_eq!(
+            (unchanged.change, unchanged.pid),
+            (ApplyMethod::Nothing, restart.pid)
+        );
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.observe().await.pid, Some(restart.pid), "the restored process was recorded");
+        assert_eq!(
+            proxy.observe().await.pid,
+            Some(restart.pid),
+            "the restored process was recorded"
+        );
         proxy.stop(Duration::from_secs(2)).await;
         assert_eq!(
             proxy.restore_last().await.unwrap(),
@@ -122,7 +137,11 @@ fn unavailable_binds_are_omitted_until_available() {
         assert!(omitted.contains("port 8081 is taken by"), "{omitted}");
         assert!(omitted.contains("site.pem"), "{omitted}");
         assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
-        assert_eq!(home.config(), original, "the file has the full configuration");
+        assert_eq!(
+            home.config(),
+            original,
+            "the file has the full configuration"
+        );
 
         // A restarted agent knows about the omitted parts and restores them automatically.
         drop(proxy);
@@ -135,7 +154,11 @@ fn unavailable_binds_are_omitted_until_available() {
         })
         .await;
         assert_eq!(served_by(localhost(8081), "x", "/").await, "a");
-        assert!(tokio::net::TcpStream::connect(localhost(8443)).await.is_ok());
+        assert!(
+            tokio::net::TcpStream::connect(localhost(8443))
+                .await
+                .is_ok()
+        );
         let unchanged = apply(&mut proxy, &full_spec, 1).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         wait_for_old_processes(&mut proxy).await;
@@ -231,7 +254,11 @@ fn haproxy_is_adopted_after_data_directory_moves() {
         std::fs::rename(&before, &after).unwrap();
 
         let mut proxy = Proxy::open(settings_in(&after)).await.unwrap();
-        assert_eq!(proxy.observe().await.pid, Some(first.pid), "the running HAProxy is found");
+        assert_eq!(
+            proxy.observe().await.pid,
+            Some(first.pid),
+            "the running HAProxy is found"
+        );
         let reloaded = apply(&mut proxy, &format!("{spec}defaults: {{maxconn: 99}}\n"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
         assert_eq!(served_by(localhost(8080), "b.example.com", "/").await, "a");
@@ -268,14 +295,21 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
         let app = spawn_app("a").await;
         let mut proxy = Proxy::open(settings_in(&original_dir)).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
-        let copied = Command::new("cp").arg("-a").args([&original_dir, &copy_dir]).status();
+        let copied = Command::new("cp")
+            .arg("-a")
+            .args([&original_dir, &copy_dir])
+            .status();
         assert!(copied.unwrap().success());
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
         assert_eq!(copy.observe().await.pid, None);
         drop(copy);
         drop(proxy);
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
-        assert_eq!(copy.observe().await.pid, Some(first.pid), "no other agent manages the process");
+        assert_eq!(
+            copy.observe().await.pid,
+            Some(first.pid),
+            "no other agent manages the process"
+        );
         assert!(
             Proxy::open(settings_in(&original_dir)).await.is_err(),
             "the copy now manages the process"

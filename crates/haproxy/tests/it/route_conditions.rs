@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use hafleet_model::report::ApplyMethod;
 
 use crate::harness::{Home, apply, sandboxed};
-use crate::web::{http_get, curl};
+use crate::web::{curl, http_get};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
@@ -98,7 +98,11 @@ fn route_percentage_changes_at_runtime() {
         apply(&mut proxy, &routes(50, "address"), 4).await;
         let first_response = request_as(1).await;
         for _ in 0..10 {
-            assert_eq!(request_as(1).await, first_response, "a client always gets the same backend");
+            assert_eq!(
+                request_as(1).await,
+                first_response,
+                "a client always gets the same backend"
+            );
         }
         assert!((20..80).contains(&count_green().await));
     });
@@ -137,7 +141,11 @@ backends:
         ] {
             let resolve = format!("{name}:8443:127.0.0.1");
             let url = format!("https://{name}:8443/");
-            assert_eq!(curl(&["--resolve", &resolve, &url]).status, status, "{name}");
+            assert_eq!(
+                curl(&["--resolve", &resolve, &url]).status,
+                status,
+                "{name}"
+            );
         }
         let mut denied = std::process::Command::new("curl");
         denied.args([

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hafleet_haproxy::check::Checker;
-use hafleet_haproxy::dry_run::{DryRunDifference, RouteOutcome, DryRunInput, RouteTrace};
+use hafleet_haproxy::dry_run::{DryRunDifference, DryRunInput, RouteOutcome, RouteTrace};
 use hafleet_haproxy::{Binary, Sandbox, render};
 use hafleet_model::Spec;
 use hafleet_model::spec::{RouteTest, SpecPermission, load};
@@ -17,16 +17,26 @@ fn hafleet_binary() -> PathBuf {
     let test_binary = std::env::current_exe().unwrap();
     let in_target_dir = || test_binary.ancestors().nth(2).unwrap().join("hafleet");
     let program = from_env.unwrap_or_else(in_target_dir);
-    assert!(program.is_file(), "{program:?} is missing: build hafleet first");
+    assert!(
+        program.is_file(),
+        "{program:?} is missing: build hafleet first"
+    );
     program
 }
 
 /// Traces the requests of `tests` through `spec`.
-pub(crate) async fn trace_requests(home: &Home, spec: &str, tests: &[RouteTest]) -> Vec<RouteTrace> {
+pub(crate) async fn trace_requests(
+    home: &Home,
+    spec: &str,
+    tests: &[RouteTest],
+) -> Vec<RouteTrace> {
     let loaded = load(spec).unwrap();
     let node = settings_in(home.path()).node;
     let rendered = render(&loaded.spec, &node, &Sandbox::none()).unwrap();
-    let (binary, sandbox) = (Binary::find(None).await.unwrap(), Sandbox::with_executable(hafleet_binary()));
+    let (binary, sandbox) = (
+        Binary::find(None).await.unwrap(),
+        Sandbox::with_executable(hafleet_binary()),
+    );
     let checker = Checker {
         binary: &binary,
         sandbox: &sandbox,
@@ -123,7 +133,8 @@ impl ObservedRequest {
         match &trace.outcome {
             RouteOutcome::Server => {
                 let mut backends = spec.backends.iter();
-                let backend = backends.find(|candidate| Some(&candidate.name) == trace.backend.as_ref());
+                let backend =
+                    backends.find(|candidate| Some(&candidate.name) == trace.backend.as_ref());
                 let mut servers = backend.unwrap().servers.iter();
                 let is_from_server = |name: &str| response.starts_with(&format!("200 {name}/"));
                 assert!(

@@ -6,9 +6,9 @@ use std::process::Command;
 use hafleet_haproxy::HandoverChoice;
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
-use crate::health::socket;
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{spawn_app, http_get, served_by};
+use crate::health::socket;
+use crate::web::{http_get, served_by, spawn_app};
 
 const WEB: &str = "127.0.0.1:8080";
 
@@ -62,7 +62,11 @@ fn first_matching_route_wins() {
             ("[::1]:8080", "/", "host"),
         ];
         for (host, path, expected) in cases {
-            assert_eq!(served_by(web(), host, path).await, expected, "{host} {path}");
+            assert_eq!(
+                served_by(web(), host, path).await,
+                expected,
+                "{host} {path}"
+            );
         }
         let v6: SocketAddr = "[::1]:8080".parse().unwrap();
         assert_eq!(
@@ -158,7 +162,11 @@ fn tls_uses_node_certificate() {
         })
         .await;
         assert_eq!(served_by(web(), "x", "/").await, "app");
-        assert_eq!(served_by(web(), "x", "/plain").await, "302", "the request arrived over TLS");
+        assert_eq!(
+            served_by(web(), "x", "/plain").await,
+            "302",
+            "the request arrived over TLS"
+        );
         assert_eq!(
             served_by("127.0.0.1:8081".parse().unwrap(), "x", "/").await,
             "503",

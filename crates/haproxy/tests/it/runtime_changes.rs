@@ -10,7 +10,7 @@ use hafleet_model::report::ApplyMethod;
 use rustix::process::Signal;
 
 use crate::harness::{Home, apply, is_running, kill, render_spec, sandboxed, wait_until};
-use crate::web::{Traffic, spawn_app, http_get, spawn_slow_app, served_by};
+use crate::web::{Traffic, http_get, served_by, spawn_app, spawn_slow_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -37,7 +37,10 @@ fn socket(home: &Home, generation: u64) -> RuntimeSocket {
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
     let arguments: Vec<_> = command.split(' ').collect();
-    socket.execute(&Command::new(&arguments).unwrap()).await.unwrap();
+    socket
+        .execute(&Command::new(&arguments).unwrap())
+        .await
+        .unwrap();
 }
 
 #[test]
@@ -52,7 +55,9 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
             assert_eq!(home.config().contains(" id 7 weight "), count == 500);
             let command = Command::new(&["show", "servers", "state", "app"]).unwrap();
             let response = socket(&home, 1).query(&command).await.unwrap();
-            let rows = response.lines().map(|line| line.split(' ').collect::<Vec<_>>());
+            let rows = response
+                .lines()
+                .map(|line| line.split(' ').collect::<Vec<_>>());
             let ids =
                 rows.filter_map(|row| Some((row.get(3)?.to_string(), row.get(2)?.to_string())));
             ids_by_run.push(
@@ -68,7 +73,10 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
         };
         assert!(ids_before_s50(&ids_by_run[0]).len() > 400);
-        assert_eq!(ids_before_s50(&ids_by_run[0]), ids_before_s50(&ids_by_run[1]));
+        assert_eq!(
+            ids_before_s50(&ids_by_run[0]),
+            ids_before_s50(&ids_by_run[1])
+        );
     });
 }
 
@@ -94,7 +102,10 @@ fn servers_are_added_and_removed_at_runtime() {
             stat.server("app", "b").unwrap().number("stot") > Some(0)
         })
         .await;
-        assert!(home.config().contains("server b "), "the file matches the running process");
+        assert!(
+            home.config().contains("server b "),
+            "the file matches the running process"
+        );
 
         let removed = apply(&mut proxy, &spec("", &server("b", b)), 3).await;
         assert_eq!(
@@ -109,7 +120,10 @@ fn servers_are_added_and_removed_at_runtime() {
         let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
         let desired = spec("", &server("b", b));
         while apply(&mut proxy, &desired, 3).await.change != ApplyMethod::Nothing {
-            assert!(tokio::time::Instant::now() < deadline, "server a was never deleted");
+            assert!(
+                tokio::time::Instant::now() < deadline,
+                "server a was never deleted"
+            );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let state = socket.servers_state().await.unwrap();
@@ -137,8 +151,15 @@ fn server_is_deleted_after_its_requests_finish() {
         .await;
         let desired = spec("", &server("b", b));
         let draining = apply(&mut proxy, &desired, 2).await;
-        assert_eq!((draining.change, draining.pid), (ApplyMethod::Runtime, first.pid));
-        assert_eq!(served_by(web(), "x", "/").await, "b", "the draining server gets no new requests");
+        assert_eq!(
+            (draining.change, draining.pid),
+            (ApplyMethod::Runtime, first.pid)
+        );
+        assert_eq!(
+            served_by(web(), "x", "/").await,
+            "b",
+            "the draining server gets no new requests"
+        );
         for request in requests {
             assert_eq!(request.await.unwrap().unwrap().body, "slow");
         }
@@ -299,7 +320,11 @@ fn health_survives_reload_unless_server_moved() {
         assert_eq!(up_now.status(), "UP");
         // An asterisk marks a check in progress.
         let check = up_now.field("check_status").unwrap_or_default();
-        assert_eq!(check.trim_start_matches("* "), "L4OK", "the check result was carried over");
+        assert_eq!(
+            check.trim_start_matches("* "),
+            "L4OK",
+            "the check result was carried over"
+        );
         for _ in 0..20 {
             assert_eq!(served_by(web(), "x", "/").await, "up");
         }
@@ -325,7 +350,9 @@ fn adding_server_to_large_backend_is_fast() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
-        let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
+        let all: Vec<_> = (0..1000)
+            .map(|n| server(&format!("s{n:04}"), address))
+            .collect();
         apply(&mut proxy, &spec("", &all.join(", ")), 1).await;
         let desired = render_spec(
             &proxy,
@@ -335,7 +362,12 @@ fn adding_server_to_large_backend_is_fast() {
             .apply(&desired, crate::harness::revision(2))
             .await
             .unwrap();
-        assert_eq!(applied.change, ApplyMethod::Runtime, "{:?}", applied.plan.reason);
+        assert_eq!(
+            applied.change,
+            ApplyMethod::Runtime,
+            "{:?}",
+            applied.plan.reason
+        );
         eprintln!("adding one server took {:?}", applied.duration);
         assert!(
             applied.duration < Duration::from_secs(1),
@@ -352,7 +384,9 @@ fn ten_thousand_servers_are_rendered_and_planned_quickly() {
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
         let mut text = "version: 1\nbackends:\n".to_owned();
         for backend in 0..10 {
-            let all: Vec<_> = (0..1000).map(|n| server(&format!("s{n:04}"), address)).collect();
+            let all: Vec<_> = (0..1000)
+                .map(|n| server(&format!("s{n:04}"), address))
+                .collect();
             text.push_str(&format!(
                 "- {{name: b{backend}, servers: [{}]}}\n",
                 all.join(", ")
@@ -367,7 +401,9 @@ fn ten_thousand_servers_are_rendered_and_planned_quickly() {
         let plan = proxy.plan(&desired).await.unwrap();
         let total_time = start.elapsed();
         assert_eq!(plan.change, ApplyMethod::Nothing, "{}", plan.reason);
-        eprintln!("10,000 servers: rendered in {render_time:?}, rendered and planned in {total_time:?}");
+        eprintln!(
+            "10,000 servers: rendered in {render_time:?}, rendered and planned in {total_time:?}"
+        );
         assert!(total_time < Duration::from_secs(5), "{total_time:?}");
     });
 }

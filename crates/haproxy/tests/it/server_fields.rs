@@ -76,13 +76,18 @@ fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
 }
 
 /// Collects the server's state, its check results, and the response to a request through it.
-async fn snapshot(socket: &RuntimeSocket, name: &str, is_checked: bool) -> BTreeMap<String, String> {
+async fn snapshot(
+    socket: &RuntimeSocket,
+    name: &str,
+    is_checked: bool,
+) -> BTreeMap<String, String> {
     let mut values = BTreeMap::new();
     wait_until("the health checks settle", async || {
         let stats = socket.stat().await.unwrap();
         let stat = stats.server("app", name).unwrap();
         let check_status = stat.field("check_status").unwrap_or_default().to_owned();
-        let has_result = !is_checked || !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+        let has_result = !is_checked
+            || !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
         // It takes several checks to reach UP or DOWN.
         let is_settled = ["UP", "DOWN", "no check"].contains(&stat.status());
         let fields = [
@@ -130,7 +135,12 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
             // Each case uses new server names, so that no state is carried over.
             let (file_server, runtime_server) = (format!("w{sequence}"), format!("a{sequence}"));
             sequence += 1;
-            let by_file = apply(&mut proxy, &spec(1000 + sequence, &file_server, case), sequence).await;
+            let by_file = apply(
+                &mut proxy,
+                &spec(1000 + sequence, &file_server, case),
+                sequence,
+            )
+            .await;
             assert_ne!(by_file.change, ApplyMethod::Runtime, "{case:?}");
             let socket =
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
@@ -147,7 +157,11 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
                 sequence + 100,
             )
             .await;
-            assert_eq!(by_socket.change, ApplyMethod::Runtime, "{case:?}: {by_socket:?}");
+            assert_eq!(
+                by_socket.change,
+                ApplyMethod::Runtime,
+                "{case:?}: {by_socket:?}"
+            );
             assert_eq!(
                 snapshot(&socket, &runtime_server, is_checked).await,
                 expected,

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UnixListener};
 
 use crate::harness::{Home, apply, sandboxed, wait_until};
-use crate::web::{spawn_app, curl, serve};
+use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
@@ -230,7 +230,10 @@ backends:
         assert_eq!(curl(&[&forged[..], &[tls]].concat()).body, "127.0.0.1 ");
         let authenticated = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
         assert_eq!(authenticated.body, "127.0.0.1 CN=rcgen self signed cert");
-        assert!(fails(&["--cert", &eve]), "the client certificate is untrusted");
+        assert!(
+            fails(&["--cert", &eve]),
+            "the client certificate is untrusted"
+        );
         apply(&mut proxy, &spec("required"), 2).await;
         assert!(fails(&[]));
         assert_eq!(curl(&["--cert", &ada, tls]).status, 200);

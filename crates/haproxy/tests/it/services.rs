@@ -10,9 +10,10 @@ use hafleet_haproxy::{ApplyError, ProcessMode, Proxy, ServiceError, Settings};
 use hafleet_model::report::{ApplyMethod, DataPlaneHealth};
 
 use crate::harness::{
-    Home, apply, is_running, apply_err, render_spec, revision, sandboxed_as_root, wait_until, wait_for_old_processes,
+    Home, apply, apply_err, is_running, render_spec, revision, sandboxed_as_root,
+    wait_for_old_processes, wait_until,
 };
-use crate::web::{Traffic, spawn_app, served_by};
+use crate::web::{Traffic, served_by, spawn_app};
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
@@ -156,12 +157,19 @@ async fn assert_systemd_manages_master(start: &str) {
     let mut proxy = Proxy::open(settings).await.unwrap();
     assert_eq!(proxy.observe().await.pid, Some(last));
     let unchanged = apply(&mut proxy, &spec(a, 104, ""), 4).await;
-    assert_eq!((unchanged.change, unchanged.pid), (ApplyMethod::Nothing, last));
+    assert_eq!(
+        (unchanged.change, unchanged.pid),
+        (ApplyMethod::Nothing, last)
+    );
 
     // A runtime change needs no reload.
-    let reweighted = spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
+    let reweighted =
+        spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
     let applied_at_runtime = apply(&mut proxy, &reweighted, 5).await;
-    assert_eq!((applied_at_runtime.change, applied_at_runtime.pid), (ApplyMethod::Runtime, last));
+    assert_eq!(
+        (applied_at_runtime.change, applied_at_runtime.pid),
+        (ApplyMethod::Runtime, last)
+    );
 
     // The agent also finds the new worker after a manual reload.
     let manual_reload = Command::new("systemctl")
@@ -183,16 +191,28 @@ async fn assert_systemd_manages_master(start: &str) {
     let desired = render_spec(&proxy, &failing);
     let error = proxy.apply(&desired, revision(6)).await.unwrap_err();
     let message = error.to_string();
-    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::ConfigNotLoaded { .. }));
-    assert!(is_expected_error && message.contains("failed reloads"), "{message}");
+    let is_expected_error = matches!(
+        error,
+        ApplyError::Service(ServiceError::ConfigNotLoaded { .. })
+    );
+    assert!(
+        is_expected_error && message.contains("failed reloads"),
+        "{message}"
+    );
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
-    wait_until("HAProxy serves again", async || served_by(web(), "x", "/").await == "a").await;
+    wait_until("HAProxy serves again", async || {
+        served_by(web(), "x", "/").await == "a"
+    })
+    .await;
 
     // A reload command that succeeds without effect is detected.
     std::fs::write(dir.join("broken"), "").unwrap();
     let desired = render_spec(&proxy, &spec(a, 106, ""));
     let error = proxy.apply(&desired, revision(7)).await.unwrap_err();
-    let is_expected_error = matches!(error, ApplyError::Service(ServiceError::ConfigNotLoaded { .. }));
+    let is_expected_error = matches!(
+        error,
+        ApplyError::Service(ServiceError::ConfigNotLoaded { .. })
+    );
     assert!(is_expected_error, "{error}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     std::fs::remove_file(dir.join("broken")).unwrap();
@@ -201,7 +221,11 @@ async fn assert_systemd_manages_master(start: &str) {
         ApplyMethod::Reload
     );
     proxy.stop(Duration::from_secs(1)).await;
-    assert_eq!(served_by(web(), "x", "/").await, "a", "the agent does not stop a service's HAProxy");
+    assert_eq!(
+        served_by(web(), "x", "/").await,
+        "a",
+        "the agent does not stop a service's HAProxy"
+    );
 }
 
 /// Writes a minimal init script that reloads with `-sf`.

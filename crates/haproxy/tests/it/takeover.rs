@@ -14,7 +14,10 @@ use crate::harness::{
 
 async fn run_command(socket: &RuntimeSocket, command: &str) {
     let arguments: Vec<_> = command.split(' ').collect();
-    socket.execute(&Words::new(&arguments).unwrap()).await.unwrap();
+    socket
+        .execute(&Words::new(&arguments).unwrap())
+        .await
+        .unwrap();
 }
 
 async fn admin_state(socket: &RuntimeSocket, server: &str) -> AdminState {
@@ -124,7 +127,10 @@ fn adopted_service_keeps_servers_out_of_service() {
                 let mut save = Command::new("sh");
                 save.current_dir(home.path()).args(["-c", save_and_kill]);
                 assert!(save.status().unwrap().success());
-                wait_until("the service's HAProxy exits", async || service_socket.info().await.is_err()).await;
+                wait_until("the service's HAProxy exits", async || {
+                    service_socket.info().await.is_err()
+                })
+                .await;
             }
             let mut proxy = Proxy::open(settings).await.unwrap();
             reconcile(&mut proxy, 100, 1).await;
@@ -134,7 +140,11 @@ fn adopted_service_keeps_servers_out_of_service() {
                 ("two", AdminState::Ready),
                 ("three", AdminState::Maint),
             ] {
-                assert_eq!(admin_state(&agent_socket, server).await, expected, "{server} {keeps_running}");
+                assert_eq!(
+                    admin_state(&agent_socket, server).await,
+                    expected,
+                    "{server} {keeps_running}"
+                );
             }
             assert_eq!(reconcile(&mut proxy, 100, 1).await, ApplyMethod::Nothing);
             let pid = proxy.observe().await.pid.unwrap();

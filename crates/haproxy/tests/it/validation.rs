@@ -126,7 +126,9 @@ fn each_alert_maps_to_its_spec_path() {
         ];
         for (text, path, expected) in cases {
             let diagnostics = check_errors(&proxy, &text).await;
-            let at_path = diagnostics.iter().find(|diagnostic| diagnostic.path == path);
+            let at_path = diagnostics
+                .iter()
+                .find(|diagnostic| diagnostic.path == path);
             assert!(
                 at_path.is_some_and(|finding| finding.message.contains(expected)),
                 "{path} {expected}: {diagnostics:#?}"
@@ -148,7 +150,8 @@ fn each_alert_maps_to_its_spec_path() {
 fn message_without_line_maps_to_named_proxy() {
     sandboxed(async || {
         let (_home, proxy) = Home::with_proxy().await;
-        let diagnostics = check_errors(&proxy, &spec(", raw: ['use_backend nope if TRUE']", "")).await;
+        let diagnostics =
+            check_errors(&proxy, &spec(", raw: ['use_backend nope if TRUE']", "")).await;
         assert_eq!(diagnostics[0].path, "frontends[0]", "{diagnostics:#?}");
         assert!(diagnostics[0].message.contains("nope"));
     });

@@ -81,7 +81,12 @@ pub(crate) struct Response {
 }
 
 /// Sends a GET request on a new connection. `extra` contains additional header lines.
-pub(crate) async fn http_get(address: SocketAddr, host: &str, path: &str, extra: &str) -> io::Result<Response> {
+pub(crate) async fn http_get(
+    address: SocketAddr,
+    host: &str,
+    path: &str,
+    extra: &str,
+) -> io::Result<Response> {
     let mut stream = TcpStream::connect(address).await?;
     let request =
         format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n");
@@ -146,7 +151,9 @@ impl Traffic {
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while !state.is_stopped.load(Ordering::Relaxed) {
                 interval.tick().await;
-                match tokio::time::timeout(Duration::from_secs(5), http_get(address, "x", "/", "")).await {
+                match tokio::time::timeout(Duration::from_secs(5), http_get(address, "x", "/", ""))
+                    .await
+                {
                     Ok(Ok(response)) if response.status == 200 => {
                         state.responses.fetch_add(1, Ordering::Relaxed);
                     }
@@ -192,7 +199,8 @@ impl Traffic {
     /// Waits for `more` further successful responses.
     pub(crate) async fn wait_for_responses(&self, more: u64) {
         let goal = self.responses() + more;
-        crate::harness::wait_until("enough requests succeed", async || self.responses() >= goal).await;
+        crate::harness::wait_until("enough requests succeed", async || self.responses() >= goal)
+            .await;
     }
 
     /// Stops the clients and returns their failures.

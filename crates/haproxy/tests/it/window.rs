@@ -11,7 +11,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 use crate::firewall::{are_installed, hafleet_rules};
-use crate::harness::{Home, apply, render_spec, revision, sandboxed_as_root, wait_for_old_processes};
+use crate::harness::{
+    Home, apply, render_spec, revision, sandboxed_as_root, wait_for_old_processes,
+};
 
 /// The approximate time that the window is open: well above the time to connect, and well below the SYN retransmission
 /// timeout of 1 s.
@@ -47,7 +49,10 @@ async fn connect_repeatedly(address: SocketAddr, is_stopped: Arc<AtomicBool>) ->
 
 /// Reloads while IPv4 and IPv6 clients connect, and returns their connect times. Returns `None` if the kernel lacks
 /// support.
-async fn connect_times_during_reload(choice: HandoverChoice, firewall: FirewallChoice) -> Option<[Vec<Duration>; 2]> {
+async fn connect_times_during_reload(
+    choice: HandoverChoice,
+    firewall: FirewallChoice,
+) -> Option<[Vec<Duration>; 2]> {
     let home = Home::new();
     let mut settings = home.settings();
     settings.handover = choice;
@@ -65,7 +70,11 @@ async fn connect_times_during_reload(choice: HandoverChoice, firewall: FirewallC
     is_stopped.store(true, Ordering::Relaxed);
     let [ipv4, ipv6] = clients;
     let durations = [ipv4.await.unwrap(), ipv6.await.unwrap()];
-    assert_eq!(hafleet_rules(), "", "the rules are removed after the reload");
+    assert_eq!(
+        hafleet_rules(),
+        "",
+        "the rules are removed after the reload"
+    );
     wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     match applied {
@@ -88,7 +97,8 @@ async fn assert_syns_held(firewall: FirewallChoice, programs: &[&str]) {
     if !are_installed(programs) {
         return;
     }
-    let Some(families) = connect_times_during_reload(HandoverChoice::HoldSyn, firewall).await else {
+    let Some(families) = connect_times_during_reload(HandoverChoice::HoldSyn, firewall).await
+    else {
         return;
     };
     for durations in families {
@@ -103,9 +113,17 @@ async fn assert_syns_retransmitted(firewall: FirewallChoice, programs: &[&str]) 
     if !are_installed(programs) {
         return;
     }
-    for durations in connect_times_during_reload(HandoverChoice::DropSyn, firewall).await.unwrap() {
-        let retransmitted = durations.iter().filter(|duration| **duration >= RETRANSMIT_THRESHOLD);
-        assert!(retransmitted.count() > 5, "too few SYNs were dropped: {durations:?}");
+    for durations in connect_times_during_reload(HandoverChoice::DropSyn, firewall)
+        .await
+        .unwrap()
+    {
+        let retransmitted = durations
+            .iter()
+            .filter(|duration| **duration >= RETRANSMIT_THRESHOLD);
+        assert!(
+            retransmitted.count() > 5,
+            "too few SYNs were dropped: {durations:?}"
+        );
     }
 }
 
@@ -115,7 +133,9 @@ const IPTABLES_NFT: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
 #[test]
 #[ignore = "needs root"]
 fn syns_are_held_with_iptables_legacy() {
-    sandboxed_as_root(async || assert_syns_held(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await);
+    sandboxed_as_root(async || {
+        assert_syns_held(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await
+    });
 }
 
 #[test]
@@ -133,13 +153,17 @@ fn syns_are_held_with_nft() {
 #[test]
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_legacy() {
-    sandboxed_as_root(async || assert_syns_retransmitted(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await);
+    sandboxed_as_root(async || {
+        assert_syns_retransmitted(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await
+    });
 }
 
 #[test]
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_nft() {
-    sandboxed_as_root(async || assert_syns_retransmitted(FirewallChoice::IptablesNft, &IPTABLES_NFT).await);
+    sandboxed_as_root(async || {
+        assert_syns_retransmitted(FirewallChoice::IptablesNft, &IPTABLES_NFT).await
+    });
 }
 
 #[test]

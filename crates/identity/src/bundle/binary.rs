@@ -8,7 +8,9 @@ use crate::certificate::to_pem;
 /// A failure to convert a binary certificate file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BinaryFormatError {
-    #[error("the file is password-protected; write the password to a file and pass it with --password-file")]
+    #[error(
+        "the file is password-protected; write the password to a file and pass it with --password-file"
+    )]
     NoPassword,
     #[error("cannot decrypt the file: the password is wrong or the file is corrupt")]
     DecryptionFailed,

@@ -150,7 +150,10 @@ fn truncated_encrypted_and_unexpected_sections_are_reported() {
     let encrypted = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
     assert_eq!(read_error(&[www, &encrypted]), BundleError::EncryptedKey);
     let legacy_encrypted = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nMIIB\n-----END RSA PRIVATE KEY-----\n";
-    assert_eq!(read_error(&[www, legacy_encrypted]), BundleError::EncryptedKey);
+    assert_eq!(
+        read_error(&[www, legacy_encrypted]),
+        BundleError::EncryptedKey
+    );
     let request = www.replace("CERTIFICATE", "CERTIFICATE REQUEST");
     assert!(
         read_error(&[&request])
@@ -188,9 +191,16 @@ fn cross_signed_ca_appears_in_the_chain_once() {
     // The same CA, cross-signed by the older root with a shorter lifetime.
     let mut cross_signed = params("root", (-1, 9));
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let cross_signed = cross_signed.signed_by(root.issuer.key(), &old.issuer).unwrap();
+    let cross_signed = cross_signed
+        .signed_by(root.issuer.key(), &old.issuer)
+        .unwrap();
     let cross_signed = cross_signed.pem();
-    let parts = [&leaf.certificate, &cross_signed, &root.certificate, &leaf.key];
+    let parts = [
+        &leaf.certificate,
+        &cross_signed,
+        &root.certificate,
+        &leaf.key,
+    ];
     let bundle = Bundle::read(parts.map(String::as_str)).unwrap();
     let expected = [&leaf.certificate, &root.certificate, &leaf.key];
     assert_eq!(
@@ -307,8 +317,9 @@ fn pkcs12_and_der_files_are_converted() {
         Err(BinaryFormatError::DecryptionFailed)
     );
 
-    let der =
-        |args: &[&str]| convert_to_pem(openssl(&[args, &["-outform", "DER"]].concat()), None).unwrap();
+    let der = |args: &[&str]| {
+        convert_to_pem(openssl(&[args, &["-outform", "DER"]].concat()), None).unwrap()
+    };
     let parts = [
         der(&["x509", "-in", &certificate]),
         der(&["x509", "-in", &chain]),

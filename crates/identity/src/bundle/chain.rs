@@ -41,7 +41,9 @@ pub(super) fn order<'c>(
             let signer = &remaining[*index].1;
             is_signer(signer, &links) && !signer.is_same_ca(&links)
         });
-        let Some(index) = signers.max_by_key(|index| (remaining[*index].1.not_after, usize::MAX - index)) else {
+        let Some(index) =
+            signers.max_by_key(|index| (remaining[*index].1.not_after, usize::MAX - index))
+        else {
             break;
         };
         let (signer, signer_links) = remaining.remove(index);
@@ -59,7 +61,11 @@ pub(super) fn order<'c>(
         cas.push(duplicate_links);
     }
     if remaining.is_empty() {
-        return Ok(OrderedChain { leaf, chain, redundant });
+        return Ok(OrderedChain {
+            leaf,
+            chain,
+            redundant,
+        });
     }
     let subjects = subjects(&remaining)?;
     Err(BundleError::Unrelated { subjects })

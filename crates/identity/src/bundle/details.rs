@@ -125,7 +125,12 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
         }
         other => other.to_string(),
     };
-    extension.value.general_names.iter().map(format_name).collect()
+    extension
+        .value
+        .general_names
+        .iter()
+        .map(format_name)
+        .collect()
 }
 
 fn key_type(certificate: &X509Certificate<'_>) -> String {

@@ -8,8 +8,8 @@
 mod binary;
 mod chain;
 mod details;
-mod sections;
 mod placeholder;
+mod sections;
 
 use std::sync::Arc;
 
@@ -26,16 +26,13 @@ pub use details::BundleCertificate;
 
 /// The reason why files do not form a valid bundle. Messages never contain key material.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum BundleError {
     /// A BEGIN line without a matching END line, or the reverse.
     #[error("a PEM section is truncated; copy the complete files again")]
     Truncated,
     #[error("cannot decode the PEM section {label}; copy the complete file again")]
     Malformed { label: String },
-    #[error(
-        "unexpected PEM section {label}; provide only the certificate, its chain and its key"
-    )]
+    #[error("unexpected PEM section {label}; provide only the certificate, its chain and its key")]
     UnknownSection { label: String },
     #[error(
         "the private key is encrypted, and HAProxy cannot prompt for a password; decrypt it with \
@@ -106,7 +103,11 @@ impl Bundle {
         };
         let public_key = public_key(key)?;
         let ordered = chain::order(&sections.certificates, &public_key)?;
-        let OrderedChain { leaf, chain, redundant } = ordered;
+        let OrderedChain {
+            leaf,
+            chain,
+            redundant,
+        } = ordered;
         let mut pem = leaf.pem.clone();
         chain.iter().for_each(|signer| pem.push_str(&signer.pem));
         pem.push_str(&key.pem);
@@ -176,7 +177,10 @@ impl Bundle {
             ));
         }
         if self.leaf.names.is_empty() {
-            warnings.push("the certificate has no subject alternative names; browsers will reject it".to_owned());
+            warnings.push(
+                "the certificate has no subject alternative names; browsers will reject it"
+                    .to_owned(),
+            );
         }
         warnings
     }

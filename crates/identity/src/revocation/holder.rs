@@ -4,7 +4,7 @@ use std::fmt;
 
 use hafleet_model::NodeId;
 
-use crate::principal::{UserName, Principal};
+use crate::principal::{Principal, UserName};
 
 /// The owner of a certificate, independent of the role and addresses in it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -46,7 +46,10 @@ impl Revocations {
 
     /// Replaces the set of removed nodes.
     pub(crate) fn with_removed_nodes(self, removed_nodes: BTreeMap<NodeId, Timestamp>) -> Self {
-        Self { removed_nodes, ..self }
+        Self {
+            removed_nodes,
+            ..self
+        }
     }
 
     /// Returns the latest cutoff of any holder or removed node.

@@ -7,12 +7,12 @@ use hafleet_model::NodeId;
 use rustls::pki_types::UnixTime;
 
 use super::*;
-use crate::root_ca::{RootCa, IssueRequest};
 use crate::certificate::{self, CertificateDetails};
 use crate::credentials::{Credentials, provider};
-use crate::handshake_tests::{ada, root_ca, issue, node};
-use crate::principal::{UserName, Principal, Role};
+use crate::handshake_tests::{ada, issue, node, root_ca};
+use crate::principal::{Principal, Role, UserName};
 use crate::revocation::signing::RevokeRequest;
+use crate::root_ca::{IssueRequest, RootCa};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -34,15 +34,15 @@ fn issue_details(shop: &RootCa, request: &IssueRequest, now: SystemTime) -> Cert
 }
 
 #[test]
-fn holder_revocation_applies_only_before_the_cutoff()
- {
+fn holder_revocation_applies_only_before_the_cutoff() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
     let crl = shop.revoke(None, &revoke_holder(lb3()), now).unwrap();
     let local = issue(&shop, node("lb1"));
     assert!(local.add_crl(crl.as_bytes()).unwrap());
     let revocations = local.revocations();
-    let is_revoked = |details: &CertificateDetails| revocations.is_revoked(&details.revocation_key());
+    let is_revoked =
+        |details: &CertificateDetails| revocations.is_revoked(&details.revocation_key());
 
     let request = IssueRequest::new(node("lb3"));
     for age in [Duration::ZERO, MINUTE, 300 * 24 * 60 * MINUTE] {
@@ -52,8 +52,16 @@ fn holder_revocation_applies_only_before_the_cutoff()
         );
     }
     // The issuing CA's clock is ahead, or it has not received the CRL yet.
-    assert!(is_revoked(&issue_details(&shop, &request, now + 4 * MINUTE)));
-    assert!(!is_revoked(&issue_details(&shop, &request, now + 6 * MINUTE)));
+    assert!(is_revoked(&issue_details(
+        &shop,
+        &request,
+        now + 4 * MINUTE
+    )));
+    assert!(!is_revoked(&issue_details(
+        &shop,
+        &request,
+        now + 6 * MINUTE
+    )));
     // A CA that has the CRL can immediately issue a valid certificate.
     let cutoff = revocations.revoked_before(&lb3());
     assert!(cutoff.is_some());
@@ -86,7 +94,9 @@ fn user_revocation_covers_all_roles_but_not_a_node_of_that_name() {
     let local = issue(&shop, node("lb1"));
     local.add_crl(crl.as_bytes()).unwrap();
     let is_revoked = |principal| {
-        let certificate = issue(&shop, principal).certificate_details().revocation_key();
+        let certificate = issue(&shop, principal)
+            .certificate_details()
+            .revocation_key();
         local.revocations().is_revoked(&certificate)
     };
     for role in Role::ALL {
@@ -100,7 +110,8 @@ fn user_revocation_covers_all_roles_but_not_a_node_of_that_name() {
 fn per_node_ca_is_revoked_by_node_id() {
     let shop = root_ca("shop");
     let intermediate = |node, revoked_before| {
-        let issued = shop.issue_node_intermediate(node, 60 * MINUTE, revoked_before, SystemTime::now());
+        let issued =
+            shop.issue_node_intermediate(node, 60 * MINUTE, revoked_before, SystemTime::now());
         let details = certificate::parse_pem(&issued.unwrap().certificate_pem).unwrap();
         details.revocation_key()
     };
@@ -114,7 +125,9 @@ fn per_node_ca_is_revoked_by_node_id() {
     assert!(revocations.is_revoked(&intermediate(&lb3_id, None)));
     assert!(!revocations.is_revoked(&intermediate(&lb3_id, revocations.revoked_before(&holder))));
     assert!(!revocations.is_revoked(&intermediate(&lb1_id, None)));
-    let lb3 = issue(&shop, node("lb3")).certificate_details().revocation_key();
+    let lb3 = issue(&shop, node("lb3"))
+        .certificate_details()
+        .revocation_key();
     assert!(!revocations.is_revoked(&lb3));
 }
 
@@ -129,14 +142,20 @@ fn crls_accumulate_in_any_order() {
         shop.verify_crl(crl.as_bytes()).unwrap()
     };
     // Two admins revoke independently, then a CLI without support for holders extends the first CRL.
-    let (first, second) = (sign(&[], &revoke_serial(0)), sign(&[], &revoke_holder(lb3())));
+    let (first, second) = (
+        sign(&[], &revoke_serial(0)),
+        sign(&[], &revoke_holder(lb3())),
+    );
     assert_eq!((first.number(), second.number()), (1, 1));
     let third = sign(std::slice::from_ref(&first), &revoke_serial(1));
     assert!(third.covers(&first) && !third.covers(&second) && !first.covers(&third));
     for crl in [&third, &second] {
         assert!(local.add_crl(crl.der()).unwrap());
     }
-    assert!(!local.add_crl(first.der()).unwrap(), "the CRL adds no entries");
+    assert!(
+        !local.add_crl(first.der()).unwrap(),
+        "the CRL adds no entries"
+    );
     let revocations = local.revocations();
     assert_eq!(revocations.lists().count(), 2);
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
@@ -185,8 +204,7 @@ fn standard_verifier_ignores_private_extensions() {
         let verified = verifier.verify_client_cert(leaf, &[], UnixTime::now());
         verified.map(|_| ()).map_err(|error| error.to_string())
     };
-    let leaf =
-        |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
+    let leaf = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
     assert!(verify(&leaf(&revoked)).unwrap_err().contains("Revoked"));
     verify(&leaf(&other)).unwrap();
     let renewed = IssueRequest {
@@ -202,7 +220,9 @@ fn extension_oids(certificate_pem: &str) -> Vec<Vec<u8>> {
     let (_, block) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes()).unwrap();
     let parsed = block.parse_x509().unwrap();
     let extensions = parsed.extensions().iter();
-    extensions.map(|entry| entry.oid.as_bytes().to_vec()).collect()
+    extensions
+        .map(|entry| entry.oid.as_bytes().to_vec())
+        .collect()
 }
 
 /// Issues a certificate that renews one from an hour ago.
@@ -215,7 +235,10 @@ fn renewed_pem(shop: &RootCa, principal: Principal) -> String {
         ..request
     };
     let renewed = shop.issue_at(&request, now).unwrap().certificate_pem;
-    assert_eq!(certificate::parse_pem(&renewed).unwrap().held_since, held_since);
+    assert_eq!(
+        certificate::parse_pem(&renewed).unwrap().held_since,
+        held_since
+    );
     renewed
 }
 
@@ -226,7 +249,8 @@ fn certificate_oid_arcs_fit_in_31_bits() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
     let first = |principal| shop.issue_at(&IssueRequest::new(principal), now).unwrap();
-    let intermediate = shop.issue_node_intermediate(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
+    let intermediate =
+        shop.issue_node_intermediate(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
     for certificate_pem in [
         shop.certificate_pem().to_owned(),
         intermediate.unwrap().certificate_pem,

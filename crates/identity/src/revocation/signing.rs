@@ -8,9 +8,9 @@ use rcgen::{CertificateRevocationListParams, Issuer, KeyPair, RevokedCertParams,
 use yasna::DERWriter;
 
 use super::{Holder, PEM_LABEL, RevocationList, write_holders};
-use crate::root_ca::{ROOT_CA_VALIDITY, CaError, since_epoch};
 use crate::certificate::{Serial, to_pem};
 use crate::extension::{self, Extension};
+use crate::root_ca::{CaError, ROOT_CA_VALIDITY, since_epoch};
 
 /// The entries to add to the next CRL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

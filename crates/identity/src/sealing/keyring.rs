@@ -55,7 +55,12 @@ impl Keyring {
             path,
             keys: Vec::new(),
         };
-        for sealed in text.as_deref().map(parse_file).transpose()?.unwrap_or_default() {
+        for sealed in text
+            .as_deref()
+            .map(parse_file)
+            .transpose()?
+            .unwrap_or_default()
+        {
             match sealed.open(&keyring.node_key, &keyring.fleet) {
                 Ok(key) => keyring.keys.push(key),
                 Err(error) => {
@@ -173,9 +178,7 @@ fn parse_file(text: &str) -> Result<Vec<SealedKey>, SealingError> {
     };
     let fields: BTreeMap<String, serde_json::Value> =
         serde_json::from_str(text).map_err(|_| malformed("not a JSON object"))?;
-    let version = fields
-        .get("version")
-        .and_then(serde_json::Value::as_u64);
+    let version = fields.get("version").and_then(serde_json::Value::as_u64);
     if version != Some(u64::from(Keyring::VERSION)) {
         return Err(malformed(
             "unsupported version; install the version of hafleet that wrote it, or move it away to \

@@ -20,7 +20,6 @@ use std::path::PathBuf;
 
 /// A failure to encrypt or decrypt. Messages never contain keys or plaintext.
 #[derive(Debug, thiserror::Error)]
-#[expect(missing_docs, reason = "messages say what their fields are")]
 pub enum SealingError {
     #[error("{path}: {source}; give the agent's user read and write access")]
     File { path: PathBuf, source: io::Error },

@@ -151,9 +151,11 @@ impl SealedText {
         let nonce = decode(&self.nonce).map_err(|_| malformed("the nonce is not base64"))?;
         let nonce = nonce.try_into();
         let nonce = nonce.map_err(|_| malformed("the nonce is not 12 bytes long"))?;
-        let ciphertext = decode(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
+        let ciphertext =
+            decode(&self.text).map_err(|_| malformed("the ciphertext is not base64"))?;
         let plaintext = key.decrypt(nonce, ciphertext, &associated_data(fleet, &self.key))?;
-        let plaintext = std::str::from_utf8(&plaintext).map_err(|_| malformed("the plaintext is not UTF-8"))?;
+        let plaintext =
+            std::str::from_utf8(&plaintext).map_err(|_| malformed("the plaintext is not UTF-8"))?;
         Ok(Zeroizing::new(plaintext.to_owned()))
     }
 }

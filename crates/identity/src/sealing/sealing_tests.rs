@@ -46,14 +46,19 @@ fn only_recipients_can_decrypt() {
     let other_fleet = FleetName::new("other").unwrap();
     assert!(parsed.key_for(&lb1_key, &other_fleet).is_err());
     assert!(parsed.open(&key, &other_fleet).is_err());
-    assert!(parsed.open(&FleetKey::generate().unwrap(), &fleet()).is_err());
+    assert!(
+        parsed
+            .open(&FleetKey::generate().unwrap(), &fleet())
+            .is_err()
+    );
 }
 
 #[test]
 fn tampering_is_detected() {
     let node_key = NodeKey::generate().unwrap();
     let key = FleetKey::generate().unwrap();
-    let sealed = SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
+    let sealed =
+        SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
     let body = sealed.to_json();
     let mut opened = 0;
     for index in 0..body.len() {

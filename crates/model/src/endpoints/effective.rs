@@ -35,7 +35,12 @@ pub fn effective_spec(
     spec
 }
 
-fn add_servers(backend: &mut Backend, endpoints: &[Endpoint], zone: Option<&str>, agents: &AgentPorts) {
+fn add_servers(
+    backend: &mut Backend,
+    endpoints: &[Endpoint],
+    zone: Option<&str>,
+    agents: &AgentPorts,
+) {
     let is_in_zone = |endpoint: &Endpoint| zone.is_some() && endpoint.zone.as_deref() == zone;
     let prefers_zone = backend.discovered.prefer_own_zone && endpoints.iter().any(is_in_zone);
     let static_names: BTreeSet<_> = backend

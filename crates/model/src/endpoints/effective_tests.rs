@@ -101,7 +101,11 @@ fn http_service_becomes_backend_and_route() {
     };
     let effective = effective(&endpoints, None);
     let routes = &effective.frontends[0].routes;
-    assert_eq!(routes.len(), 1, "the service `app` conflicts with the spec's backend");
+    assert_eq!(
+        routes.len(),
+        1,
+        "the service `app` conflicts with the spec's backend"
+    );
     assert!(routes[0].strip_prefix);
     let backend = effective.backends.last().unwrap();
     assert_eq!(
@@ -138,7 +142,10 @@ fn forbidden_addresses_are_filtered_out() {
     };
     let forbidden = [("127.0.0.1", 8081), ("192.0.2.1", 8081), ("0.0.0.0", 80)];
     let forbidden = forbidden.map(|(address, port)| endpoint_at(address, address, port));
-    let allowed = [endpoint_at("good", "192.0.2.1", 8080), endpoint_at("old", "127.0.0.1", 80)];
+    let allowed = [
+        endpoint_at("good", "192.0.2.1", 8080),
+        endpoint_at("old", "127.0.0.1", 80),
+    ];
     let endpoints = endpoints_for("app", forbidden.into_iter().chain(allowed).collect());
     let effective = effective_spec(spec(), &endpoints, None, &agents);
     let servers = effective.backends[0].servers.iter();

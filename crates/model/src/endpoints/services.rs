@@ -100,7 +100,10 @@ impl UsedResources {
     fn from_spec(spec: &Spec) -> Self {
         let frontends = spec.frontends.iter();
         let matches = frontends.clone().map(|frontend| {
-            let plain = frontend.routes.iter().filter(|route| route.matches_only_host_and_path());
+            let plain = frontend
+                .routes
+                .iter()
+                .filter(|route| route.matches_only_host_and_path());
             let matches = plain.map(route_key);
             (frontend.name.clone(), matches.collect())
         });
@@ -113,7 +116,8 @@ impl UsedResources {
             ports: binds.map(|bind| bind.port).collect(),
         };
         let raw = frontends.flat_map(|frontend| &frontend.raw);
-        raw.chain(&spec.raw).for_each(|text| in_use.record_raw(text));
+        raw.chain(&spec.raw)
+            .for_each(|text| in_use.record_raw(text));
         in_use
     }
 
@@ -130,7 +134,8 @@ impl UsedResources {
 
     fn check_name(&self, name: &str) -> Result<(), String> {
         if self.names.contains(name) {
-            let reason = "a frontend, backend or another service already has this name: rename the service";
+            let reason =
+                "a frontend, backend or another service already has this name: rename the service";
             return Err(reason.to_owned());
         }
         Ok(())
@@ -191,8 +196,10 @@ fn add_routes(
     };
     let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
     let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
-    let mut reason = "no frontend is configured for the service: set `discovery.services.frontend`, and \
-         `tls_frontend` for services with `cert`".to_owned();
+    let mut reason =
+        "no frontend is configured for the service: set `discovery.services.frontend`, and \
+         `tls_frontend` for services with `cert`"
+            .to_owned();
     let mut is_added = false;
     for frontend in &mut spec.frontends {
         let is_tls = tls_frontend == Some(&frontend.name);
@@ -211,7 +218,11 @@ fn add_routes(
             add_certificate(frontend, certificate);
         }
     }
-    if is_added { Ok(Mode::Http) } else { Err(reason) }
+    if is_added {
+        Ok(Mode::Http)
+    } else {
+        Err(reason)
+    }
 }
 
 fn add_certificate(frontend: &mut Frontend, certificate: &String) {

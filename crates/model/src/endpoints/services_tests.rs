@@ -115,7 +115,11 @@ fn conflicting_services_are_skipped() {
     assert_eq!(names, ["app", "b", "own", "port"]);
     assert!(skipped[0].reason.contains("has this name"));
     assert!(skipped[1].reason.contains("port 15432 is already in use"));
-    assert!(skipped[2].reason.contains("route for the same host and path"));
+    assert!(
+        skipped[2]
+            .reason
+            .contains("route for the same host and path")
+    );
 }
 
 #[test]

@@ -122,7 +122,8 @@ impl<A: Clone + Eq> Fence<A> {
         let unchanged = now.saturating_duration_since(observation.since);
         let Some(quorum_lost_at) = self.quorum_lost_at else {
             let is_foreign = matches!(observation.mover, Mover::OtherClient);
-            return (is_foreign && unchanged < FOREIGN_MOVE_HOLD).then_some(HoldReason::RecentlyMoved);
+            return (is_foreign && unchanged < FOREIGN_MOVE_HOLD)
+                .then_some(HoldReason::RecentlyMoved);
         };
         if !holds_dns {
             return Some(HoldReason::DnsNotHeld);
@@ -195,7 +196,10 @@ mod tests {
         assert_eq!(hold(&fence, almost), Some(HoldReason::LeaseRunning(TTL)));
         assert_eq!(hold(&fence, lost + TTL), None);
         let later = lost + TTL * 9;
-        assert_eq!(fence.hold_reason("a", false, TTL, later), Some(HoldReason::DnsNotHeld));
+        assert_eq!(
+            fence.hold_reason("a", false, TTL, later),
+            Some(HoldReason::DnsNotHeld)
+        );
     }
 
     #[test]

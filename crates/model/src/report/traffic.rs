@@ -86,8 +86,6 @@ impl BackendPerformance {
     /// Returns whether the backend performs badly here, as opposed to being reported only for comparison.
     pub fn is_degraded(&self) -> bool {
         self.failing_since_ms.is_some()
-            || self
-                .times_ms
-                .is_some_and(|(min, _)| min >= Self::SLOW_MS)
+            || self.times_ms.is_some_and(|(min, _)| min >= Self::SLOW_MS)
     }
 }

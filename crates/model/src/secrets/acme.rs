@@ -104,7 +104,9 @@ impl AcmeAccount {
     pub fn rotate_key(&mut self, new: Self) {
         let accounts = self.registrations.values_mut();
         for registration in accounts.filter(|registration| registration.account.is_some()) {
-            registration.former_key.get_or_insert_with(|| self.key.clone());
+            registration
+                .former_key
+                .get_or_insert_with(|| self.key.clone());
         }
         (self.key, self.thumbprint) = (new.key, new.thumbprint);
     }

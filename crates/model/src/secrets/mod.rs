@@ -48,17 +48,14 @@ pub enum SecretsError {
         "the secrets document has format version {found}, but this hafleet supports version {}: upgrade hafleet",
         Secrets::VERSION
     )]
-    UnsupportedVersion {
-        found: u32,
-    },
+    UnsupportedVersion { found: u32 },
     #[error(transparent)]
     Name(#[from] CertificateNameError),
     #[error("certificate {name} is too large: {len} bytes exceeds the limit of {MAX_PEM_BYTES}")]
-    TooLong {
-        name: CertificateName,
-        len: usize,
-    },
-    #[error("the limit of {MAX_CERTIFICATES} certificates has been reached: remove an unused certificate")]
+    TooLong { name: CertificateName, len: usize },
+    #[error(
+        "the limit of {MAX_CERTIFICATES} certificates has been reached: remove an unused certificate"
+    )]
     TooManyCertificates,
     #[error("the limit of {MAX_ACCESS_KEYS} access keys has been reached: remove an unused key")]
     TooManyKeys,
@@ -104,7 +101,8 @@ impl Secrets {
         if version != Self::VERSION {
             return Err(SecretsError::UnsupportedVersion { found: version });
         }
-        let body: Body<String> = serde_json::from_str(body).map_err(|error| redact_error(&error))?;
+        let body: Body<String> =
+            serde_json::from_str(body).map_err(|error| redact_error(&error))?;
         let mut secrets = Self::default();
         for (name, entry) in body.certificates {
             if let Some(key) = AccessKey::parse(&entry.pem) {
@@ -136,7 +134,8 @@ impl Secrets {
         let entries = certificates.chain(keys);
         let entries = entries.map(|(name, text)| (name.as_str(), text));
         let intermediate = self.intermediate_ca.as_ref();
-        let intermediate = intermediate.map(|intermediate| (IntermediateCaKey::NAME, intermediate.encode()));
+        let intermediate =
+            intermediate.map(|intermediate| (IntermediateCaKey::NAME, intermediate.encode()));
         let acme = self.acme.as_ref();
         let acme = acme.map(|acme| (AcmeAccount::NAME, acme.encode()));
         let entries: Vec<_> = entries.chain(intermediate).chain(acme).collect();
@@ -217,7 +216,10 @@ impl Secrets {
     ///
     /// # Errors
     /// Fails if a certificate is named [`IntermediateCaKey::NAME`].
-    pub fn put_intermediate_ca(&mut self, intermediate: IntermediateCaKey) -> Result<bool, SecretsError> {
+    pub fn put_intermediate_ca(
+        &mut self,
+        intermediate: IntermediateCaKey,
+    ) -> Result<bool, SecretsError> {
         let name = CertificateName::new(IntermediateCaKey::NAME)?;
         if self.certificates.contains_key(&name) {
             return Err(SecretsError::NameInUse(name));

@@ -33,7 +33,9 @@ impl CertificateName {
     /// Fails if `text` is empty, is too long, or has an invalid character or a reserved extension.
     pub fn new(text: impl Into<String>) -> Result<Self, CertificateNameError> {
         let text = text.into();
-        let is_reserved = RESERVED_EXTENSIONS.iter().any(|extension| text.ends_with(extension));
+        let is_reserved = RESERVED_EXTENSIONS
+            .iter()
+            .any(|extension| text.ends_with(extension));
         let is_valid = (1..=MAX_LEN).contains(&text.len())
             && !text.starts_with('.')
             && !is_reserved

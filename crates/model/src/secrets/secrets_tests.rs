@@ -56,7 +56,10 @@ fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     assert_eq!(secrets.put_intermediate_ca(intermediate.clone()), Ok(true));
     assert_eq!(secrets.put_intermediate_ca(intermediate.clone()), Ok(false));
     let parsed = Secrets::parse(&secrets.body()).unwrap();
-    assert_eq!((&parsed, parsed.intermediate_ca()), (&secrets, Some(&intermediate)));
+    assert_eq!(
+        (&parsed, parsed.intermediate_ca()),
+        (&secrets, Some(&intermediate))
+    );
     assert_eq!(parsed.iter().count(), 1);
     assert!(!format!("{parsed:?}").contains("a2V5"));
     assert!(!intermediate.encode().expose().contains("-----"));
@@ -65,7 +68,10 @@ fn intermediate_ca_key_is_not_a_certificate_or_pem() {
     assert_eq!(result, Err(SecretsError::NameInUse(reserved.clone())));
     let mut other = with_one_certificate();
     other.put(reserved.clone(), Confidential::new(KEY)).unwrap();
-    assert_eq!(other.put_intermediate_ca(intermediate), Err(SecretsError::NameInUse(reserved)));
+    assert_eq!(
+        other.put_intermediate_ca(intermediate),
+        Err(SecretsError::NameInUse(reserved))
+    );
     assert_eq!(Secrets::parse(&other.body()).unwrap(), other);
 }
 

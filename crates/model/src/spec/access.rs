@@ -82,7 +82,9 @@ impl TryFrom<String> for PasswordHash {
     fn try_from(text: String) -> Result<Self, PasswordHashError> {
         let is_hash_char = |c: char| c.is_ascii_alphanumeric() || "$./=,".contains(c);
         let parts = text.split('$').filter(|part| !part.is_empty());
-        let is_hash = Self::SCHEME_PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+        let is_hash = Self::SCHEME_PREFIXES
+            .iter()
+            .any(|prefix| text.starts_with(prefix))
             && parts.count() >= 3
             && text.len() <= 256
             && text.chars().all(is_hash_char);

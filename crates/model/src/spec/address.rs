@@ -62,6 +62,8 @@ impl Spec {
 fn deserialize_ip<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<IpAddr>, D::Error> {
     let text = String::deserialize(deserializer)?;
     let reason = "is not an IP address: use one without a prefix length or port, such as 192.0.2.10 or 2001:db8::10";
-    let ip = text.parse().map_err(|_| ParseValueError::new(&text, reason));
+    let ip = text
+        .parse()
+        .map_err(|_| ParseValueError::new(&text, reason));
     ip.map(Some).map_err(de::Error::custom)
 }

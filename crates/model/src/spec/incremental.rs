@@ -31,7 +31,11 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
 
 /// Returns the lines that define `servers` of the backend at index `backend`, excluding comments above them. Requires
 /// block-style lists.
-pub fn server_line_range(text: &str, backend: usize, servers: Range<usize>) -> Option<Range<usize>> {
+pub fn server_line_range(
+    text: &str,
+    backend: usize,
+    servers: Range<usize>,
+) -> Option<Range<usize>> {
     let lines: Vec<_> = text.lines().collect();
     let backend = find_items(&lines, "backends", backend..backend + 1)?;
     let first = lines.get(backend.start)?;
@@ -73,11 +77,15 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
     for (line_index, line) in content {
         let line_indent = indent_of(line);
         items_started += usize::from(line_indent == indent);
-        if line_indent < indent || (line_indent == indent && !is_item(line)) || items_started > index + 1 {
+        if line_indent < indent
+            || (line_indent == indent && !is_item(line))
+            || items_started > index + 1
+        {
             break;
         }
         if items_started == index + 1 {
-            item_lines = Some(item_lines.map_or(line_index, |item_lines| item_lines.start)..line_index + 1);
+            item_lines =
+                Some(item_lines.map_or(line_index, |item_lines| item_lines.start)..line_index + 1);
         }
     }
     item_lines
@@ -122,16 +130,27 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         .iter()
         .position(|line| !is_blank(line) && !is_continuation(line));
     let tail = suffix.get(..next.unwrap_or(suffix.len()))?;
-    let extra_lines = tail.iter().rposition(is_continuation).map_or(0, |last| last + 1);
+    let extra_lines = tail
+        .iter()
+        .rposition(is_continuation)
+        .map_or(0, |last| last + 1);
 
     let list = ServerList::containing(&old, start, indent)?;
-    let (old_servers, _) = parse_servers(old.get(start..old.len() - suffix_len + extra_lines)?, indent)?;
-    let (new_servers, values) = parse_servers(new.get(start..new.len() - suffix_len + extra_lines)?, indent)?;
+    let (old_servers, _) = parse_servers(
+        old.get(start..old.len() - suffix_len + extra_lines)?,
+        indent,
+    )?;
+    let (new_servers, values) = parse_servers(
+        new.get(start..new.len() - suffix_len + extra_lines)?,
+        indent,
+    )?;
     let old_range = list.server_index..list.server_index + old_servers.len();
     let new_range = list.server_index..list.server_index + new_servers.len();
     let mut spec = previous.spec.clone();
     let backend_servers = &mut spec.backends.get_mut(list.backend)?.servers;
-    if backend_servers.len() != list.length || backend_servers.get(old_range.clone())? != old_servers {
+    if backend_servers.len() != list.length
+        || backend_servers.get(old_range.clone())? != old_servers
+    {
         return None;
     }
     backend_servers.splice(old_range, new_servers);
@@ -172,11 +191,15 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&previous.text) {
         return None;
     }
-    let (old, new) = (BackendTexts::split(&previous.text)?, BackendTexts::split(text)?);
+    let (old, new) = (
+        BackendTexts::split(&previous.text)?,
+        BackendTexts::split(text)?,
+    );
     if old.items.len() != previous.spec.backends.len() {
         return None;
     }
-    let previous_backends: HashMap<_, _> = old.items.into_iter().zip(&previous.spec.backends).collect();
+    let previous_backends: HashMap<_, _> =
+        old.items.into_iter().zip(&previous.spec.backends).collect();
     let mut reduced = new.before.to_owned();
     // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
     let mut runs: Vec<Vec<&Backend>> = Vec::new();
@@ -272,11 +295,15 @@ impl ServerList {
             let line = lines.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent_of(key)
         })?;
-        let (backend, key_line) = items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
+        let (backend, key_line) =
+            items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
         if lines.get(key_line)?.trim_end() != "backends:" {
             return None;
         }
-        let after = lines.get(line_index..)?.iter().filter(|line| !is_blank(line));
+        let after = lines
+            .get(line_index..)?
+            .iter()
+            .filter(|line| !is_blank(line));
         let after = after.take_while(|line| {
             indent_of(line) > indent || (indent_of(line) == indent && is_item(line))
         });

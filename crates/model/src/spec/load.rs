@@ -68,10 +68,12 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
         );
         return Err(Diagnostic::new("", message).into());
     }
-    let value = parse_yaml(text, MAX_SPEC_VALUES).map_err(|errors| paste_artifact(text).unwrap_or(errors))?;
+    let value = parse_yaml(text, MAX_SPEC_VALUES)
+        .map_err(|errors| paste_artifact(text).unwrap_or(errors))?;
     let values = count_values(&value);
     if !value.is_object() {
-        let message = "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
+        let message =
+            "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
         return Err(Diagnostic {
             line: Some(1),
             ..Diagnostic::new("", message)
@@ -82,7 +84,8 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
         Ok(spec) => spec,
         Err(error) => {
             let root = parse_with_positions(text, MAX_SPEC_VALUES)?.value;
-            return Err(paste_artifact(text).unwrap_or_else(|| Diagnostics(schema_errors::collect_errors(&root, error))));
+            return Err(paste_artifact(text)
+                .unwrap_or_else(|| Diagnostics(schema_errors::collect_errors(&root, error))));
         }
     };
     let diagnostics = validate::validate(&spec);
@@ -164,13 +167,19 @@ pub fn needs_unlimited_aliases(text: &str) -> bool {
 pub(super) fn count_values(value: &Value) -> usize {
     match value {
         Value::Array(items) => 1 + items.iter().map(count_values).sum::<usize>(),
-        Value::Object(fields) => 1 + fields.values().map(|field| 1 + count_values(field)).sum::<usize>(),
+        Value::Object(fields) => {
+            1 + fields
+                .values()
+                .map(|field| 1 + count_values(field))
+                .sum::<usize>()
+        }
         _ => 1,
     }
 }
 
 fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, Diagnostics> {
-    deserialize(text, budget(max_values)).map_err(|error| syntax_diagnostic(&error, max_values).into())
+    deserialize(text, budget(max_values))
+        .map_err(|error| syntax_diagnostic(&error, max_values).into())
 }
 
 /// Returns the parser's limits. Aliases need none of their own, because everything that they expand to is counted.
@@ -215,11 +224,8 @@ fn syntax_diagnostic(error: &serde_saphyr::Error, max_values: usize) -> Diagnost
 /// Returns a message if `error` is about an exceeded limit.
 fn exceeded_limit(error: &serde_saphyr::Error, max_values: usize) -> Option<String> {
     use serde_saphyr::Error;
-    let too_deep = || {
-        format!(
-            "lists and mappings are nested deeper than the limit of {MAX_DEPTH} levels"
-        )
-    };
+    let too_deep =
+        || format!("lists and mappings are nested deeper than the limit of {MAX_DEPTH} levels");
     let too_many = || {
         format!(
             "the spec has more than {max_values} values (about 60,000 servers), counting each use of an alias; discover servers with `sources`, or split the fleet"

@@ -51,10 +51,7 @@ fn json_is_accepted() {
 fn unknown_field_has_location_and_suggestion() {
     let error = single_error(&SMALL.replace("weight: 10", "wieght: 10"));
     assert_eq!(error.line, Some(16));
-    assert!(
-        error.path.starts_with("backends[1].servers[0]"),
-        "{error}"
-    );
+    assert!(error.path.starts_with("backends[1].servers[0]"), "{error}");
     assert!(
         error.message.contains("Did you mean \"weight\"?"),
         "{error}"
@@ -157,7 +154,8 @@ fn all_broken_references_are_reported() {
         (Some(7), "frontends[0].routes[0].backend")
     );
     assert!(
-        diagnostics[0].message.contains("\"apii\"") && diagnostics[0].message.contains("did you mean \"api\""),
+        diagnostics[0].message.contains("\"apii\"")
+            && diagnostics[0].message.contains("did you mean \"api\""),
         "{}",
         diagnostics[0]
     );
@@ -180,7 +178,10 @@ fn later_diagnostics_are_located() {
 fn position_tracking_does_not_change_values() {
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let plain: Value = deserialize(text, budget(100)).unwrap();
-    assert_eq!(plain, parse_with_positions(text, 100).unwrap().value.to_value());
+    assert_eq!(
+        plain,
+        parse_with_positions(text, 100).unwrap().value.to_value()
+    );
 }
 
 #[test]
@@ -233,8 +234,14 @@ fn thousands_of_errors_are_summarised() {
         "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
     ));
     assert_eq!(diagnostics.len(), Diagnostics::MAX + 1);
-    assert!(diagnostics[0].message.contains("did you mean") && !diagnostics[50].message.contains("did you mean"));
-    assert_eq!(diagnostics[Diagnostics::MAX].message, "2900 more errors are not shown");
+    assert!(
+        diagnostics[0].message.contains("did you mean")
+            && !diagnostics[50].message.contains("did you mean")
+    );
+    assert_eq!(
+        diagnostics[Diagnostics::MAX].message,
+        "2900 more errors are not shown"
+    );
 }
 
 #[test]

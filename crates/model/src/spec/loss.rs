@@ -29,7 +29,10 @@ fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
         return None;
     }
     let binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
-    let listeners = spec.load_balancers.iter().flat_map(|balancer| &balancer.listeners);
+    let listeners = spec
+        .load_balancers
+        .iter()
+        .flat_map(|balancer| &balancer.listeners);
     let fields = binds
         .map(|bind| bind.port)
         .chain(listeners.map(|listener| listener.port));
@@ -57,7 +60,10 @@ fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
     }
     let remaining = backends_in_use(after);
     let names: HashSet<_> = remaining.iter().map(|backend| &backend.name).collect();
-    let addresses: HashSet<_> = remaining.iter().flat_map(|backend| active_addresses(backend)).collect();
+    let addresses: HashSet<_> = remaining
+        .iter()
+        .flat_map(|backend| active_addresses(backend))
+        .collect();
     let survives = |backend: &&Backend| {
         names.contains(&backend.name)
             || !addresses.is_disjoint(&active_addresses(backend))
@@ -107,12 +113,21 @@ fn server_address(server: &Server) -> (&str, u16) {
 
 /// Returns the servers that `after` removes without replacement, from backends that still have other servers.
 pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
-    let after: HashMap<_, _> = after.backends.iter().map(|backend| (&backend.name, backend)).collect();
+    let after: HashMap<_, _> = after
+        .backends
+        .iter()
+        .map(|backend| (&backend.name, backend))
+        .collect();
     let removed = before.backends.iter().flat_map(|backend| {
-        let remaining = after.get(&backend.name).map(|after| active_addresses(after));
-        let remaining = remaining.filter(|remaining| !remaining.is_empty() && remaining.is_subset(&active_addresses(backend)));
+        let remaining = after
+            .get(&backend.name)
+            .map(|after| active_addresses(after));
+        let remaining = remaining.filter(|remaining| {
+            !remaining.is_empty() && remaining.is_subset(&active_addresses(backend))
+        });
         let servers = backend.servers.iter().filter(move |server| {
-            remaining.as_ref()
+            remaining
+                .as_ref()
                 .is_some_and(|remaining| !remaining.contains(&server_address(server)))
         });
         servers.map(|server| ServerPath {
@@ -181,7 +196,10 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{names}\n");
         let listens = "frontend web\\n bind :80\\n bind :443\\n";
         assert_eq!(lost(&haproxy_cfg(listens)), [""; 0]);
-        assert_eq!(lost(&haproxy_cfg("frontend web\\n bind :80\\n")), ["port 443"]);
+        assert_eq!(
+            lost(&haproxy_cfg("frontend web\\n bind :80\\n")),
+            ["port 443"]
+        );
     }
 
     #[test]
@@ -193,7 +211,10 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         };
         let second = ", {name: s2, address: 192.0.2.3, port: 80}";
         assert_eq!(removed(&BASE_SPEC.replace(second, "")), ["api/s2"]);
-        assert_eq!(removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")), [""; 0]);
+        assert_eq!(
+            removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")),
+            [""; 0]
+        );
         assert_eq!(removed("version: 1"), [""; 0]);
     }
 }

@@ -7,37 +7,37 @@
 
 mod access;
 mod address;
-mod incremental;
 mod backend;
-mod rollout_warnings;
 mod certificate;
-mod examples;
-mod schema_errors;
-mod file;
 mod diagnostic;
+mod examples;
+mod file;
 mod frontend;
 mod global;
+mod haproxy_cfg;
 mod headers;
+mod incremental;
 mod load;
 pub mod load_balancer;
-mod positions;
 mod loss;
 mod network;
 mod network_list;
-mod syntax_errors;
+mod positions;
 mod proposal;
 mod publication;
 mod rollout;
+mod rollout_warnings;
 mod route;
 mod route_test;
+mod schema_errors;
 mod server_limit;
 mod source;
 mod switch;
+mod syntax_errors;
 mod time;
 mod undo;
 mod unknown_field;
 mod validate;
-mod haproxy_cfg;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,33 +47,36 @@ use serde::{Deserialize, Serialize};
 
 pub use access::{Access, PasswordHash, PasswordHashError, RateKey, RateLimit, RateScope};
 pub use address::MovingAddress;
-pub use incremental::{item_line_range, server_line_range, load_incremental};
 pub use backend::{
     Backend, Cookie, HashType, HealthCheck, HealthCheckType, Proto, Server, ServerTls,
 };
-pub use rollout_warnings::canary_warnings;
 pub use certificate::{
     AcmeDirectory, CertificateKey, CertificateOrder, Challenge, KnownIssuer, OtherIssuer,
 };
+pub use diagnostic::{Diagnostic, Diagnostics};
 pub use examples::{EXAMPLES, Example};
 pub use file::{KeptFile, SpecFile};
-pub use diagnostic::{Diagnostic, Diagnostics};
 pub use frontend::{Bind, BindAddress, BindTls, ClientVerify, Frontend, TlsVersion};
 pub use global::{Defaults, Global, Mode, Timeouts};
+pub use haproxy_cfg::wrap_haproxy_cfg;
 pub use headers::{Compression, Cors, ErrorPages, Forwarded, Headers, Hsts, LogFormat, RequestLog};
-pub use load::{LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, parse_yaml};
+pub use incremental::{item_line_range, load_incremental, server_line_range};
+pub use load::{
+    LoadedSpec, MAX_SPEC_BYTES, MAX_SPEC_VALUES, load, needs_unlimited_aliases, parse_yaml,
+};
 pub use load_balancer::LoadBalancer;
-pub use loss::{service_losses, removed_servers};
+pub use loss::{removed_servers, service_losses};
 pub use network::Network;
 pub use network_list::{NetworkList, parse_networks};
-pub use proposal::{SpecPermission, hash_type_warnings, check_evaluated_files, check_proposal};
+pub use proposal::{SpecPermission, check_evaluated_files, check_proposal, hash_type_warnings};
 pub use publication::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, Drift, NodeAddress, Publication,
     PublishedName, Rfc2136, Routing,
 };
 pub use rollout::{RolloutRules, StopAt, Then, Times, Wave};
+pub use rollout_warnings::canary_warnings;
 pub use route::{Redirect, RedirectScheme, Route, ShareBy, Www};
-pub use route_test::{RouteTest, ClientProtocol, RequestTarget};
+pub use route_test::{ClientProtocol, RequestTarget, RouteTest};
 pub use server_limit::{FleetLimit, ServerLimit};
 pub use source::{
     DiscoveredServers, Discovery, DnsRecord, DnsSource, DockerSource, Ec2Address, Ec2Source, Etcd,
@@ -81,8 +84,7 @@ pub use source::{
 };
 pub use time::TimeSpan;
 pub use undo::SpecItems;
-pub use validate::{name_and_bind_conflicts, validate_load_balancer, closest_match};
-pub use haproxy_cfg::wrap_haproxy_cfg;
+pub use validate::{closest_match, name_and_bind_conflicts, validate_load_balancer};
 
 /// The declarative configuration of a fleet and the traffic it serves.
 ///

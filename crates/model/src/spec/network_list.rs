@@ -168,9 +168,16 @@ impl NetworkList {
     /// does.
     pub fn shrink_warning(&self, previous_count: usize) -> Option<String> {
         match Self::leading_networks(&self.text).count() {
-            0 if previous_count > 0 => Some(format!("the list shrank from {previous_count} networks to none")),
-            count if previous_count >= MIN_SIZE_FOR_SHRINK_CHECK && count < previous_count.div_ceil(2) => {
-                Some(format!("the list shrank from {previous_count} networks to {count}"))
+            0 if previous_count > 0 => Some(format!(
+                "the list shrank from {previous_count} networks to none"
+            )),
+            count
+                if previous_count >= MIN_SIZE_FOR_SHRINK_CHECK
+                    && count < previous_count.div_ceil(2) =>
+            {
+                Some(format!(
+                    "the list shrank from {previous_count} networks to {count}"
+                ))
             }
             _ => None,
         }

@@ -13,8 +13,8 @@ use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::{
-    Access, Backend, Diagnostic, Diagnostics, LoadedSpec, NodeAddress, PublishedName, Routing, Spec,
-    SpecFile,
+    Access, Backend, Diagnostic, Diagnostics, LoadedSpec, NodeAddress, PublishedName, Routing,
+    Spec, SpecFile,
 };
 
 /// The caller's permission to apply or preview a spec.
@@ -47,7 +47,9 @@ pub fn check_proposal(
     if diagnostics.is_empty() {
         return Ok(());
     }
-    let located = diagnostics.into_iter().map(|diagnostic| loaded.locate(diagnostic));
+    let located = diagnostics
+        .into_iter()
+        .map(|diagnostic| loaded.locate(diagnostic));
     Err(Diagnostics::truncated(located))
 }
 
@@ -56,7 +58,9 @@ pub fn check_proposal(
 /// Backends that are unchanged from `newest` are exempt, because changing their hashing would remap all clients.
 pub fn hash_type_warnings(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = newest.into_iter().flat_map(|newest| &newest.backends);
-    let existing: BTreeSet<_> = existing.map(|backend| (&backend.name, &backend.balance)).collect();
+    let existing: BTreeSet<_> = existing
+        .map(|backend| (&backend.name, &backend.balance))
+        .collect();
     let has_raw_hash_type = |backend: &Backend| {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         lines.any(|line| line.trim_start().starts_with("hash-type"))
@@ -64,7 +68,10 @@ pub fn hash_type_warnings(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic>
     let backends = spec.backends.iter().enumerate();
     let unspecified = backends.filter(|(_, backend)| {
         let is_new = !existing.contains(&(&backend.name, &backend.balance));
-        is_new && backend.uses_hashing() && backend.hash_type.is_none() && !has_raw_hash_type(backend)
+        is_new
+            && backend.uses_hashing()
+            && backend.hash_type.is_none()
+            && !has_raw_hash_type(backend)
     });
     let message = "adding or removing a server remaps most clients. Set `hash_type: consistent` to keep \
          clients on their servers across all load balancers, or `hash_type: map-based` to accept \
@@ -145,8 +152,9 @@ pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verba
         list_files(path.clone(), &frontend.access).chain(raw_lines(path, "frontend", &frontend.raw))
     });
     let backends = spec.backends.iter().enumerate();
-    let backends = backends
-        .flat_map(|(index, backend)| raw_lines(format!("backends[{index}]"), "backend", &backend.raw));
+    let backends = backends.flat_map(|(index, backend)| {
+        raw_lines(format!("backends[{index}]"), "backend", &backend.raw)
+    });
     let top_level = [
         ("raw", &spec.raw),
         ("template", &spec.template),
@@ -156,7 +164,11 @@ pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verba
         .into_iter()
         .filter_map(|(field, text)| Some((field.to_owned(), (field, text.as_deref()?))));
     raw_lines("global".to_owned(), "global", &spec.global.raw)
-        .chain(raw_lines("defaults".to_owned(), "defaults", &spec.defaults.raw))
+        .chain(raw_lines(
+            "defaults".to_owned(),
+            "defaults",
+            &spec.defaults.raw,
+        ))
         .chain(frontends)
         .chain(backends)
         .chain(top_level)
@@ -211,7 +223,8 @@ fn new_evaluated_content<'a>(spec: &'a Spec, newest: Option<&'a Spec>) -> Vec<Di
     let is_spec_file =
         |(field, text): &Verbatim<'_>| field.ends_with("_file") && spec.files.contains_key(*text);
     let added = evaluated(spec);
-    let added = added.filter(|(_, verbatim)| !existing.contains(verbatim) && !is_spec_file(verbatim));
+    let added =
+        added.filter(|(_, verbatim)| !existing.contains(verbatim) && !is_spec_file(verbatim));
     let mut diagnostics: Vec<_> = added
         .map(|(path, (_, text))| {
             let excerpt: String = text.trim().chars().take(MAX_EXCERPT_CHARS).collect();
@@ -319,7 +332,9 @@ fn unreachable_health_checks(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnost
     let existing = existing.unwrap_or_default();
     let records = spec.dns.records.iter().enumerate();
     records
-        .filter_map(|(index, record)| check_reachability(index, record).filter(|_| !existing.contains(record)))
+        .filter_map(|(index, record)| {
+            check_reachability(index, record).filter(|_| !existing.contains(record))
+        })
         .collect()
 }
 

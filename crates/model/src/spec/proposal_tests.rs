@@ -5,7 +5,11 @@ fn spec(text: &str) -> Spec {
     load(text).unwrap_or_else(|error| panic!("{error}")).spec
 }
 
-fn proposal_errors(text: &str, permission: SpecPermission, newest: Option<&Spec>) -> Vec<Diagnostic> {
+fn proposal_errors(
+    text: &str,
+    permission: SpecPermission,
+    newest: Option<&Spec>,
+) -> Vec<Diagnostic> {
     propose(text, permission, newest).map_or_else(|diagnostics| diagnostics.0, |_| Vec::new())
 }
 
@@ -59,9 +63,15 @@ fn host_must_be_dns_name_or_ip_address() {
 fn stored_invalid_host_is_exempt() {
     let stored = spec_with_host("example.com:80");
     let newest = spec(&stored);
-    assert_eq!(proposal_errors(&stored, SpecPermission::Apply, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(&stored, SpecPermission::Apply, Some(&newest)),
+        []
+    );
     let other = spec_with_host("example.com:81");
-    assert_eq!(proposal_errors(&other, SpecPermission::Apply, Some(&newest)).len(), 1);
+    assert_eq!(
+        proposal_errors(&other, SpecPermission::Apply, Some(&newest)).len(),
+        1
+    );
 }
 
 const RAW: &str = "version: 1
@@ -83,7 +93,10 @@ fn viewer_cannot_introduce_raw_config() {
         "raw",
     ];
     let errors = proposal_errors(RAW, SpecPermission::Preview, None);
-    let paths: Vec<_> = errors.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
+    let paths: Vec<_> = errors
+        .iter()
+        .map(|diagnostic| diagnostic.path.as_str())
+        .collect();
     assert_eq!(paths, expected);
     let first = &errors[0];
     assert!(
@@ -96,7 +109,10 @@ fn viewer_cannot_introduce_raw_config() {
 
     let newest = spec(RAW);
     let changed = RAW.replace("port: 80", "port: 81");
-    assert_eq!(proposal_errors(&changed, SpecPermission::Preview, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(&changed, SpecPermission::Preview, Some(&newest)),
+        []
+    );
     // A known line counts as new in another kind of section.
     let moved = RAW.replace("option redispatch", "option httplog");
     let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&newest));
@@ -112,11 +128,17 @@ fn viewer_cannot_introduce_raw_config() {
 fn viewer_cannot_change_template_inputs() {
     let text = "version: 1\nvars: {line: maxconn 5}\ntemplate: |\n  global\n    {{ vars.line }}\n";
     let newest = spec(text);
-    assert_eq!(proposal_errors(text, SpecPermission::Preview, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(text, SpecPermission::Preview, Some(&newest)),
+        []
+    );
     let changed = text.replace("maxconn 5", "lua-load /x");
     let errors = proposal_errors(&changed, SpecPermission::Preview, Some(&newest));
     assert_eq!((errors.len(), errors[0].path.as_str()), (1, "vars"));
-    assert_eq!(proposal_errors(&changed, SpecPermission::Apply, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(&changed, SpecPermission::Apply, Some(&newest)),
+        []
+    );
     let template = proposal_errors(text, SpecPermission::Preview, Some(&spec("version: 1")));
     assert_eq!(template[0].path, "template");
 }
@@ -133,11 +155,17 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
     assert_eq!(proposal_errors(&plain, SpecPermission::Preview, None), []);
     let newest = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
-    assert_eq!(proposal_errors(&same, SpecPermission::Preview, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(&same, SpecPermission::Preview, Some(&newest)),
+        []
+    );
     let changed = text("lua-load b.lua", "192.0.2.2");
     let errors = proposal_errors(&changed, SpecPermission::Preview, Some(&newest));
     assert_eq!(errors[0].path, "files.a.lst");
-    assert_eq!(proposal_errors(&changed, SpecPermission::Apply, Some(&newest)), []);
+    assert_eq!(
+        proposal_errors(&changed, SpecPermission::Apply, Some(&newest)),
+        []
+    );
 }
 
 fn health_check_errors(fields: &str, newest: Option<&Spec>) -> Vec<String> {
@@ -152,7 +180,10 @@ fn health_check_of_private_addresses_is_rejected() {
     let check = "health_check: {port: 80}";
     let private_only = format!(", routing: multivalue, addresses: [private], {check}");
     let errors = health_check_errors(&private_only, None);
-    assert!(errors[0].contains("cannot reach private addresses"), "{errors:?}");
+    assert!(
+        errors[0].contains("cannot reach private addresses"),
+        "{errors:?}"
+    );
     assert!(
         errors[0].contains("dns.records[0].health_check"),
         "{errors:?}"
@@ -162,7 +193,10 @@ fn health_check_of_private_addresses_is_rejected() {
         &format!(", {failover}, addresses: [private], {check}"),
         None,
     );
-    assert!(errors[0].contains("failover depends on the checks"), "{errors:?}");
+    assert!(
+        errors[0].contains("failover depends on the checks"),
+        "{errors:?}"
+    );
     let both = format!(", routing: multivalue, addresses: [private, public], {check}");
     assert_eq!(health_check_errors(&both, None), [""; 0]);
     assert_eq!(health_check_errors(", addresses: [private]", None), [""; 0]);
@@ -181,7 +215,10 @@ fn viewer_cannot_introduce_a_hash_expression() {
     let text = "version: 1\nbackends: [{name: app, balance: 'hash env(SECRET)'}]\n";
     let errors = proposal_errors(text, SpecPermission::Preview, None);
     assert_eq!(errors[0].path, "backends[0].balance");
-    assert_eq!(proposal_errors(text, SpecPermission::Preview, Some(&spec(text))), []);
+    assert_eq!(
+        proposal_errors(text, SpecPermission::Preview, Some(&spec(text))),
+        []
+    );
     assert_eq!(proposal_errors(text, SpecPermission::Apply, None), []);
 }
 
@@ -198,7 +235,10 @@ fn embedded_private_key_is_rejected_unless_already_stored() {
         let text = with_file(content);
         let errors = proposal_errors(&text, SpecPermission::Apply, None);
         assert!(errors[0].message.contains("certificate put"), "{errors:?}");
-        assert_eq!(proposal_errors(&text, SpecPermission::Apply, Some(&spec(&text))), []);
+        assert_eq!(
+            proposal_errors(&text, SpecPermission::Apply, Some(&spec(&text))),
+            []
+        );
     }
     let mention = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");
     assert_eq!(proposal_errors(&mention, SpecPermission::Apply, None), []);

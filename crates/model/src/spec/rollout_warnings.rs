@@ -10,9 +10,16 @@ const STICKY_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stick-tab
 
 /// Warns about regressions that the traffic analysis cannot detect, and about intended effects that it may mistake for
 /// regressions. The latter are omitted for the `accepted` frontends.
-pub fn canary_warnings(before: &Spec, after: &Spec, accepted: &BTreeSet<String>) -> Vec<Diagnostic> {
+pub fn canary_warnings(
+    before: &Spec,
+    after: &Spec,
+    accepted: &BTreeSet<String>,
+) -> Vec<Diagnostic> {
     let mut warnings = persistence_warnings(before, after);
-    let previous = before.frontends.iter().map(|frontend| (&frontend.name, frontend));
+    let previous = before
+        .frontends
+        .iter()
+        .map(|frontend| (&frontend.name, frontend));
     let previous: HashMap<_, _> = previous.collect();
     for (index, frontend) in after.frontends.iter().enumerate() {
         if accepted.contains(&frontend.name) {
@@ -36,7 +43,10 @@ pub fn canary_warnings(before: &Spec, after: &Spec, accepted: &BTreeSet<String>)
 /// Finds changes that alter or remove session persistence.
 fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
     let mut paths = Vec::new();
-    let previous = before.backends.iter().map(|backend| (&backend.name, backend));
+    let previous = before
+        .backends
+        .iter()
+        .map(|backend| (&backend.name, backend));
     let previous: HashMap<_, _> = previous.collect();
     for (index, backend) in after.backends.iter().enumerate() {
         if let Some(before) = previous.get(&backend.name) {
@@ -94,7 +104,11 @@ fn new_restrictions(before: &Frontend, after: &Frontend) -> Vec<(&'static str, S
         let others = new_routes.get(&route_key(route));
         others.is_some_and(|others| others.iter().any(|other| has_same_conditions(route, other)))
     };
-    let removed = before.routes.iter().filter(|route| !still_exists(route)).count();
+    let removed = before
+        .routes
+        .iter()
+        .filter(|route| !still_exists(route))
+        .count();
     if removed > 0 {
         let routes = if removed == 1 { "route" } else { "routes" };
         restrictions.push(("routes", format!("loses {removed} {routes}")));

@@ -94,7 +94,8 @@ impl RouteTest {
         const REMEDY: &str = "use a URL such as https://shop.example.com/cart";
         let url = &self.url;
         let invalid = |reason: &str| format!("{url:?} {reason}: {REMEDY}");
-        let uri = Uri::from_str(url).map_err(|error| invalid(&format!("is not a valid URL ({error})")))?;
+        let uri = Uri::from_str(url)
+            .map_err(|error| invalid(&format!("is not a valid URL ({error})")))?;
         let (protocol, default_port) = match uri.scheme() {
             Some(scheme) if *scheme == Scheme::HTTP => (ClientProtocol::Http, Some(80)),
             Some(scheme) if *scheme == Scheme::HTTPS => (ClientProtocol::Https, Some(443)),
@@ -144,9 +145,17 @@ impl RouteTest {
         ] {
             for (name, value) in headers {
                 if http::HeaderName::from_str(name).is_err() {
-                    report(field, format!("{name:?} is not a valid header name: use letters, digits and '-'"));
+                    report(
+                        field,
+                        format!("{name:?} is not a valid header name: use letters, digits and '-'"),
+                    );
                 } else if http::HeaderValue::from_str(value).is_err() {
-                    report(field, format!("{value:?} is not a valid header value: remove the control characters"));
+                    report(
+                        field,
+                        format!(
+                            "{value:?} is not a valid header value: remove the control characters"
+                        ),
+                    );
                 }
             }
         }
@@ -176,7 +185,10 @@ mod tests {
             ),
             ("2001:db8::1", "[2001:db8::1]:8080", "/")
         );
-        assert_eq!(target("tcp://db:5432").unwrap().protocol, ClientProtocol::Tcp);
+        assert_eq!(
+            target("tcp://db:5432").unwrap().protocol,
+            ClientProtocol::Tcp
+        );
     }
 
     #[test]
@@ -193,7 +205,10 @@ mod tests {
             ("{url: 'tcp://a', backend: b}", "has no port"),
             ("{url: 'http://u@a/', backend: b}", "contains credentials"),
             ("{url: 'http://a/ b', backend: b}", "is not a valid URL"),
-            ("{url: 'http://a/', backend: b, method: 'G T'}", "not an HTTP method"),
+            (
+                "{url: 'http://a/', backend: b, method: 'G T'}",
+                "not an HTTP method",
+            ),
             (
                 "{url: 'http://a/', backend: b, headers: {'a b': c}}",
                 "not a valid header name",

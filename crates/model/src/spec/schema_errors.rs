@@ -72,12 +72,17 @@ impl Repairs {
     fn caused_missing_field(&self, path: &[Segment], message: &str) -> bool {
         let field = message.strip_prefix("missing field `");
         let field = field.and_then(|rest| rest.split('`').next());
-        field.is_some_and(|field| self.removed_fields.contains(&join_path(&format_path(path), field)))
+        field.is_some_and(|field| {
+            self.removed_fields
+                .contains(&join_path(&format_path(path), field))
+        })
     }
 
     /// Returns whether a repair may have caused a validation error at `path`.
     fn may_affect(&self, path: &str) -> bool {
-        self.affects_references || path.is_empty() || self.changed_items.iter().any(|item| path.starts_with(item))
+        self.affects_references
+            || path.is_empty()
+            || self.changed_items.iter().any(|item| path.starts_with(item))
     }
 
     /// Repairs the error at `path`. Returns `false` if that is not possible.
@@ -114,7 +119,9 @@ impl Repairs {
             "a string" => Some(json!("x")),
             "a sequence" => Some(json!([])),
             "a boolean" => Some(json!(true)),
-            _ if message.starts_with("unknown variant") => names.nth(1).map(|variant| json!(variant)),
+            _ if message.starts_with("unknown variant") => {
+                names.nth(1).map(|variant| json!(variant))
+            }
             _ => None,
         };
         match (substitute, value_at(value, &path)) {
@@ -168,7 +175,9 @@ fn with_parent(
     path: &[Segment],
     change: impl FnOnce(&mut serde_json::Map<String, Value>),
 ) -> bool {
-    let parent = path.split_last().and_then(|(_, parent)| value_at(value, parent));
+    let parent = path
+        .split_last()
+        .and_then(|(_, parent)| value_at(value, parent));
     match parent {
         Some(Value::Object(fields)) => {
             change(fields);
@@ -229,7 +238,10 @@ fn to_diagnostic(path: &[Segment], message: &str, positions: &Positions) -> Diag
             format!("{name:?} is not a valid value. {remedy}")
         }
         _ => match message.strip_prefix("missing field `") {
-            Some(field) => format!("required field {:?} is missing", field.trim_end_matches('`')),
+            Some(field) => format!(
+                "required field {:?} is missing",
+                field.trim_end_matches('`')
+            ),
             None => describe_type_error(&path, message),
         },
     };
@@ -417,7 +429,10 @@ mod tests {
                     - {name: other, binds: [{port: 81}], default_backend: ap}\nbackends:\n- {name: app}\n";
         let diagnostics = load(text).unwrap_err().0;
         assert_eq!(diagnostics.len(), 2, "{diagnostics:?}");
-        assert_eq!((diagnostics[0].line, diagnostics[1].line), (Some(3), Some(4)));
+        assert_eq!(
+            (diagnostics[0].line, diagnostics[1].line),
+            (Some(3), Some(4))
+        );
         assert!(
             diagnostics[0].message.contains("tls: {certificates: ["),
             "{diagnostics:?}"

@@ -37,7 +37,10 @@ impl ServerLimit {
         match self {
             Self::Each(limit) => limit,
             // 0 would mean no limit.
-            Self::Fleet(FleetLimit { fleet, among: node_count }) => (fleet / node_count.max(1)).max(1),
+            Self::Fleet(FleetLimit {
+                fleet,
+                among: node_count,
+            }) => (fleet / node_count.max(1)).max(1),
         }
     }
 
@@ -54,7 +57,10 @@ impl ServerLimit {
     pub fn shared_by(self, node_count: u32) -> Self {
         match self {
             Self::Each(_) => self,
-            Self::Fleet(limit) => Self::Fleet(FleetLimit { among: node_count, ..limit }),
+            Self::Fleet(limit) => Self::Fleet(FleetLimit {
+                among: node_count,
+                ..limit
+            }),
         }
     }
 }
@@ -71,7 +77,9 @@ impl<'de> Visitor<'de> for LimitVisitor {
     type Value = ServerLimit;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an integer for a limit per load balancer, or {fleet: 200} for a fleet-wide limit")
+        f.write_str(
+            "an integer for a limit per load balancer, or {fleet: 200} for a fleet-wide limit",
+        )
     }
 
     fn visit_u64<E: Error>(self, value: u64) -> Result<ServerLimit, E> {
@@ -80,7 +88,8 @@ impl<'de> Visitor<'de> for LimitVisitor {
     }
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<ServerLimit, E> {
-        let limit = u64::try_from(value).map_err(|_| E::custom(format!("{value} is negative: use 0 or more")));
+        let limit = u64::try_from(value)
+            .map_err(|_| E::custom(format!("{value} is negative: use 0 or more")));
         self.visit_u64(limit?)
     }
 
@@ -94,12 +103,23 @@ impl Spec {
     pub fn shared_limits(&self) -> impl Iterator<Item = (String, u32)> {
         let backends = self.backends.iter().enumerate();
         backends.flat_map(|(backend_index, backend)| {
-            let discovered = backend.discovered.maxconn.and_then(ServerLimit::fleet_total);
-            let discovered = discovered.map(|limit| (format!("backends[{backend_index}].discovered.maxconn"), limit));
+            let discovered = backend
+                .discovered
+                .maxconn
+                .and_then(ServerLimit::fleet_total);
+            let discovered = discovered.map(|limit| {
+                (
+                    format!("backends[{backend_index}].discovered.maxconn"),
+                    limit,
+                )
+            });
             let servers = backend.servers.iter().enumerate();
             let servers = servers.filter_map(move |(index, server)| {
                 let limit = server.maxconn?.fleet_total()?;
-                Some((format!("backends[{backend_index}].servers[{index}].maxconn"), limit))
+                Some((
+                    format!("backends[{backend_index}].servers[{index}].maxconn"),
+                    limit,
+                ))
             });
             discovered.into_iter().chain(servers)
         })
@@ -107,7 +127,10 @@ impl Spec {
 
     /// Returns whether the spec has fleet-wide connection or rate limits, which require the nodes to coordinate.
     pub fn has_fleet_wide_limits(&self) -> bool {
-        let mut limits = self.frontends.iter().flat_map(|frontend| &frontend.rate_limits);
+        let mut limits = self
+            .frontends
+            .iter()
+            .flat_map(|frontend| &frontend.rate_limits);
         limits.any(|limit| limit.scope == RateScope::Fleet) || self.shared_limits().next().is_some()
     }
 }

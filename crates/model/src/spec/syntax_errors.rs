@@ -27,7 +27,10 @@ const HINTS: [(&str, &str); 19] = [
         "unknown anchor",
         "'*' starts an alias, but no earlier anchor ('&') has that name. A string that starts with '*' needs quotes",
     ),
-    ("multiple", "a spec must be a single YAML document. Remove the '---' line"),
+    (
+        "multiple",
+        "a spec must be a single YAML document. Remove the '---' line",
+    ),
     (
         "unexpected character",
         "a string that starts with this character needs quotes",
@@ -41,13 +44,17 @@ const HINTS: [(&str, &str); 19] = [
 const UNEXPECTED_COLON: &str = "unexpected ':'. Check for an unclosed bracket or quote before it, or for incorrect indentation";
 const UNCLOSED_LIST: &str = "unclosed '['. Check for a missing ']' or comma";
 const UNCLOSED_MAPPING: &str = "unclosed '{'. Check for a missing '}' or comma";
-const BAD_INDENTATION: &str = "this line does not continue the preceding block. Check its indentation";
-const BAD_LIST_ITEM: &str = "a list item must start with '- ' and be indented like the preceding items";
+const BAD_INDENTATION: &str =
+    "this line does not continue the preceding block. Check its indentation";
+const BAD_LIST_ITEM: &str =
+    "a list item must start with '- ' and be indented like the preceding items";
 const UNCLOSED_QUOTE: &str = "unclosed quote. Add the closing quote";
 
 /// Returns a clearer replacement for the parser's `message`, or the message itself.
 pub(super) fn explain(message: String) -> String {
-    let entry = HINTS.iter().find(|(fragment, _)| message.contains(fragment));
+    let entry = HINTS
+        .iter()
+        .find(|(fragment, _)| message.contains(fragment));
     entry.map_or(message, |(_, hint)| (*hint).to_owned())
 }
 
@@ -58,10 +65,7 @@ mod tests {
     #[test]
     fn syntax_errors_name_likely_cause() {
         for (text, expected) in [
-            (
-                "binds: [{port: 80}\nname: app\n",
-                "3:5: unexpected ':'",
-            ),
+            ("binds: [{port: 80}\nname: app\n", "3:5: unexpected ':'"),
             ("frontends: [\n", "missing ']' or comma"),
             ("global: {maxconn: 5\n", "missing '}' or comma"),
             (

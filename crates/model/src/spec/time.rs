@@ -96,13 +96,19 @@ impl FromStr for TimeSpan {
 
 impl<'de> Deserialize<'de> for TimeSpan {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(TimeSpanVisitor { defaults_to_seconds: false })
+        deserializer.deserialize_any(TimeSpanVisitor {
+            defaults_to_seconds: false,
+        })
     }
 }
 
 /// Deserializes a duration for a field that is conventionally in seconds, such as a TTL, and so may omit the unit.
-pub(super) fn deserialize_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TimeSpan, D::Error> {
-    deserializer.deserialize_any(TimeSpanVisitor { defaults_to_seconds: true })
+pub(super) fn deserialize_seconds<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<TimeSpan, D::Error> {
+    deserializer.deserialize_any(TimeSpanVisitor {
+        defaults_to_seconds: true,
+    })
 }
 
 struct TimeSpanVisitor {
@@ -162,7 +168,10 @@ mod tests {
             assert!(error.contains("use 30s for seconds"), "{error}");
         }
         let mut json = serde_json::Deserializer::from_str("30");
-        assert_eq!(deserialize_seconds(&mut json).unwrap(), TimeSpan::from_secs(30));
+        assert_eq!(
+            deserialize_seconds(&mut json).unwrap(),
+            TimeSpan::from_secs(30)
+        );
     }
 
     #[test]

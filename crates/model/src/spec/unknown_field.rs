@@ -228,7 +228,9 @@ pub(super) fn intended_field<'a>(
     let context = FieldContext::from_path(path.strip_suffix(name).unwrap_or(path));
     let normalized = normalize(name);
     match context.lookup(&SYNONYMS, &normalized) {
-        Some(synonym) if fields.contains(&synonym) => fields.into_iter().find(|field| *field == synonym),
+        Some(synonym) if fields.contains(&synonym) => {
+            fields.into_iter().find(|field| *field == synonym)
+        }
         _ if context.raw_equivalent(&normalized).is_some() => None,
         _ => most_similar(&normalized, &fields),
     }
@@ -254,7 +256,9 @@ pub(super) fn remedy(path: &str, name: &str, fields: &[&str]) -> String {
     let field_list = format!("Valid fields are {}", fields.join(", "));
     match section {
         Some(section) => {
-            format!("{field_list}. For anything else, add an HAProxy directive to `raw` of {section}")
+            format!(
+                "{field_list}. For anything else, add an HAProxy directive to `raw` of {section}"
+            )
         }
         None => field_list,
     }
@@ -293,12 +297,17 @@ impl<'p> FieldContext<'p> {
 
     /// Returns the HAProxy line that is equivalent to the field `name`, if an enclosing section accepts raw lines.
     fn raw_equivalent(&self, name: &str) -> Option<&'static str> {
-        self.lookup(&RAW_EQUIVALENTS, name).filter(|_| self.raw_section().is_some())
+        self.lookup(&RAW_EQUIVALENTS, name)
+            .filter(|_| self.raw_section().is_some())
     }
 
     /// Describes the innermost enclosing section that accepts raw lines.
     fn raw_section(&self) -> Option<&'p str> {
-        let section = self.0.iter().rev().find(|part| SECTIONS_WITH_RAW.contains(part))?;
+        let section = self
+            .0
+            .iter()
+            .rev()
+            .find(|part| SECTIONS_WITH_RAW.contains(part))?;
         Some(match *section {
             "frontends" => "the frontend",
             "backends" => "the backend",

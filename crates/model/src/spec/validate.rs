@@ -23,7 +23,7 @@ mod sources;
 pub use load_balancers::validate_load_balancer;
 
 use super::{
-    Backend, BindAddress, Cookie, ErrorPages, Diagnostic, HealthCheck, HealthCheckType, Mode,
+    Backend, BindAddress, Cookie, Diagnostic, ErrorPages, HealthCheck, HealthCheckType, Mode,
     RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
@@ -32,7 +32,8 @@ pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
     let mut validator = Validator::new(spec);
     validator.backends = backend_modes(spec);
     let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
-    validator.has_global_log = global_lines.any(|line| line.split_whitespace().next() == Some("log"));
+    validator.has_global_log =
+        global_lines.any(|line| line.split_whitespace().next() == Some("log"));
     validator.check_top_level();
     validator.check_files();
     validator.check_global();
@@ -136,8 +137,7 @@ impl<'a> Validator<'a> {
             let path = format!("tests[{index}]");
             self.diagnostics.extend(test.validate(&format!("{path}.")));
             if !test.has_expectation() {
-                let message =
-                    "the test has no expected result: add `backend`, `status`, `redirect` or `response_headers`";
+                let message = "the test has no expected result: add `backend`, `status`, `redirect` or `response_headers`";
                 self.error(path, message);
             }
         }
@@ -234,8 +234,7 @@ impl<'a> Validator<'a> {
             self.check_health_check(&format!("{path}.health_check"), check);
         }
         if backend.proto.is_some() && backend.mode == Mode::Tcp {
-            let message =
-                "mode tcp forwards any protocol unchanged, including HTTP/2: remove `proto`, or use mode http";
+            let message = "mode tcp forwards any protocol unchanged, including HTTP/2: remove `proto`, or use mode http";
             self.error(format!("{path}.proto"), message);
         }
         self.check_error_pages(path, backend.mode, &backend.error_pages);
@@ -270,7 +269,9 @@ impl<'a> Validator<'a> {
             let path = format!("{path}.{status}");
             if !ErrorPages::STATUSES.contains(&status.as_str()) {
                 let supported = ErrorPages::STATUSES.join(", ");
-                let message = format!("HAProxy does not support an error page for status {status:?}: use one of {supported}");
+                let message = format!(
+                    "HAProxy does not support an error page for status {status:?}: use one of {supported}"
+                );
                 self.error(path.as_str(), message);
             }
             if page.len() > ErrorPages::MAX_BYTES {
@@ -345,17 +346,15 @@ impl<'a> Validator<'a> {
                 .split(',')
                 .all(|range| range.split('-').count() <= 2 && range.split('-').all(is_status))
             {
-                let message =
-                    format!("{status:?} is not a status code or range: use a value such as 200, 200-299 or 200,301-302");
+                let message = format!(
+                    "{status:?} is not a status code or range: use a value such as 200, 200-299 or 200,301-302"
+                );
                 self.error(format!("{path}.expect_status"), message);
             }
         }
         for (field, count) in [("rise", check.rise), ("fall", check.fall)] {
             if count == 0 {
-                self.error(
-                    format!("{path}.{field}"),
-                    "0 is not allowed: use 1 or more",
-                );
+                self.error(format!("{path}.{field}"), "0 is not allowed: use 1 or more");
             }
         }
         if check.interval.duration().is_zero() {
@@ -403,7 +402,8 @@ impl<'a> Validator<'a> {
         }
         self.check_server_limit(path, server.maxconn);
         if server.send_proxy && server.send_proxy_v2 {
-            let message = "`send_proxy` and `send_proxy_v2` are mutually exclusive: remove one of them";
+            let message =
+                "`send_proxy` and `send_proxy_v2` are mutually exclusive: remove one of them";
             self.error(format!("{path}.send_proxy_v2"), message);
         }
         if server.weight > Server::MAX_WEIGHT {
@@ -426,7 +426,8 @@ impl<'a> Validator<'a> {
 
     fn check_server_limit(&mut self, path: &str, limit: Option<ServerLimit>) {
         if limit.and_then(ServerLimit::fleet_total) == Some(0) {
-            let message = "0 would mean no limit: set the total for all load balancers, or remove `maxconn`";
+            let message =
+                "0 would mean no limit: set the total for all load balancers, or remove `maxconn`";
             self.error(format!("{path}.maxconn.fleet"), message);
         }
     }
@@ -451,7 +452,8 @@ impl<'a> Validator<'a> {
             .chain(backends.map(|(index, name)| (name, format!("backends[{index}]"))));
         for (name, path) in sections {
             if let Some(first) = paths.get(name.as_str()) {
-                let message = format!("{name:?} is already the name of {first}: choose a unique name");
+                let message =
+                    format!("{name:?} is already the name of {first}: choose a unique name");
                 self.diagnostics
                     .push(Diagnostic::new(format!("{path}.name"), message));
             } else {
@@ -480,7 +482,8 @@ impl<'a> Validator<'a> {
                         "port {} on {address} is already bound by {first}: use another port or address",
                         bind.port
                     );
-                    self.diagnostics.push(Diagnostic::new(path.clone(), message));
+                    self.diagnostics
+                        .push(Diagnostic::new(path.clone(), message));
                 }
                 let first = || (bind.address, path.clone());
                 by_port.entry(bind.port).or_insert_with(first);
@@ -542,7 +545,10 @@ impl<'a> Validator<'a> {
 
     fn check_no_nul(&mut self, path: &str, text: &str) {
         if text.contains('\0') {
-            self.error(path, "the text contains a NUL character, which HAProxy cannot parse: remove it");
+            self.error(
+                path,
+                "the text contains a NUL character, which HAProxy cannot parse: remove it",
+            );
         }
     }
 

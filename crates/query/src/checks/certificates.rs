@@ -5,7 +5,7 @@ use std::time::Duration;
 use hafleet_model::expiry::expiry_warning_period;
 use jiff::Timestamp;
 
-use super::{pluralize, from_verdicts};
+use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::v1::{CertificateEnd, CertificatesCheck};
@@ -30,7 +30,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
         .iter()
         .flat_map(|part| {
             let certificates = part.message.certificates.iter();
-            certificates.map(|certificate| part.verdict(evaluate(certificate, thresholds, scale_by_lifetime, now)))
+            certificates.map(|certificate| {
+                part.verdict(evaluate(certificate, thresholds, scale_by_lifetime, now))
+            })
         })
         .collect();
     let total: u64 = gathered
@@ -44,7 +46,9 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
         return Answer::unknown("", "no node reported a certificate");
     }
     let summary = match verdicts.len() {
-        0 if scale_by_lifetime => format!("none of {} expires soon", pluralize(total, "certificate")),
+        0 if scale_by_lifetime => {
+            format!("none of {} expires soon", pluralize(total, "certificate"))
+        }
         0 => format!(
             "{} valid for more than {limit_days} days",
             pluralize(total, "certificate")
@@ -99,9 +103,13 @@ fn evaluate(
         );
     };
     let lifetime = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
-    let lifetime = lifetime.and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
+    let lifetime = lifetime
+        .and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
     let (warn, crit) = lifetime.map_or((warn, crit), |lifetime| {
-        (expiry_warning_period(lifetime, warn), expiry_warning_period(lifetime, crit * 3) / 3)
+        (
+            expiry_warning_period(lifetime, warn),
+            expiry_warning_period(lifetime, crit * 3) / 3,
+        )
     });
     let expires_within = |limit: Duration| not_after <= now + limit;
     let days = pluralize(

@@ -1,6 +1,6 @@
 //! The `connections` check: the total number of client connections across all load balancers.
 
-use super::{pluralize, from_verdicts};
+use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::{GatheredParts, Part};
 use crate::v1::ConnectionsCheck;
@@ -8,7 +8,11 @@ use crate::v1::ConnectionsCheck;
 pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answer {
     let (warn, crit) = (check.warn, check.crit);
     let current = |part: &Part| part.connections().unwrap_or_default();
-    let sum = gathered.parts.iter().map(current).fold(0, u64::saturating_add);
+    let sum = gathered
+        .parts
+        .iter()
+        .map(current)
+        .fold(0, u64::saturating_add);
     // A threshold of 10 alerts outside the range 0 to 10, so 10 itself is OK (Monitoring Plugins Development
     // Guidelines, "Threshold and Ranges").
     let exceeds = |limit: Option<u64>| limit.is_some_and(|limit| sum > limit);

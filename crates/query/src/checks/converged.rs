@@ -1,6 +1,6 @@
 //! The `converged` check: whether every node runs the latest spec and endpoints.
 
-use super::{pluralize, count_standing, from_verdicts};
+use super::{count_standing, from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::v1::NodePart;
@@ -18,7 +18,10 @@ pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let converged = count_standing(&verdicts, Standing::Ok);
     let total = verdicts.len();
     let summary = if converged == total {
-        format!("revision {newest} is running on {}", pluralize(total as u64, "load balancer"))
+        format!(
+            "revision {newest} is running on {}",
+            pluralize(total as u64, "load balancer")
+        )
     } else {
         format!("revision {newest} is running on {converged} of {total} load balancers")
     };

@@ -1,6 +1,6 @@
 //! The `health` check: the problems that `hafleet status` reports.
 
-use super::{pluralize, from_verdicts};
+use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::problem::{Level, Problem};
@@ -32,7 +32,10 @@ impl Answer {
 
 /// Summarises the problems that the responding agent has already detected and put into the parts.
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
-    let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
+    let reported = gathered
+        .parts
+        .iter()
+        .filter_map(|part| part.problems.clone());
     from_problems(reported.flatten().collect())
 }
 
@@ -45,7 +48,10 @@ fn from_problems(problems: Vec<Problem>) -> Answer {
     let summary = match (critical, warnings) {
         (0, 0) => "no problems".to_owned(),
         (0, warnings) => format!("{}, no client impact", pluralize(warnings, "warning")),
-        (critical, _) => format!("{} affecting clients", pluralize(critical, "critical problem")),
+        (critical, _) => format!(
+            "{} affecting clients",
+            pluralize(critical, "critical problem")
+        ),
     };
     let standings = problems.iter().map(|problem| problem.level.standing());
     let standing = standings.fold(Standing::Ok, Standing::worst);

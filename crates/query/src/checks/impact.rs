@@ -1,6 +1,6 @@
 //! The `restart-impact` check: the effect on their backends of restarting several servers at the same time.
 
-use super::{pluralize, from_verdicts};
+use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing, Verdict};
 use crate::part::{GatheredParts, Part};
 use crate::server::ServerState;
@@ -87,7 +87,10 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     if backups > 0 {
         return (
             Standing::Warning,
-            format!("{change}, and {} to take over", pluralize(backups, "backup")),
+            format!(
+                "{change}, and {} to take over",
+                pluralize(backups, "backup")
+            ),
         );
     }
     if unchecked > 0 {

@@ -121,7 +121,11 @@ fn backend_verdicts(
         let names: Vec<_> = names.into_iter().map(String::as_str).collect();
         let hint = match names.is_empty() {
             true => "there are no backends".to_owned(),
-            false => suggestion(backend, &names, "run `hafleet servers` to list the backends"),
+            false => suggestion(
+                backend,
+                &names,
+                "run `hafleet servers` to list the backends",
+            ),
         };
         return Err(Box::new(Answer::unknown(
             "",
@@ -131,7 +135,10 @@ fn backend_verdicts(
     let verdict = |part: &Part| {
         part.verdict(match part.message.tallies.first() {
             Some(tally) => evaluate(tally),
-            None => (Standing::Critical, format!("backend {backend} does not exist")),
+            None => (
+                Standing::Critical,
+                format!("backend {backend} does not exist"),
+            ),
         })
     };
     Ok(gathered.parts.iter().map(verdict).collect())

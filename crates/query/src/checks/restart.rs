@@ -1,6 +1,6 @@
 //! The `rolling-restart` check: whether a backend can tolerate a rolling restart.
 
-use super::{Percentage, pluralize, count_standing, from_verdicts, backend_verdicts};
+use super::{Percentage, backend_verdicts, count_standing, from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::server::ServerState;
@@ -10,7 +10,9 @@ use crate::v1::RollingRestartCheck;
 pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> Answer {
     let (backend, at_a_time) = (&check.backend, check.at_a_time);
     let min_up = Percentage(check.min_up_millionths);
-    let verdicts = match backend_verdicts(gathered, backend, |tally| evaluate(tally, at_a_time, min_up)) {
+    let verdicts = match backend_verdicts(gathered, backend, |tally| {
+        evaluate(tally, at_a_time, min_up)
+    }) {
         Ok(verdicts) => verdicts,
         Err(answer) => return *answer,
     };
@@ -32,7 +34,11 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> A
         ),
     };
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
-    let max_total = gathered.tallies().map(Tally::total).max().unwrap_or_default();
+    let max_total = gathered
+        .tallies()
+        .map(Tally::total)
+        .max()
+        .unwrap_or_default();
     let up = Datum {
         max: Some(i64::from(max_total)),
         ..Datum::count("least_up", least_up)
@@ -63,7 +69,9 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     } else if remaining >= needed {
         (
             Standing::Ok,
-            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"),
+            format!(
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"
+            ),
         )
     } else if remaining_at_best >= needed {
         let unchecked = pluralize(unchecked, "server");
@@ -77,7 +85,9 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     } else {
         (
             Standing::Critical,
-            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"),
+            format!(
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"
+            ),
         )
     }
 }

@@ -1,14 +1,20 @@
 //! The `security` check: missing protections. Each node audits itself, and a node that cannot is UNKNOWN rather than
 //! OK.
 
-use super::{pluralize, from_verdicts};
+use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::{GatheredParts, Part};
 use crate::problem::{Level, Problem};
 
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
-    let verdicts = gathered.parts.iter().map(|part| part.verdict(evaluate(part)));
-    let reported = gathered.parts.iter().filter_map(|part| part.problems.clone());
+    let verdicts = gathered
+        .parts
+        .iter()
+        .map(|part| part.verdict(evaluate(part)));
+    let reported = gathered
+        .parts
+        .iter()
+        .filter_map(|part| part.problems.clone());
     let problems = Problem::merge(reported.flatten());
     let count_level = |level| {
         problems

@@ -14,7 +14,8 @@ use crate::v1::{
 
 fn servers(counts: &[(S, u32)]) -> HashMap<String, u32> {
     let counts = counts.iter();
-    counts.map(|(state, count)| (state.key().to_owned(), *count))
+    counts
+        .map(|(state, count)| (state.key().to_owned(), *count))
         .collect()
 }
 
@@ -99,7 +100,8 @@ fn rolling_restart_counts_only_servers_confirmed_up() {
         (&[(S::Up, 4)], &[], 1, "80%", Critical),
         (&[(S::Up, 5)], &[], 1, "80%", Ok),
     ] {
-        let (standing, message) = restart::evaluate(&tally(active, backup), at_a_time, percentage(min_up));
+        let (standing, message) =
+            restart::evaluate(&tally(active, backup), at_a_time, percentage(min_up));
         assert_eq!(
             standing, expected,
             "{active:?} {backup:?} {at_a_time} {min_up}: {message}"
@@ -156,7 +158,11 @@ fn restart_impact_depends_on_the_remaining_servers() {
     }
 }
 
-fn check_rolling_restart(parts: Vec<Part>, missing_nodes: Vec<Missing>, allow_missing: u32) -> Answer {
+fn check_rolling_restart(
+    parts: Vec<Part>,
+    missing_nodes: Vec<Missing>,
+    allow_missing: u32,
+) -> Answer {
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".into(),
         at_a_time: 1,
@@ -196,7 +202,8 @@ fn missing_node_makes_result_unknown_unless_critical() {
 #[test]
 fn absent_backend_is_critical_on_one_node_and_unknown_on_all() {
     let good = || vec![tally(&[(S::Up, 10)], &[])];
-    let absent_on_one = check_rolling_restart(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
+    let absent_on_one =
+        check_rolling_restart(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
     assert_eq!(absent_on_one.standing(), Standing::Critical);
     let mut other = part("lb1", vec![]);
     other.message.backends = vec!["site".into(), "api".into()];
@@ -214,8 +221,8 @@ fn stale_data_counts_as_missing() {
         age: Duration::from_secs(12),
         ..part("lb1", vec![])
     };
-    let gathered =
-        gathered_parts(vec![old, part("lb2", vec![])], vec![]).no_older_than(Duration::from_secs(10));
+    let gathered = gathered_parts(vec![old, part("lb2", vec![])], vec![])
+        .no_older_than(Duration::from_secs(10));
     assert_eq!(gathered.parts.len(), 1);
     assert_eq!(
         gathered.missing[0].reason,
@@ -235,7 +242,8 @@ fn connections_are_summed_and_compared_with_thresholds() {
     };
     let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
         let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
-        Check::Connections(ConnectionsCheck { warn, crit }).answer(&gathered_parts(parts, missing_nodes), 0)
+        Check::Connections(ConnectionsCheck { warn, crit })
+            .answer(&gathered_parts(parts, missing_nodes), 0)
     };
     let answer = run_check(Some(500), Some(800), vec![]);
     assert_eq!(answer.standing(), Standing::Ok);
@@ -245,7 +253,10 @@ fn connections_are_summed_and_compared_with_thresholds() {
          connections, including 3 on old processes\nlb2: OK: 20 connections"
     );
     // As in other plugins, a value equal to the threshold is still OK.
-    assert_eq!(run_check(Some(123), Some(123), vec![]).standing(), Standing::Ok);
+    assert_eq!(
+        run_check(Some(123), Some(123), vec![]).standing(),
+        Standing::Ok
+    );
     assert_eq!(
         run_check(Some(122), Some(123), vec![]).standing(),
         Standing::Warning
@@ -281,11 +292,14 @@ fn certificates_warn_before_they_expire() {
         crate::wire::timestamp(at.as_millisecond())
     };
     let run_with = |by_life, not_before: Option<&str>, expiries: &[Option<&str>]| {
-        let certificates = expiries.iter().enumerate().map(|(i, not_after)| CertificateEnd {
-            name: format!("c{i}"),
-            not_after: not_after.map(timestamp),
-            not_before: not_before.map(timestamp),
-        });
+        let certificates = expiries
+            .iter()
+            .enumerate()
+            .map(|(i, not_after)| CertificateEnd {
+                name: format!("c{i}"),
+                not_after: not_after.map(timestamp),
+                not_before: not_before.map(timestamp),
+            });
         let reading = NodeReading {
             node: node("lb1"),
             statistics: Statistics::parse("# pxname,svname,type\n").unwrap(),
@@ -374,7 +388,10 @@ fn converged_requires_the_latest_revision_on_every_node() {
     );
     let mut canary = running("lb2", "", "");
     canary.message.tries = true;
-    assert_eq!(run_check(vec![converged(), canary], vec![]), Standing::Warning);
+    assert_eq!(
+        run_check(vec![converged(), canary], vec![]),
+        Standing::Warning
+    );
     assert_eq!(
         run_check(
             vec![converged(), running("lb2", "3.16", "it does not bind")],
@@ -382,7 +399,10 @@ fn converged_requires_the_latest_revision_on_every_node() {
         ),
         Standing::Critical
     );
-    assert_eq!(run_check(vec![converged()], vec![missing("lb2")]), Standing::Unknown);
+    assert_eq!(
+        run_check(vec![converged()], vec![missing("lb2")]),
+        Standing::Unknown
+    );
     assert_eq!(
         Check::Converged(ConvergedCheck {})
             .answer(&gathered_parts(vec![converged()], vec![]), 0)
@@ -449,7 +469,8 @@ fn security_is_unknown_for_agents_without_the_check() {
          secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  fix it"
     );
     let with_old_agent = both().into_iter().chain([audited("lb3", None)]).collect();
-    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(with_old_agent, vec![]), 0);
+    let answer =
+        Check::Security(SecurityCheck {}).answer(&gathered_parts(with_old_agent, vec![]), 0);
     assert_eq!(answer.standing(), Standing::Unknown);
     assert!(
         answer
@@ -514,7 +535,8 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         problems: Some(problems),
         ..part("lb1", Vec::new())
     };
-    let health = || Check::Health(HealthCheck {}).answer(&gathered_parts(vec![part.clone()], Vec::new()), 0);
+    let health =
+        || Check::Health(HealthCheck {}).answer(&gathered_parts(vec![part.clone()], Vec::new()), 0);
     let dns = health().filter_problems("dns", "dns-");
     assert_eq!((dns.standing(), dns.check.as_str()), (Standing::Ok, "dns"));
     assert_eq!(

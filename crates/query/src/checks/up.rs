@@ -1,6 +1,6 @@
 //! The `up` check: whether a backend has enough servers up.
 
-use super::{pluralize, count_standing, from_verdicts, backend_verdicts};
+use super::{backend_verdicts, count_standing, from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::server::ServerState;
@@ -32,8 +32,14 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> Answer {
         (critical, ..) => format!("{backend} is not up on {critical} of {total} load balancers"),
     };
     let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
-    let max_total = gathered.tallies().map(Tally::total).max().unwrap_or_default();
-    let limit = |minimum: Option<LeastServers>| minimum.map(|minimum| i64::from(minimum.resolve(max_total)));
+    let max_total = gathered
+        .tallies()
+        .map(Tally::total)
+        .max()
+        .unwrap_or_default();
+    let limit = |minimum: Option<LeastServers>| {
+        minimum.map(|minimum| i64::from(minimum.resolve(max_total)))
+    };
     let up = Datum {
         warn: limit(check.warn_below),
         crit: limit(check.crit_below),
@@ -47,9 +53,11 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> Answer {
 /// warning about servers that are down.
 fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (Standing, String) {
     let (standing, message) = evaluate(tally);
-    let unmet =
-        |minimum: Option<LeastServers>| minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()));
-    let needed = |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
+    let unmet = |minimum: Option<LeastServers>| {
+        minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()))
+    };
+    let needed =
+        |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
     if standing == Standing::Critical || standing == Standing::Unknown {
         return (standing, message);
     }
@@ -110,5 +118,8 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
             format!("none of {total} up, and the backups have no health checks{exceptions}"),
         );
     }
-    (Standing::Critical, format!("none of {total} up{exceptions}"))
+    (
+        Standing::Critical,
+        format!("none of {total} up{exceptions}"),
+    )
 }

@@ -73,7 +73,11 @@ impl Budget {
     #[cfg(test)]
     pub(super) fn for_test(steps: u64, bytes: u64) -> Self {
         let deadline = Instant::now() + Duration::from_secs(3_600);
-        Self { steps, bytes, deadline }
+        Self {
+            steps,
+            bytes,
+            deadline,
+        }
     }
 
     /// Charges `count` steps, and periodically checks the deadline.
@@ -85,7 +89,8 @@ impl Budget {
                     .into(),
             )
         })?;
-        let should_check_clock = remaining / STEPS_PER_CLOCK_CHECK != self.steps / STEPS_PER_CLOCK_CHECK;
+        let should_check_clock =
+            remaining / STEPS_PER_CLOCK_CHECK != self.steps / STEPS_PER_CLOCK_CHECK;
         self.steps = remaining;
         if should_check_clock && Instant::now() > self.deadline {
             let message = format!(

@@ -17,8 +17,8 @@ use serde_json::{Map as JsonMap, Number, Value as Json};
 use crate::part::GatheredParts;
 
 use super::budget::{Budget, EvalError};
-use super::functions::Function;
 use super::dependencies::Dependencies;
+use super::functions::Function;
 use super::operators::{self, TYPE_MISMATCH};
 use super::{extensions, snapshot};
 
@@ -88,7 +88,8 @@ impl<'a> Evaluator<'a> {
             Expr::Select(select) => self.select(select),
             Expr::Call(call) => self.call(call),
             Expr::List(list) => {
-                self.budget.allocate(LIST_BYTES + list.elements.len() * ELEMENT_BYTES)?;
+                self.budget
+                    .allocate(LIST_BYTES + list.elements.len() * ELEMENT_BYTES)?;
                 let elements = list.elements.iter().map(|element| self.eval(element));
                 Ok(Value::List(Arc::new(elements.collect::<Result<_, _>>()?)))
             }
@@ -116,7 +117,8 @@ impl<'a> Evaluator<'a> {
     fn variable(&mut self, name: &str) -> EvalResult {
         let mut scope = self.scope.iter_mut().rev();
         let bound_name = scope.find(|(bound_name, _)| *bound_name == name);
-        let (_, value) = bound_name.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
+        let (_, value) =
+            bound_name.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
         // A loop's accumulator is read once per iteration. Move it out, because sharing it would force a copy in each
         // iteration.
         Ok(match name.starts_with('@') {
@@ -138,7 +140,8 @@ impl<'a> Evaluator<'a> {
     }
 
     fn map(&mut self, map: &'a MapExpr) -> EvalResult {
-        self.budget.allocate(MAP_BYTES + map.entries.len() * ENTRY_BYTES)?;
+        self.budget
+            .allocate(MAP_BYTES + map.entries.len() * ENTRY_BYTES)?;
         let mut result = Map {
             map: Arc::new(HashMap::new()),
         };
@@ -148,7 +151,9 @@ impl<'a> Evaluator<'a> {
             };
             let (key, value) = (self.eval(&entry.key)?, self.eval(&entry.value)?);
             self.budget.read_string(&key)?;
-            let key: Key = key.try_into().map_err(|_| EvalError::failed(TYPE_MISMATCH))?;
+            let key: Key = key
+                .try_into()
+                .map_err(|_| EvalError::failed(TYPE_MISMATCH))?;
             if result.get(&key).is_some() {
                 return Err(EvalError::failed(format!("duplicate map key {key}")));
             }
@@ -160,7 +165,11 @@ impl<'a> Evaluator<'a> {
     fn call(&mut self, call: &'a CallExpr) -> EvalResult {
         match (call.func_name.as_str(), call.args.as_slice()) {
             (op::CONDITIONAL, [condition, if_true, if_false]) => {
-                let chosen = if self.eval_bool(condition)? { if_true } else { if_false };
+                let chosen = if self.eval_bool(condition)? {
+                    if_true
+                } else {
+                    if_false
+                };
                 return self.eval(chosen);
             }
             (op::LOGICAL_AND, [left, right]) => return self.short_circuit(left, right, false),
@@ -191,7 +200,12 @@ impl<'a> Evaluator<'a> {
 
     /// Evaluates `||` (`decisive` is true) or `&&` (`decisive` is false). An operand equal to `decisive` determines the
     /// result even if the other operand fails.
-    fn short_circuit(&mut self, left: &'a IdedExpr, right: &'a IdedExpr, decisive: bool) -> EvalResult {
+    fn short_circuit(
+        &mut self,
+        left: &'a IdedExpr,
+        right: &'a IdedExpr,
+        decisive: bool,
+    ) -> EvalResult {
         let left = match self.eval_bool(left) {
             Ok(left) if left == decisive => return Ok(Value::Bool(decisive)),
             Err(error @ EvalError::BudgetExceeded(_)) => return Err(error),
@@ -207,7 +221,8 @@ impl<'a> Evaluator<'a> {
         let elements = match self.eval(&comprehension.iter_range)? {
             Value::List(elements) => elements,
             Value::Map(map) => {
-                self.budget.allocate(LIST_BYTES + map.map.len() * ELEMENT_BYTES)?;
+                self.budget
+                    .allocate(LIST_BYTES + map.map.len() * ELEMENT_BYTES)?;
                 Arc::new(map.map.keys().map(Value::from).collect())
             }
             _ => return Err(EvalError::failed(TYPE_MISMATCH)),
@@ -265,7 +280,8 @@ impl<'a> Evaluator<'a> {
     fn convert_to_json(&mut self, value: &Value, depth: usize) -> Result<Json, EvalError> {
         self.budget.allocate(size_of::<Json>())?;
         let inner_depth = depth.checked_sub(1);
-        let inner_depth = inner_depth.ok_or_else(|| EvalError::failed("the result is nested too deeply"))?;
+        let inner_depth =
+            inner_depth.ok_or_else(|| EvalError::failed("the result is nested too deeply"))?;
         Ok(match value {
             Value::Null => Json::Null,
             Value::Bool(value) => Json::Bool(*value),
@@ -280,7 +296,9 @@ impl<'a> Evaluator<'a> {
                 Json::String(value.to_string())
             }
             Value::List(values) => {
-                let values = values.iter().map(|value| self.convert_to_json(value, inner_depth));
+                let values = values
+                    .iter()
+                    .map(|value| self.convert_to_json(value, inner_depth));
                 Json::Array(values.collect::<Result<_, _>>()?)
             }
             Value::Map(map) => {
@@ -293,7 +311,11 @@ impl<'a> Evaluator<'a> {
                 fields.sort_by(|(left, _), (right, _)| left.cmp(right));
                 Json::Object(fields.into_iter().collect::<JsonMap<_, _>>())
             }
-            _ => return Err(EvalError::failed("the result cannot be represented as JSON")),
+            _ => {
+                return Err(EvalError::failed(
+                    "the result cannot be represented as JSON",
+                ));
+            }
         })
     }
 }

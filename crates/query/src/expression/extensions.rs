@@ -29,16 +29,22 @@ pub(super) fn call(
     }
     match (function, arguments) {
         (Function::Sum, [Value::List(values)]) => sum(values, budget),
-        (Function::Min | Function::Max, [Value::List(values)]) => min_or_max(function, values, budget),
+        (Function::Min | Function::Max, [Value::List(values)]) => {
+            min_or_max(function, values, budget)
+        }
         (Function::Flatten, [Value::List(lists)]) => flatten(lists, budget),
-        (Function::RollingRestartable, [Value::String(backend), Value::Int(at_a_time), fraction]) => {
+        (
+            Function::RollingRestartable,
+            [Value::String(backend), Value::Int(at_a_time), fraction],
+        ) => {
             let fraction = match fraction {
                 Value::Float(fraction) => *fraction,
                 Value::Int(0) => 0.0,
                 Value::Int(1) => 1.0,
                 _ => f64::NAN,
             };
-            let min_up = Percentage::new(fraction).map_err(|error| EvalError::failed(error.to_string()))?;
+            let min_up =
+                Percentage::new(fraction).map_err(|error| EvalError::failed(error.to_string()))?;
             let at_a_time = u32::try_from(*at_a_time).ok().filter(|count| *count > 0);
             let at_a_time =
                 at_a_time.ok_or_else(|| EvalError::failed("AT_A_TIME must be at least 1"))?;
@@ -48,7 +54,9 @@ pub(super) fn call(
                 min_up_millionths: min_up.millionths(),
             });
             run_check(&check, gathered, budget, |stats| {
-                Tally::from_statistics(stats, backend, |_| false).into_iter().collect()
+                Tally::from_statistics(stats, backend, |_| false)
+                    .into_iter()
+                    .collect()
             })
         }
         (Function::Up, [Value::String(backend)]) => {
@@ -57,20 +65,25 @@ pub(super) fn call(
                 ..UpCheck::default()
             });
             run_check(&check, gathered, budget, |stats| {
-                Tally::from_statistics(stats, backend, |_| false).into_iter().collect()
+                Tally::from_statistics(stats, backend, |_| false)
+                    .into_iter()
+                    .collect()
             })
         }
         (Function::SurvivesRestart, [Value::String(server)]) => {
             let servers = vec![server.to_string()];
             let check = Check::RestartImpact(RestartImpactCheck { servers });
             let request = check.part_request(gathered.at);
-            run_check(&check, gathered, budget, |stats| request.impact_tallies(stats))
-        }
-        (Function::Converged, []) => {
-            run_check(&Check::Converged(ConvergedCheck {}), gathered, budget, |_| {
-                Vec::new()
+            run_check(&check, gathered, budget, |stats| {
+                request.impact_tallies(stats)
             })
         }
+        (Function::Converged, []) => run_check(
+            &Check::Converged(ConvergedCheck {}),
+            gathered,
+            budget,
+            |_| Vec::new(),
+        ),
         (Function::Connections, []) => {
             budget.step(gathered.parts.len())?;
             let current = gathered.parts.iter().filter_map(Part::connections);
@@ -88,11 +101,17 @@ fn run_check(
     budget: &mut Budget,
     tallies: impl Fn(&crate::Statistics) -> Vec<Tally>,
 ) -> Result<Value, EvalError> {
-    budget.step(gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART)?;
+    budget.step(
+        gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
+    )?;
     let part = |part: &Part| Part {
         message: NodePart {
             tallies: part.table.as_ref().map(&tallies).unwrap_or_default(),
-            backends: part.table.as_ref().map(backend_suggestions).unwrap_or_default(),
+            backends: part
+                .table
+                .as_ref()
+                .map(backend_suggestions)
+                .unwrap_or_default(),
             ..part.message.clone()
         },
         age: part.age,
@@ -136,17 +155,23 @@ fn sum(values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
             (Value::Int(left), Value::Int(right)) => Value::Int(left.saturating_add(*right)),
             (Value::UInt(left), Value::UInt(right)) => Value::UInt(left.saturating_add(*right)),
             (Value::Float(left), Value::Float(right)) => Value::Float(left + right),
-            _ => return Err(EvalError::failed("sum requires a list of numbers of the same type")),
+            _ => {
+                return Err(EvalError::failed(
+                    "sum requires a list of numbers of the same type",
+                ));
+            }
         };
     }
     Ok(total)
 }
 
-fn min_or_max(function: Function, values: &[Value], budget: &mut Budget) -> Result<Value, EvalError> {
+fn min_or_max(
+    function: Function,
+    values: &[Value],
+    budget: &mut Budget,
+) -> Result<Value, EvalError> {
     let Some((first, rest)) = values.split_first() else {
-        return Err(EvalError::failed(
-            "an empty list has no minimum or maximum",
-        ));
+        return Err(EvalError::failed("an empty list has no minimum or maximum"));
     };
     let mut best = first;
     for value in rest {

@@ -30,7 +30,9 @@ impl Function {
     ];
 
     pub(super) fn find(name: &str) -> Option<Self> {
-        let entry = Self::ALL.iter().find(|(function_name, _)| *function_name == name);
+        let entry = Self::ALL
+            .iter()
+            .find(|(function_name, _)| *function_name == name);
         entry.map(|(_, function)| *function)
     }
 

@@ -5,13 +5,13 @@
 //! expression over the gathered parts ([`evaluate`]), within limits on steps, memory and time ([`budget`]).
 
 mod budget;
-mod type_check;
-mod evaluate;
-mod functions;
 mod dependencies;
-mod operators;
+mod evaluate;
 mod extensions;
+mod functions;
+mod operators;
 mod snapshot;
+mod type_check;
 mod types;
 
 use std::fmt;
@@ -138,7 +138,9 @@ impl Expression {
 
     fn evaluate(&self, gathered: &GatheredParts) -> Result<Value, String> {
         let mut budget = Budget::for_rows(gathered.row_count());
-        with_large_stack(|| evaluate::evaluate(&self.root, &self.dependencies, gathered, &mut budget))?
+        with_large_stack(|| {
+            evaluate::evaluate(&self.root, &self.dependencies, gathered, &mut budget)
+        })?
     }
 }
 

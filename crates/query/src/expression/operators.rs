@@ -16,7 +16,11 @@ pub(super) const TYPE_MISMATCH: &str = "the values have incompatible types";
 const NUMBER_STRING_BYTES: usize = 64;
 
 /// Applies an operator or function that does not short-circuit.
-pub(super) fn call(name: &str, arguments: Vec<Value>, budget: &mut Budget) -> Result<Value, EvalError> {
+pub(super) fn call(
+    name: &str,
+    arguments: Vec<Value>,
+    budget: &mut Budget,
+) -> Result<Value, EvalError> {
     let arguments = match <[Value; 1]>::try_from(arguments) {
         Ok([value]) => return unary(name, value, budget),
         Err(arguments) => arguments,
@@ -44,7 +48,9 @@ fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalErr
         }
         _ => return Err(EvalError::failed(TYPE_MISMATCH)),
     };
-    result.ok_or_else(|| EvalError::failed(format!("cannot apply {} to this value", display_name(name))))
+    result.ok_or_else(|| {
+        EvalError::failed(format!("cannot apply {} to this value", display_name(name)))
+    })
 }
 
 /// Returns the name of an operator or function as users write it.
@@ -224,7 +230,11 @@ fn index(container: &Value, key: &Value, budget: &mut Budget) -> Result<Value, E
 }
 
 /// Looks up `key`, treating equal numbers of different types as the same key.
-fn lookup<'a>(map: &'a Map, key: &Value, budget: &mut Budget) -> Result<Option<&'a Value>, EvalError> {
+fn lookup<'a>(
+    map: &'a Map,
+    key: &Value,
+    budget: &mut Budget,
+) -> Result<Option<&'a Value>, EvalError> {
     budget.read_string(key)?;
     let Some(normalized) = normalize_integer(key) else {
         return Ok(None);

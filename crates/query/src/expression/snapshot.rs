@@ -20,7 +20,11 @@ type Fields = HashMap<Key, Value>;
 const FIELD_BYTES: usize = 192;
 
 /// Builds the value of the `lbs` variable.
-pub(super) fn lbs(parts: &[Part], dependencies: &Dependencies, budget: &mut Budget) -> Result<Value, EvalError> {
+pub(super) fn lbs(
+    parts: &[Part],
+    dependencies: &Dependencies,
+    budget: &mut Budget,
+) -> Result<Value, EvalError> {
     let mut lbs = Vec::with_capacity(parts.len());
     for part in parts {
         let rows = part.table.iter().flat_map(Statistics::rows);
@@ -110,7 +114,11 @@ fn insert_row_lists(fields: &mut Fields, stats: &Statistics, dependencies: &Depe
                     map(fields)
                 }))
             }
-            RowKind::Frontend => list(stats.rows_of_kind(kind).map(|row| map(row_fields(row, row.proxy())))),
+            RowKind::Frontend => list(
+                stats
+                    .rows_of_kind(kind)
+                    .map(|row| map(row_fields(row, row.proxy()))),
+            ),
             RowKind::Listener => list(stats.rows_of_kind(kind).map(|row| {
                 let mut fields = row_fields(row, row.service());
                 put(&mut fields, "frontend", text(row.proxy()));

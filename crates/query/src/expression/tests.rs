@@ -132,14 +132,14 @@ fn compile_errors_report_their_column() {
             40,
             "cannot compare int with string",
         ),
-        (
-            "lbs.all(lb, lb.id)",
-            16,
-            "expected a bool, found a string",
-        ),
+        ("lbs.all(lb, lb.id)", 16, "expected a bool, found a string"),
         ("lb.id == 'x'", 1, "unknown variable lb; did you mean lbs?"),
         ("lbs.id", 5, "a list has no fields"),
-        ("sum(lbs.map(lb, lb.id))", 4, "expected sum(LIST of numbers)"),
+        (
+            "sum(lbs.map(lb, lb.id))",
+            4,
+            "expected sum(LIST of numbers)",
+        ),
         (
             "rolling_restartable('app')",
             20,
@@ -195,7 +195,9 @@ fn only_referenced_data_is_requested() {
         columns("sum(lbs.map(lb, size(lb.servers)))"),
         Vec::<String>::new()
     );
-    let restart = request_for("rolling_restartable('app', 2, 0.8)").table.unwrap();
+    let restart = request_for("rolling_restartable('app', 2, 0.8)")
+        .table
+        .unwrap();
     assert_eq!(restart.proxies, Some(["app".to_owned()].into()));
     assert_eq!(restart.kinds, [RowKind::Backend, RowKind::Server].into());
     assert_eq!(request_for("lbs.all(lb, lb.id != '')").table, None);
@@ -241,7 +243,11 @@ fn renamed_fields_work_under_both_names() {
         let lines = info.lines(&expression.part_request().info);
         assert_eq!(lines, format!("{name}: 21\n"));
         gathered.parts[0].info = ProcessInfo::parse(&lines);
-        assert_eq!(expression.answer(&gathered, 0).outcome, Ok(json!(42)), "{name}");
+        assert_eq!(
+            expression.answer(&gathered, 0).outcome,
+            Ok(json!(42)),
+            "{name}"
+        );
     }
     assert!(
         Expression::compile(
@@ -265,7 +271,12 @@ fn eval_with_small_budget(source: &str) -> Result<Value, String> {
     let gathered = gather(&expression, &["lb1", "lb2"]);
     let mut budget = Budget::for_test(1_000_000, 1 << 20);
     with_large_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.dependencies, &gathered, &mut budget)
+        evaluate::evaluate(
+            &expression.root,
+            &expression.dependencies,
+            &gathered,
+            &mut budget,
+        )
     })?
 }
 
@@ -308,7 +319,10 @@ fn expensive_expressions_exhaust_the_budget() {
         ),
     ] {
         let message = eval_with_small_budget(&source).expect_err(&source);
-        assert!(message.contains("evaluation aborted"), "{source}: {message}");
+        assert!(
+            message.contains("evaluation aborted"),
+            "{source}: {message}"
+        );
     }
     // A typical query stays far below the limit.
     let source = "lbs.all(lb, lb.servers.all(s, s.scur < 5 && s.state != 'maint'))";
@@ -350,7 +364,12 @@ fn single_pass_fits_the_per_row_budget() {
     };
     let mut budget = Budget::per_row_only(rows);
     let result = with_large_stack(|| {
-        evaluate::evaluate(&expression.root, &expression.dependencies, &gathered, &mut budget)
+        evaluate::evaluate(
+            &expression.root,
+            &expression.dependencies,
+            &gathered,
+            &mut budget,
+        )
     });
     println!("budget remaining after {rows} rows: {budget:?}");
     let servers = result.unwrap().unwrap();
@@ -361,7 +380,10 @@ fn single_pass_fits_the_per_row_budget() {
 fn type_size_and_result_depth_are_bounded() {
     let source = format!("[1]{}", ".map(a,{a:a})".repeat(200));
     let error = Expression::compile(&source).unwrap_err();
-    assert!(error.message.contains("a map key must be a string"), "{error}");
+    assert!(
+        error.message.contains("a map key must be a string"),
+        "{error}"
+    );
     let deep = format!("[1]{}", ".map(a,[a])".repeat(300));
     assert!(eval(&deep).unwrap_err().contains("nested too deeply"));
 }

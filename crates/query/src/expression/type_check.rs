@@ -6,8 +6,8 @@ use cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SelectExpr, SourceInfo,
 };
 
-use super::functions::Function;
 use super::dependencies::Dependencies;
+use super::functions::Function;
 use super::types::{self, Type};
 use super::{ExpressionError, offset};
 
@@ -50,7 +50,9 @@ impl<'a> Checker<'a> {
     fn error(&self, node: &IdedExpr, message: impl Into<String>) -> ExpressionError {
         let mut position = offset(self.positions, node.id);
         // The parser locates a selection at its dot. Point at the field name instead.
-        if matches!(node.expr, Expr::Select(_)) && self.source.as_bytes().get(position) == Some(&b'.') {
+        if matches!(node.expr, Expr::Select(_))
+            && self.source.as_bytes().get(position) == Some(&b'.')
+        {
             position += 1;
         }
         ExpressionError::at(self.source, position, message)
@@ -66,10 +68,9 @@ impl<'a> Checker<'a> {
                 LiteralValue::String(_) => Type::String,
                 LiteralValue::Null => Type::Null,
                 LiteralValue::Bytes(_) => {
-                    return Err(self.error(
-                        expression,
-                        "bytes literals are not supported; use a string",
-                    ));
+                    return Err(
+                        self.error(expression, "bytes literals are not supported; use a string")
+                    );
                 }
             }),
             Expr::Ident(name) => self.variable(expression, name),
@@ -115,7 +116,11 @@ impl<'a> Checker<'a> {
     }
 
     fn variable(&self, node: &IdedExpr, name: &str) -> TypeResult {
-        let bound = self.scope.iter().rev().find(|(bound_name, _)| *bound_name == name);
+        let bound = self
+            .scope
+            .iter()
+            .rev()
+            .find(|(bound_name, _)| *bound_name == name);
         if let Some(variable_type) = bound
             .map(|(_, ty)| ty.clone())
             .or_else(|| types::variable(name))
@@ -144,10 +149,7 @@ impl<'a> Checker<'a> {
                 }
                 None => {
                     let hint = suggestion(field, &record.field_names());
-                    return Err(self.error(
-                        node,
-                        format!("{record} has no field {field}; {hint}"),
-                    ));
+                    return Err(self.error(node, format!("{record} has no field {field}; {hint}")));
                 }
             },
             Type::List(element) => {
@@ -320,7 +322,8 @@ impl<'a> Checker<'a> {
             (op::LESS | op::LESS_EQUALS | op::GREATER | op::GREATER_EQUALS, Some(right)) => {
                 let is_ordered =
                     |ty: &Type| ty.is_number() || matches!(ty, Type::String | Type::Bool);
-                let is_compatible = (left.is_number() && right.is_number()) || left.join(right).is_some();
+                let is_compatible =
+                    (left.is_number() && right.is_number()) || left.join(right).is_some();
                 Some(if is_compatible && is_ordered(left) && is_ordered(right) {
                     Ok(Type::Bool)
                 } else {
@@ -362,7 +365,9 @@ impl<'a> Checker<'a> {
     ) -> TypeResult {
         let is_concatenation = matches!(left, Type::List(_) | Type::String) && operator == op::ADD;
         match left.join(right) {
-            Some(joined) if is_concatenation || left.is_dynamic() || right.is_dynamic() => Ok(joined),
+            Some(joined) if is_concatenation || left.is_dynamic() || right.is_dynamic() => {
+                Ok(joined)
+            }
             Some(joined)
                 if joined.is_number() && !(operator == op::MODULO && joined == Type::Double) =>
             {
@@ -430,7 +435,12 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn standard_function(&self, node: &IdedExpr, call: &CallExpr, argument_types: &[Type]) -> TypeResult {
+    fn standard_function(
+        &self,
+        node: &IdedExpr,
+        call: &CallExpr,
+        argument_types: &[Type],
+    ) -> TypeResult {
         let is_string = |ty: &Type| may_be(ty, &Type::String);
         let result = match (call.func_name.as_str(), argument_types) {
             ("size", [Type::List(_) | Type::Map(..) | Type::String | Type::Dyn | Type::Never]) => {
@@ -471,7 +481,13 @@ impl<'a> Checker<'a> {
             "map",
         ];
         if standard.contains(&name.as_str()) {
-            return Err(self.error(node, format!("{name} does not accept the arguments ({})", given.join(", "))));
+            return Err(self.error(
+                node,
+                format!(
+                    "{name} does not accept the arguments ({})",
+                    given.join(", ")
+                ),
+            ));
         }
         let candidates: Vec<_> = Function::ALL
             .iter()

@@ -149,7 +149,10 @@ impl Type {
                 ("backup", Self::Bool),
             ],
             Self::Row(RowKind::Backend) => {
-                vec![("name", Self::String), ("servers", rows_of(RowKind::Server))]
+                vec![
+                    ("name", Self::String),
+                    ("servers", rows_of(RowKind::Server)),
+                ]
             }
             Self::Row(RowKind::Frontend) => vec![("name", Self::String)],
             Self::Row(RowKind::Listener) => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use hafleet_cluster::machines::write;
 use hafleet_cluster::{Expect, WriteReceipt};
 use hafleet_model::overrides::Provenance;
-use hafleet_model::rollout::{SpecPatch, RolloutPlan, Rollout, DesiredConfig, desired_config};
+use hafleet_model::rollout::{DesiredConfig, Rollout, RolloutPlan, SpecPatch, desired_config};
 use hafleet_model::spec::{RolloutRules, TimeSpan, Wave};
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, RevisionId};
 
@@ -92,7 +92,8 @@ impl NodeProcess {
         let injector = self.config.injector;
         let (digest, now) = (spec.revision_id().digest, signed_millis(now));
         let (digest, now, id) = injector.canary_inputs(rollout, (digest, now, &self.id));
-        let DesiredConfig::Candidate(change) = desired_config(false, digest, &overrides, now, &id) else {
+        let DesiredConfig::Candidate(change) = desired_config(false, digest, &overrides, now, &id)
+        else {
             return None;
         };
         Some(RunningCandidate {
@@ -113,7 +114,8 @@ impl NodeProcess {
             return;
         }
         let mut overrides = Overrides::clone(&stored);
-        let (body, digest, injector) = (spec.body(), spec.revision_id().digest, self.config.injector);
+        let (body, digest, injector) =
+            (spec.body(), spec.revision_id().digest, self.config.injector);
         let rollout = overrides.rollout_for(digest).cloned();
         let rollout = rollout.filter(|rollout| rollout.provenance.is_active(signed_millis(now)));
         let mut candidate = rollout.as_ref().and_then(|rollout| {
@@ -141,7 +143,8 @@ impl NodeProcess {
                         true => edited(&candidate),
                         false => candidate,
                     };
-                    overrides.rollout = Some(Arc::new(rollout.with_edit((body, &new_spec), &candidate)));
+                    overrides.rollout =
+                        Some(Arc::new(rollout.with_edit((body, &new_spec), &candidate)));
                 }
                 Some(new_spec)
             }
@@ -175,7 +178,10 @@ impl NodeProcess {
         // A node that missed the end of a rollout would resume it when an earlier spec is restored.
         let is_replicated = !matches!(command, RolloutCommand::Replace { .. })
             || !injector.rolls_back_before_restore()
-            || self.rollout_state.overrides_id.is_none_or(|revision_id| self.is_committed(revision_id));
+            || self
+                .rollout_state
+                .overrides_id
+                .is_none_or(|revision_id| self.is_committed(revision_id));
         match overrides == *stored && is_replicated {
             true => self.write_pending_spec(id, true),
             false => self.write_overrides(id, &overrides),
@@ -220,7 +226,11 @@ impl NodeProcess {
 
     /// Writes the pending spec of request `id`, or discards it if `may_write` is false.
     pub(crate) fn write_pending_spec(&mut self, id: u64, may_write: bool) {
-        let Some(pending) = self.rollout_state.pending_spec.take_if(|pending| pending.id == id) else {
+        let Some(pending) = self
+            .rollout_state
+            .pending_spec
+            .take_if(|pending| pending.id == id)
+        else {
             return;
         };
         if may_write {
@@ -245,12 +255,18 @@ impl NodeProcess {
         };
         let injector = self.config.injector;
         let wave = (id_of_rollout(rollout), plan.wave);
-        let observed = self.rollout_state.observed_wave.filter(|(observed, _)| *observed == wave);
+        let observed = self
+            .rollout_state
+            .observed_wave
+            .filter(|(observed, _)| *observed == wave);
         if !self.is_leader() || (observed.is_none() && !injector.resumes_rollout(plan.wave)) {
             self.rollout_state.observed_wave = None;
             return;
         }
-        let (_, since) = *self.rollout_state.observed_wave.insert(observed.unwrap_or((wave, now)));
+        let (_, since) = *self
+            .rollout_state
+            .observed_wave
+            .insert(observed.unwrap_or((wave, now)));
         let is_writing = KINDS.into_iter().any(|kind| self.is_writing(kind));
         if (now < since + OBSERVATION_PERIOD && injector.observes_waves()) || is_writing {
             return;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use hafleet_cluster::machines::repair::RevisionFetch;
 use hafleet_cluster::machines::{GatherError, RepairError, gather, repair};
 
-use super::{Effect, FETCH_TIMEOUT, KINDS, PendingCall, NodeProcess, unexpected_response};
-use crate::packet::{Response, Reply, Request};
+use super::{Effect, FETCH_TIMEOUT, KINDS, NodeProcess, PendingCall, unexpected_response};
+use crate::packet::{Reply, Request, Response};
 
 impl NodeProcess {
     /// Starts the repairs and conflict syncs that are due.
@@ -78,7 +78,8 @@ impl NodeProcess {
         let now = self.config.clock.now();
         while self.conflict_sync.is_none() {
             let view = Arc::clone(&self.view);
-            let gather::GatherAction::Sync(sync) = self.gather_state.next(&view, &self.documents, now)
+            let gather::GatherAction::Sync(sync) =
+                self.gather_state.next(&view, &self.documents, now)
             else {
                 return;
             };
@@ -88,9 +89,10 @@ impl NodeProcess {
                     self.conflict_sync = Some(sync);
                     self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::ListConflicts);
                 }
-                None => self
-                    .gather_state
-                    .on_sync_finished(sync, Err(GatherError::NotConnected), now),
+                None => {
+                    self.gather_state
+                        .on_sync_finished(sync, Err(GatherError::NotConnected), now)
+                }
             }
         }
     }

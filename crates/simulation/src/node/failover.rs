@@ -1,10 +1,10 @@
 //! Drives the succession protocol, by which a node takes over from an unreachable leader.
 
-use hafleet_cluster::machines::succession::{SuccessionAction, SuccessionOutcome, Succession};
+use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
 use hafleet_model::NodeId;
 
-use super::{Effect, PendingCall, NodeProcess, unexpected_response};
-use crate::packet::{Response, Reply, Request};
+use super::{Effect, NodeProcess, PendingCall, unexpected_response};
+use crate::packet::{Reply, Request, Response};
 use crate::plan::Millis;
 
 const SUCCESSION_TIMEOUT: Millis = 1_000;
@@ -43,21 +43,25 @@ impl NodeProcess {
         };
         let action = match reply {
             Ok(Response::Heads(_)) => succession.on_promise(id, true),
-            Ok(Response::Leader(leader)) => succession.on_leader_response(id, Ok(injector.reported_leader(leader))),
+            Ok(Response::Leader(leader)) => {
+                succession.on_leader_response(id, Ok(injector.reported_leader(leader)))
+            }
             Ok(_) => succession.on_leader_response(id, Err(unexpected_response())),
             Err(_) if succession.term().is_some() => succession.on_promise(id, false),
             Err(error) => succession.on_leader_response(id, Err(error)),
         };
         match action {
             SuccessionAction::Wait => {}
-            SuccessionAction::RequestPromises(peers) => match succession.start_vote(&self.documents) {
-                Ok(term) => {
-                    for id in peers {
-                        self.send_succession_request(id, Request::Heads { term });
+            SuccessionAction::RequestPromises(peers) => {
+                match succession.start_vote(&self.documents) {
+                    Ok(term) => {
+                        for id in peers {
+                            self.send_succession_request(id, Request::Heads { term });
+                        }
                     }
+                    Err(_) => self.finish_succession(SuccessionOutcome::NoQuorum),
                 }
-                Err(_) => self.finish_succession(SuccessionOutcome::NoQuorum),
-            },
+            }
             SuccessionAction::Finish(outcome) => self.finish_succession(outcome),
         }
     }

@@ -1,10 +1,10 @@
 //! A simulated agent process. It drives the production state machines, tracks their pending calls, and emits an
 //! [`Effect`] for every action on the outside world.
 
-mod catch_up;
-mod publisher;
-mod failover;
 pub(crate) mod canary;
+mod catch_up;
+mod failover;
+mod publisher;
 mod writes;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -13,24 +13,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::gather::{GatherState, ConflictSync};
+use hafleet_cluster::machines::gather::{ConflictSync, GatherState};
 use hafleet_cluster::machines::repair::{RepairState, RevisionFetch};
 use hafleet_cluster::machines::succession::Succession;
 use hafleet_cluster::machines::write::{self, Push};
 use hafleet_cluster::machines::{
-    PeerCallError, Clock, Documents, LinkStatus, Membership, MembershipConfig, LocalReport, ResolvedSeeds,
-    Storage, MembershipInputs, handlers, blank_report, hanging,
+    Clock, Documents, LinkStatus, LocalReport, Membership, MembershipConfig, MembershipInputs,
+    PeerCallError, ResolvedSeeds, Storage, blank_report, handlers, hanging,
 };
 use hafleet_cluster::{
-    HISTORY_LIMIT, RevocationQuery, LinkState, MEMBER_RETENTION, StoreError, Timing, View, WriteError,
-    WriteReceipt,
+    HISTORY_LIMIT, LinkState, MEMBER_RETENTION, RevocationQuery, StoreError, Timing, View,
+    WriteError, WriteReceipt,
 };
 use hafleet_model::report::NodeReport;
 use hafleet_model::{DocumentKind, FleetName, NodeId, Term};
 
 use crate::flaw::FlawInjector;
 use crate::gossip::Gossip;
-use crate::packet::{Response, CloudRequest, Packet, Reply, Request, to_call_error};
+use crate::packet::{CloudRequest, Packet, Reply, Request, Response, to_call_error};
 use crate::plan::Millis;
 
 use publisher::Publisher;
@@ -205,7 +205,12 @@ impl NodeProcess {
         let view = Arc::new(membership.initial_view()?);
         let interval = timing.gossip_interval;
         let repairs = KINDS.map(|kind| RepairState::new(kind, interval / 4, interval * 2));
-        let gossip = Gossip::new(process_config.index, generation, local_report.snapshot(), process_config.detection_timeout);
+        let gossip = Gossip::new(
+            process_config.index,
+            generation,
+            local_report.snapshot(),
+            process_config.detection_timeout,
+        );
         Ok(Some(Self {
             next_call: process_config.epoch << 32,
             config: process_config,
@@ -255,7 +260,11 @@ impl NodeProcess {
     pub(crate) fn refresh(&mut self, now: Millis) {
         let seeds = (0..self.config.nodes.min(3)).map(|index| {
             let is_decommissioned = self.config.is_replacement && index > 0;
-            let address = address(if is_decommissioned { DECOMMISSIONED_OFFSET + index } else { index });
+            let address = address(if is_decommissioned {
+                DECOMMISSIONED_OFFSET + index
+            } else {
+                index
+            });
             (address.to_string(), vec![address])
         });
         let inputs = MembershipInputs {
@@ -331,7 +340,9 @@ impl NodeProcess {
 
     /// Returns whether the node has not yet been admitted to the quorum.
     pub(crate) fn is_new(&self) -> bool {
-        self.view.local_member().is_none_or(|member| member.report.is_new)
+        self.view
+            .local_member()
+            .is_none_or(|member| member.report.is_new)
     }
 
     /// Handles a request with an implausible term from `caller`.
@@ -341,7 +352,13 @@ impl NodeProcess {
         }
         let call = self.next_call;
         self.next_call += 1;
-        self.on_request(caller, call, Request::Heads { term: IMPLAUSIBLE_TERM });
+        self.on_request(
+            caller,
+            call,
+            Request::Heads {
+                term: IMPLAUSIBLE_TERM,
+            },
+        );
     }
 
     pub(crate) fn store_implausible_term(&mut self) {
@@ -381,7 +398,10 @@ impl NodeProcess {
 
     /// Fails `call` with a timeout if it is still pending.
     pub(crate) fn on_timeout(&mut self, call: u64) {
-        self.on_reply(call, Err(PeerCallError::TimedOut(to_duration(FETCH_TIMEOUT))));
+        self.on_reply(
+            call,
+            Err(PeerCallError::TimedOut(to_duration(FETCH_TIMEOUT))),
+        );
     }
 
     /// Passes the result of `call` to the operation that is waiting for it.
@@ -424,7 +444,9 @@ impl NodeProcess {
                     }
                 }
             }
-            PendingCall::ListConflicts | PendingCall::FetchConflict => self.on_conflict_sync_reply(reply),
+            PendingCall::ListConflicts | PendingCall::FetchConflict => {
+                self.on_conflict_sync_reply(reply)
+            }
             PendingCall::Revocations(id) => self.on_revocations_reply(id, reply),
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
@@ -462,12 +484,16 @@ impl NodeProcess {
                     .map(|outcome| Response::Pushed(outcome.into()))
                     .map_err(to_call_error)
             }
-            Request::Fetch { kind, stamp: revision_id } => handlers::fetch(&self.documents, kind, revision_id)
+            Request::Fetch {
+                kind,
+                stamp: revision_id,
+            } => handlers::fetch(&self.documents, kind, revision_id)
                 .map(|(document, ancestry)| Response::Document(Box::new(document), ancestry))
                 .map_err(to_call_error),
-            Request::Conflicts { kind } => {
-                Ok(Response::Conflicts(handlers::conflicts(&self.documents, kind)))
-            }
+            Request::Conflicts { kind } => Ok(Response::Conflicts(handlers::conflicts(
+                &self.documents,
+                kind,
+            ))),
             Request::Revocations => Ok(Response::Revocations(self.has_revocation_list)),
             Request::ReachableLeader => self
                 .membership
@@ -495,8 +521,7 @@ impl NodeProcess {
         }
         let view = Arc::clone(&self.view);
         for id in self.revocation_query.pending_peers(&view) {
-            let is_pending =
-                |pending: &PendingCall| matches!(pending, PendingCall::Revocations(peer) if *peer == id);
+            let is_pending = |pending: &PendingCall| matches!(pending, PendingCall::Revocations(peer) if *peer == id);
             if self.calls.values().any(is_pending) {
                 continue;
             }
@@ -505,7 +530,9 @@ impl NodeProcess {
                 self.call_peer(to, Request::Revocations, REVOCATIONS_TIMEOUT, pending);
             }
         }
-        let remaining = self.revocation_query.remaining(&view, self.config.clock.now());
+        let remaining = self
+            .revocation_query
+            .remaining(&view, self.config.clock.now());
         if remaining.is_some_and(|remaining| remaining.is_zero()) {
             self.documents.revocation_check().finish();
             self.log(|| "finished the revocation check and accepts documents".to_owned());
@@ -519,7 +546,8 @@ impl NodeProcess {
         });
         if let Ok(has_list) = result {
             self.has_revocation_list |= has_list;
-            self.revocation_query.record_response(id, self.config.clock.now());
+            self.revocation_query
+                .record_response(id, self.config.clock.now());
             self.query_revocations();
         }
     }

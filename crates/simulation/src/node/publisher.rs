@@ -9,11 +9,11 @@ use hafleet_cluster::machines::{PeerCallError, TermVote, is_far_above, write};
 use hafleet_model::floating_ip::Fence;
 use hafleet_model::{NodeId, Term};
 
-use super::{Effect, PendingCall, NodeProcess, index_of};
+use super::{Effect, NodeProcess, PendingCall, index_of};
 use crate::elastic_ip::Association;
-use crate::packet::{QuorumContext, CloudReply, CloudRequest, Reply, Request};
+use crate::packet::{CloudReply, CloudRequest, QuorumContext, Reply, Request};
 use crate::plan::Millis;
-use crate::publication::{LEASE, LeaderContext, Publication, DnsDecision};
+use crate::publication::{DnsDecision, LEASE, LeaderContext, Publication};
 
 const CLOUD_TIMEOUT: Millis = 4_000;
 const VOTE_TIMEOUT: Millis = 3_000;
@@ -51,7 +51,9 @@ impl NodeProcess {
         let Role::Leader(term) = self.view.leadership.role else {
             return;
         };
-        let is_busy = |pending_call: &PendingCall| matches!(pending_call, PendingCall::Cloud | PendingCall::Vote(_));
+        let is_busy = |pending_call: &PendingCall| {
+            matches!(pending_call, PendingCall::Cloud | PendingCall::Vote(_))
+        };
         if self.calls.values().any(is_busy) {
             return;
         }
@@ -158,7 +160,10 @@ impl NodeProcess {
             } => (records, association),
             CloudReply::Moved { from, to } => {
                 let now = self.config.clock.now();
-                return self.publisher.fence.record_move(ALLOCATION_ID, from, to, now);
+                return self
+                    .publisher
+                    .fence
+                    .record_move(ALLOCATION_ID, from, to, now);
             }
             CloudReply::Done => return,
         };
@@ -176,7 +181,10 @@ impl NodeProcess {
                 self.log(|| format!("writes {changes:?}"));
                 let changes = self.config.injector.batch(changes, &records);
                 let quorum_context = self.quorum_context(self.publisher.term_started);
-                self.call_cloud(CloudRequest::Change { changes, quorum_context });
+                self.call_cloud(CloudRequest::Change {
+                    changes,
+                    quorum_context,
+                });
             }
             DnsDecision::Superseded(later) => {
                 self.log(|| format!("finds term {later} in DNS"));
@@ -217,9 +225,16 @@ impl NodeProcess {
         } = *pending;
         let fence = &mut self.publisher.fence;
         fence.set_quorum(has_quorum || !self.config.injector.fences_addresses(), now);
-        if fence.hold_reason(ALLOCATION_ID, holds_dns, LEASE, now).is_none() {
+        if fence
+            .hold_reason(ALLOCATION_ID, holds_dns, LEASE, now)
+            .is_none()
+        {
             let quorum_context = self.quorum_context(self.publisher.round_started);
-            self.call_cloud(CloudRequest::Move { from, to, quorum_context });
+            self.call_cloud(CloudRequest::Move {
+                from,
+                to,
+                quorum_context,
+            });
         }
     }
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use hafleet_cluster::leadership::Role;
-use hafleet_cluster::machines::write::{Push, PushStatus, WriteStep, PendingWrite};
+use hafleet_cluster::machines::write::{PendingWrite, Push, PushStatus, WriteStep};
 use hafleet_cluster::machines::{RepairError, write};
 use hafleet_cluster::{Expect, View, WriteRequest};
-use hafleet_model::{Document, DocumentKind, NodeId, RevisionId, Term, Attachments};
+use hafleet_model::{Attachments, Document, DocumentKind, NodeId, RevisionId, Term};
 
-use super::{Effect, KINDS, PendingCall, NodeProcess, unexpected_response};
-use crate::packet::{Response, Reply, Request};
+use super::{Effect, KINDS, NodeProcess, PendingCall, unexpected_response};
+use crate::packet::{Reply, Request, Response};
 use crate::plan::Millis;
 
 const PUSH_TIMEOUT: Millis = 3_000;
@@ -91,11 +91,17 @@ impl NodeProcess {
 
     /// Gives the fleet an identity, as `Cluster::ensure_origin` does.
     pub(super) fn ensure_origin(&mut self) {
-        let is_due = self.is_leader() && self.writes[0].is_none() && self.view.can_generate_origin();
+        let is_due =
+            self.is_leader() && self.writes[0].is_none() && self.view.can_generate_origin();
         let spec = self.documents.newest(DocumentKind::Spec);
         let without_origin = spec.filter(|spec| is_due && spec.header().origin.is_none());
         if let Some(spec) = without_origin {
-            self.begin_write(INTERNAL_WRITE_ID, DocumentKind::Spec, spec.body().to_owned(), false);
+            self.begin_write(
+                INTERNAL_WRITE_ID,
+                DocumentKind::Spec,
+                spec.body().to_owned(),
+                false,
+            );
         }
     }
 
@@ -175,7 +181,8 @@ impl NodeProcess {
         self.log(|| format!("stores {} {revision_id}", document.kind()));
         self.effects.push(Effect::DocumentsChanged);
         self.effects.push(Effect::Refresh);
-        let ancestry: Arc<[RevisionId]> = self.documents.ancestry(document.kind(), revision_id).into();
+        let ancestry: Arc<[RevisionId]> =
+            self.documents.ancestry(document.kind(), revision_id).into();
         let term = active.write.term();
         let peers = write::live_peers(&view);
         let targets = peers

@@ -32,7 +32,8 @@ impl World<'_> {
         let config = ProcessConfig {
             index: node,
             nodes: self.plan.nodes,
-            is_replacement: self.plan.last_node == LastNode::Replacement && node + 1 == self.plan.nodes,
+            is_replacement: self.plan.last_node == LastNode::Replacement
+                && node + 1 == self.plan.nodes,
             fleet,
             clock: self.machines[node].clock(self.started_at, &self.now),
             detection_timeout: rng.between(4_500, 7_000),
@@ -63,7 +64,9 @@ impl World<'_> {
                 Ok(())
             }
             Ok(None) => Ok(()),
-            Err(error) if self.machines[node].is_disk_full || self.machines[node].has_lost_power() => {
+            Err(error)
+                if self.machines[node].is_disk_full || self.machines[node].has_lost_power() =>
+            {
                 self.log(|| format!("n{node} cannot start: {error}"));
                 self.schedule_after(RESTART_DELAY, Event::Start(node));
                 Ok(())
@@ -106,7 +109,10 @@ impl World<'_> {
                 kind,
                 is_forced,
             } => {
-                let known_leader = self.machines[*node].process.as_ref().and_then(NodeProcess::leader);
+                let known_leader = self.machines[*node]
+                    .process
+                    .as_ref()
+                    .and_then(NodeProcess::leader);
                 let to = known_leader.unwrap_or(*node);
                 if to != *node && !self.network.is_connected(*node, to) {
                     return Ok(());
@@ -119,10 +125,15 @@ impl World<'_> {
                     return Ok(());
                 }
                 let body = format!("body {id}");
-                return self.step(to, |process| process.begin_write(id, *kind, body, *is_forced));
+                return self.step(to, |process| {
+                    process.begin_write(id, *kind, body, *is_forced)
+                });
             }
             Action::Rollout { node, command } => {
-                let known_leader = self.machines[*node].process.as_ref().and_then(NodeProcess::leader);
+                let known_leader = self.machines[*node]
+                    .process
+                    .as_ref()
+                    .and_then(NodeProcess::leader);
                 let to = known_leader.unwrap_or(*node);
                 let is_reachable = to == *node || self.network.is_connected(*node, to);
                 if !is_reachable || !self.is_responsive(to) {
@@ -191,7 +202,8 @@ impl World<'_> {
     }
 
     fn isolate_leader(&mut self, drops_outgoing: bool, drops_incoming: bool) {
-        let is_leader = |machine: &Machine| machine.process.as_ref().is_some_and(NodeProcess::is_leader);
+        let is_leader =
+            |machine: &Machine| machine.process.as_ref().is_some_and(NodeProcess::is_leader);
         let Some(leader) = self.machines.iter().position(is_leader) else {
             return;
         };
@@ -209,7 +221,8 @@ impl World<'_> {
         self.log(|| "-- all faults end".to_owned());
         self.network.apply(&Action::Heal);
         self.network.apply(&Action::OpenPorts);
-        self.network.apply(&Action::SetNetworkQuality(NetworkQuality::HEALTHY));
+        self.network
+            .apply(&Action::SetNetworkQuality(NetworkQuality::HEALTHY));
         for node in 0..self.plan.nodes {
             let machine = &mut self.machines[node];
             machine.is_disk_full = false;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use super::{Event, StepResult, World};
-use crate::node::index_of;
-use crate::packet::{QuorumContext, CloudReply, CloudRequest};
 use crate::checker::CheckResult;
+use crate::node::index_of;
+use crate::packet::{CloudReply, CloudRequest, QuorumContext};
 
 const RESPONSE_LOSS_PERCENT: u64 = 10;
 
@@ -22,18 +22,26 @@ impl World<'_> {
                 records: self.zone.records(),
                 association: self.elastic_ip.association(),
             },
-            CloudRequest::Change { changes, quorum_context } => {
+            CloudRequest::Change {
+                changes,
+                quorum_context,
+            } => {
                 let is_applied = self.zone.apply(&changes);
                 let verb = if is_applied { "applies" } else { "rejects" };
                 self.log(|| format!("Route 53 {verb} the batch of n{node}"));
                 if is_applied {
-                    let (has_quorum, now) = (self.has_reached_quorum(node, quorum_context), self.now());
+                    let (has_quorum, now) =
+                        (self.has_reached_quorum(node, quorum_context), self.now());
                     let checked = self.zone.check(&changes, has_quorum, now);
                     checked.map_err(|failure| self.violation(failure))?;
                 }
                 CloudReply::Done
             }
-            CloudRequest::Move { from, to, quorum_context } => match self.elastic_ip.move_to(from, to) {
+            CloudRequest::Move {
+                from,
+                to,
+                quorum_context,
+            } => match self.elastic_ip.move_to(from, to) {
                 Some(association) => {
                     self.log(|| format!("n{node} moves the Elastic IP to n{to}"));
                     self.check_move(node, quorum_context)
@@ -84,8 +92,9 @@ impl World<'_> {
 
     /// Returns the nodes that are down, or partitioned from `node`.
     pub(super) fn unreachable_from(&self, node: usize) -> BTreeSet<usize> {
-        let is_unreachable =
-            |peer: &usize| self.machines[*peer].process.is_none() || !self.network.is_connected(node, *peer);
+        let is_unreachable = |peer: &usize| {
+            self.machines[*peer].process.is_none() || !self.network.is_connected(node, *peer)
+        };
         (0..self.plan.nodes).filter(is_unreachable).collect()
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hafleet_cluster::machines::{Clock, Documents, Storage};
 use hafleet_cluster::{HISTORY_LIMIT, StoreError};
-use hafleet_model::{Digest, Document, DocumentKind, Header, FleetId, Revision, RevisionId, Term};
+use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId, Term};
 
 use super::{StepResult, World};
 
@@ -21,11 +21,15 @@ impl World<'_> {
         let machine = &self.machines[last];
         let clock = machine.clock(self.started_at, &self.now);
         let entropy = u128::from(self.rng.next_u64()) << 64;
-        let revisions = machine
-            .open_storage()
-            .and_then(|storage| write_foreign_documents(storage, clock, FleetId::generate(1, entropy)));
-        let revisions = revisions
-            .map_err(|error| self.violation(("store", format!("cannot prepare the foreign documents of n{last}: {error}"))))?;
+        let revisions = machine.open_storage().and_then(|storage| {
+            write_foreign_documents(storage, clock, FleetId::generate(1, entropy))
+        });
+        let revisions = revisions.map_err(|error| {
+            self.violation((
+                "store",
+                format!("cannot prepare the foreign documents of n{last}: {error}"),
+            ))
+        })?;
         self.checker.record_foreign_revisions(last, revisions);
         Ok(())
     }

@@ -78,7 +78,10 @@ impl World<'_> {
             facts: Arc::new(facts),
         };
         self.clones.insert((node, generation));
-        let clone = ClonedNode { entry, messages_sent: 0 };
+        let clone = ClonedNode {
+            entry,
+            messages_sent: 0,
+        };
         self.schedule_after(1, Event::CloneGossip(Box::new(clone)));
         Ok(())
     }
@@ -87,8 +90,12 @@ impl World<'_> {
     pub(super) fn gossip_as_clone(&mut self, mut clone: ClonedNode) -> StepResult {
         let node = clone.entry.node;
         let process = self.machines[node].process.as_ref();
-        let is_superseded = process.is_some_and(|process| process.generation > clone.entry.generation);
-        if is_superseded || clone.messages_sent == MAX_CLONE_MESSAGES || self.now() > self.plan.faults_end_at {
+        let is_superseded =
+            process.is_some_and(|process| process.generation > clone.entry.generation);
+        if is_superseded
+            || clone.messages_sent == MAX_CLONE_MESSAGES
+            || self.now() > self.plan.faults_end_at
+        {
             return Ok(());
         }
         clone.messages_sent += 1;

@@ -1,8 +1,8 @@
 //! The event loop that executes a plan. It owns the simulated time, the machines, the network and the AWS resources.
 
-mod foreign_node;
-mod cloud;
 mod actions;
+mod cloud;
+mod foreign_node;
 mod host_faults;
 pub(crate) mod revoked_node;
 mod transport;
@@ -16,6 +16,7 @@ use std::time::Instant;
 use hafleet_cluster::machines::PeerCallError;
 use hafleet_model::FleetName;
 
+use crate::checker::{InvariantChecker, Violation};
 use crate::elastic_ip::ElasticIp;
 use crate::flaw::FlawInjector;
 use crate::machine::Machine;
@@ -25,7 +26,6 @@ use crate::packet::{CloudReply, CloudRequest, Packet};
 use crate::plan::{LastNode, MAX_NODES, Millis, Plan};
 use crate::rng::Rng;
 use crate::rollout_checker::RolloutChecker;
-use crate::checker::{Violation, InvariantChecker};
 use crate::zone::Zone;
 use host_faults::ClonedNode;
 
@@ -145,7 +145,12 @@ impl<'p> World<'p> {
             queue: BTreeMap::new(),
             sequence: 0,
             machines: (0..plan.nodes)
-                .map(|_| Machine::new(plan.has_real_store, FlawInjector(plan.flaw).durability_bug()))
+                .map(|_| {
+                    Machine::new(
+                        plan.has_real_store,
+                        FlawInjector(plan.flaw).durability_bug(),
+                    )
+                })
                 .collect(),
             network: Network::new(rng.split()),
             zone: Zone::default(),
@@ -235,7 +240,9 @@ impl<'p> World<'p> {
             .collect();
         if processes.len() != self.plan.nodes {
             let running = processes.len();
-            return Err(self.violation(("I2", format!("only {running} nodes are running at the end"))));
+            return Err(
+                self.violation(("I2", format!("only {running} nodes are running at the end")))
+            );
         }
         self.checker
             .check_convergence(&processes)
@@ -303,7 +310,9 @@ impl<'p> World<'p> {
             }
             Event::Publish(node, epoch) => {
                 if self.is_running(node, epoch) {
-                    let delay = self.rng.between(MAX_PUBLISH_INTERVAL / 2, MAX_PUBLISH_INTERVAL);
+                    let delay = self
+                        .rng
+                        .between(MAX_PUBLISH_INTERVAL / 2, MAX_PUBLISH_INTERVAL);
                     self.schedule_after(delay, Event::Publish(node, epoch));
                     return self.step(node, |process| process.publish(now));
                 }
@@ -371,7 +380,12 @@ impl<'p> World<'p> {
         result
     }
 
-    fn execute_effects(&mut self, node: usize, process: &mut NodeProcess, effects: Vec<Effect>) -> StepResult {
+    fn execute_effects(
+        &mut self,
+        node: usize,
+        process: &mut NodeProcess,
+        effects: Vec<Effect>,
+    ) -> StepResult {
         let epoch = process.epoch();
         for effect in effects {
             match effect {

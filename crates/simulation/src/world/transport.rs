@@ -23,7 +23,9 @@ impl World<'_> {
         let is_up = self.machines[to].process.is_some();
         // Gossip and replies use a connection opened by either side, but a request needs an outbound connection.
         let is_open = match packet {
-            Packet::Gossip { .. } => self.network.can_connect(from, to) || self.network.can_connect(to, from),
+            Packet::Gossip { .. } => {
+                self.network.can_connect(from, to) || self.network.can_connect(to, from)
+            }
             Packet::Request { .. } => self.network.can_connect(from, to),
             Packet::Reply { .. } => true,
         };
@@ -113,7 +115,8 @@ impl World<'_> {
             .filter(|peer| *peer != node)
             .map(|peer| {
                 let machine = &self.machines[peer];
-                let is_connected = self.network.is_connected(node, peer) && self.network.can_connect(node, peer);
+                let is_connected =
+                    self.network.is_connected(node, peer) && self.network.can_connect(node, peer);
                 let is_responsive = machine.stalled_until <= now;
                 (peer, machine.process.is_some(), is_connected, is_responsive)
             })
@@ -123,7 +126,10 @@ impl World<'_> {
         };
         for (peer, is_up, is_connected, is_responsive) in states {
             let connecting = || LinkStatus::new(LinkState::Connecting, None);
-            let link = process.links.entry(address(peer)).or_insert_with(connecting);
+            let link = process
+                .links
+                .entry(address(peer))
+                .or_insert_with(connecting);
             link.state = match (&link.state, is_up, is_connected, is_responsive) {
                 (LinkState::Refused { since }, false, true, _) => {
                     LinkState::Refused { since: *since }
@@ -137,7 +143,9 @@ impl World<'_> {
                 }
                 (LinkState::Unreachable { .. }, ..) => link.state.clone(),
                 // A dead connection looks healthy until its keep-alive times out.
-                (LinkState::Connected, ..) if self.rng.chance(100 - 100 * TICK / KEEP_ALIVE_TIMEOUT) => {
+                (LinkState::Connected, ..)
+                    if self.rng.chance(100 - 100 * TICK / KEEP_ALIVE_TIMEOUT) =>
+                {
                     LinkState::Connected
                 }
                 _ => LinkState::Unreachable {

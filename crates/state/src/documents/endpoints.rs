@@ -61,7 +61,8 @@ impl Content for LatestEndpoints {
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.error = Some(format!("{revision}: {problem}"));
                 if self.readable.id.is_none()
-                    && let PreviousEndpoints::Found(readable) = PreviousEndpoints::before(document.revision_id(), cluster)
+                    && let PreviousEndpoints::Found(readable) =
+                        PreviousEndpoints::before(document.revision_id(), cluster)
                 {
                     self.readable = readable;
                 }

@@ -27,18 +27,15 @@ pub fn revert_services_missing_certs(
             .cloned(),
         false => Some(service),
     };
-    endpoints.services = endpoints
-        .services
-        .into_iter()
-        .filter_map(revert)
-        .collect();
+    endpoints.services = endpoints.services.into_iter().filter_map(revert).collect();
     endpoints
 }
 
 /// Returns whether both have the same servers and services. An empty backend is equivalent to an absent one.
 pub fn endpoints_equivalent(left: &Endpoints, right: &Endpoints) -> bool {
     fn servers(endpoints: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
-        endpoints.backends
+        endpoints
+            .backends
             .iter()
             .filter(|(_, servers)| !servers.is_empty())
     }

@@ -24,8 +24,14 @@ fn endpoints(backends: &[(&str, &[&str])]) -> Endpoints {
 
 #[test]
 fn empty_backend_equals_absent_backend() {
-    assert!(endpoints_equivalent(&endpoints(&[]), &endpoints(&[("app", &[])])));
-    assert!(!endpoints_equivalent(&endpoints(&[]), &endpoints(&[("app", &["a"])])));
+    assert!(endpoints_equivalent(
+        &endpoints(&[]),
+        &endpoints(&[("app", &[])])
+    ));
+    assert!(!endpoints_equivalent(
+        &endpoints(&[]),
+        &endpoints(&[("app", &["a"])])
+    ));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::WriteReceipt;
-use hafleet_model::{BodyError, Document, DocumentKind, NodeId, Overrides, Attachments};
+use hafleet_model::{Attachments, BodyError, Document, DocumentKind, NodeId, Overrides};
 
 use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
@@ -120,7 +120,9 @@ impl OverridesCache {
         let Some(document) = self.document() else {
             return true;
         };
-        let confirmed = self.cluster.ensure_committed(&document, author, CONFIRM_TIMEOUT);
+        let confirmed = self
+            .cluster
+            .ensure_committed(&document, author, CONFIRM_TIMEOUT);
         confirmed.await.replication.is_committed
     }
 

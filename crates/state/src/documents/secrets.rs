@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use hafleet_cluster::Cluster;
-use hafleet_model::{Document, DocumentKind, Secrets, RevisionId};
+use hafleet_model::{Document, DocumentKind, RevisionId, Secrets};
 use parking_lot::Mutex;
 
 use crate::replicated::{Content, Replicated};

@@ -7,7 +7,7 @@ use hafleet_cluster::Cluster;
 use hafleet_haproxy_config::elb;
 use hafleet_kit::block_in_place;
 use hafleet_model::spec::{self, Diagnostics, LoadedSpec, SpecFile};
-use hafleet_model::{Digest, Document, DocumentKind, Attachments};
+use hafleet_model::{Attachments, Digest, Document, DocumentKind};
 use parking_lot::Mutex;
 
 /// The cache capacity: the newest spec, its predecessor and one proposed spec.
@@ -90,7 +90,9 @@ impl SpecCache {
         registered.or_else(|| {
             let stored = self.cluster.text(digest);
             stored
-                .inspect_err(|error| tracing::error!(%error, "cannot read a spec file from the store"))
+                .inspect_err(
+                    |error| tracing::error!(%error, "cannot read a spec file from the store"),
+                )
                 .ok()?
         })
     }

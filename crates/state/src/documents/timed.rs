@@ -61,7 +61,9 @@ impl<T: Expiring> Content for Timed<T> {
                 (self.revision, self.value) = (Some(revision), Arc::new(value));
                 (self.clock, self.checkpoint) = (clock, None);
             }
-            Err(error) => tracing::error!(%revision, %error, "ignoring an unreadable {kind} document"),
+            Err(error) => {
+                tracing::error!(%revision, %error, "ignoring an unreadable {kind} document")
+            }
         }
     }
 }
@@ -92,7 +94,11 @@ impl<T: Expiring> Replicated<Timed<T>> {
     /// Saves the clock for the agent's next run, if any entry has an expiry time.
     pub(crate) fn save_clock(&self, data_dir: &Path) -> io::Result<()> {
         let (newest, path) = (self.newest(), clock_file(data_dir, T::KIND));
-        match newest.value.next_expiry().and(newest.clock.checkpoint(now_ms())) {
+        match newest
+            .value
+            .next_expiry()
+            .and(newest.clock.checkpoint(now_ms()))
+        {
             Some(checkpoint) => file::write(&path, &checkpoint.to_json(), file::PRIVATE),
             None => Ok(()),
         }

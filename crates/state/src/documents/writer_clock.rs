@@ -41,7 +41,11 @@ impl Default for WriterClock {
 impl WriterClock {
     /// Creates the clock for `document`, resuming from `checkpoint` if it belongs to the same revision. `now_ms` is the
     /// local wall-clock time.
-    pub(crate) fn for_document(document: &Document, checkpoint: Option<&ClockCheckpoint>, now_ms: i64) -> Self {
+    pub(crate) fn for_document(
+        document: &Document,
+        checkpoint: Option<&ClockCheckpoint>,
+        now_ms: i64,
+    ) -> Self {
         let id = document.revision_id();
         match checkpoint.filter(|checkpoint| checkpoint.stamp == id) {
             Some(checkpoint) => Self {
@@ -71,7 +75,8 @@ impl WriterClock {
     /// Returns the instant at which the clock reaches `ms`, or `None` on overflow.
     pub fn instant_at(&self, ms: i64) -> Option<Instant> {
         let offset_ms = u64::try_from(ms.saturating_sub(self.base_ms)).unwrap_or_default();
-        self.base_instant.checked_add(Duration::from_millis(offset_ms))
+        self.base_instant
+            .checked_add(Duration::from_millis(offset_ms))
     }
 
     /// Advances the clock to the leader's time `leader_ms`, to account for time that this node did not measure. Only
@@ -84,7 +89,9 @@ impl WriterClock {
             return;
         }
         let missed_ms = leader_ms.saturating_sub(self.now_ms());
-        let missed_ms = self.downtime_ms.map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));
+        let missed_ms = self
+            .downtime_ms
+            .map_or(missed_ms, |downtime_ms| missed_ms.min(downtime_ms));
         self.base_ms = self.base_ms.saturating_add(missed_ms.max(0));
         self.is_synced = true;
     }

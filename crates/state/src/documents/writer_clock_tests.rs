@@ -67,7 +67,9 @@ async fn elapsed_time_survives_restarts() {
     for restart in 1..=10 {
         advance_minutes(5).await;
         let checkpoint = clock.checkpoint(local_ms + 5 * MINUTE).unwrap();
-        let checkpoint = ClockCheckpoint::from_json(&checkpoint.to_json()).unwrap().unwrap();
+        let checkpoint = ClockCheckpoint::from_json(&checkpoint.to_json())
+            .unwrap()
+            .unwrap();
         local_ms = 0;
         clock = WriterClock::for_document(&document, Some(&checkpoint), local_ms);
         assert_eq!(clock.now_ms(), WRITTEN_AT + restart * 5 * MINUTE);
@@ -77,7 +79,9 @@ async fn elapsed_time_survives_restarts() {
 #[tokio::test(start_paused = true)]
 async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
     let document = document();
-    let checkpoint = WriterClock::for_document(&document, None, 0).checkpoint(0).unwrap();
+    let checkpoint = WriterClock::for_document(&document, None, 0)
+        .checkpoint(0)
+        .unwrap();
     let downtime = |local_ms, leader_ms| {
         let mut clock = WriterClock::for_document(&document, Some(&checkpoint), local_ms);
         clock.sync_with_leader(WRITTEN_AT + leader_ms);
@@ -92,11 +96,19 @@ async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
 #[tokio::test(start_paused = true)]
 async fn checkpoint_of_another_revision_or_version_is_ignored() {
     let document = document();
-    let mut checkpoint = WriterClock::for_document(&document, None, 0).checkpoint(0).unwrap();
+    let mut checkpoint = WriterClock::for_document(&document, None, 0)
+        .checkpoint(0)
+        .unwrap();
     checkpoint.stamp.revision = Revision::new(Term(1), 2);
     checkpoint.shown_ms = 5;
-    assert_eq!(WriterClock::for_document(&document, Some(&checkpoint), 0).now_ms(), WRITTEN_AT);
+    assert_eq!(
+        WriterClock::for_document(&document, Some(&checkpoint), 0).now_ms(),
+        WRITTEN_AT
+    );
     checkpoint.version = 2;
-    assert_eq!(ClockCheckpoint::from_json(&checkpoint.to_json()).unwrap(), None);
+    assert_eq!(
+        ClockCheckpoint::from_json(&checkpoint.to_json()).unwrap(),
+        None
+    );
     assert!(ClockCheckpoint::from_json(b"{}").is_err());
 }

@@ -16,7 +16,9 @@ impl Fleet {
             .iter()
             .filter(|member| member.is_counted || member.liveness.is_live());
         let unsupported = nodes.filter(|member| !member.report.supports(capability));
-        unsupported.map(|member| member.report.id.to_string()).collect()
+        unsupported
+            .map(|member| member.report.id.to_string())
+            .collect()
     }
 
     /// Fails unless all agents have `capability`.
@@ -63,12 +65,24 @@ mod tests {
             Capability::Spec03,
             Capability::UnlimitedAliases,
         ];
-        assert_eq!(capabilities.map(|capability| report.supports(capability)), [false, false, false]);
+        assert_eq!(
+            capabilities.map(|capability| report.supports(capability)),
+            [false, false, false]
+        );
         report.knows_origins = true;
-        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, false, false]);
+        assert_eq!(
+            capabilities.map(|capability| report.supports(capability)),
+            [true, false, false]
+        );
         (report.knows_files, report.knows_rollouts) = (true, true);
-        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, true, false]);
+        assert_eq!(
+            capabilities.map(|capability| report.supports(capability)),
+            [true, true, false]
+        );
         report.capabilities = Capability::SUPPORTED.into();
-        assert_eq!(capabilities.map(|capability| report.supports(capability)), [true, true, true]);
+        assert_eq!(
+            capabilities.map(|capability| report.supports(capability)),
+            [true, true, true]
+        );
     }
 }

@@ -78,12 +78,19 @@ impl Fleet {
         }
         let view = self.view();
         // A node that has just crashed also looks partitioned for a moment, so wait before relaying.
-        let is_cut_off = |member: &Member| member.unreachable_for().is_some_and(|downtime| downtime > RELAY_AFTER);
+        let is_cut_off = |member: &Member| {
+            member
+                .unreachable_for()
+                .is_some_and(|downtime| downtime > RELAY_AFTER)
+        };
         if view.member(node).is_some_and(is_cut_off) {
             let peers = view.live_peers().filter(|member| !is_cut_off(member));
             let peers = peers.filter(|member| member.link == Some(LinkState::Connected));
             let relays = peers.filter_map(|member| self.cluster.channel(&member.report.id).ok());
-            return Ok(CallDestination::Indirect(node.clone(), relays.take(MAX_RELAYS).collect()));
+            return Ok(CallDestination::Indirect(
+                node.clone(),
+                relays.take(MAX_RELAYS).collect(),
+            ));
         }
         let channel = peers::channel(&self.cluster, node)?;
         Ok(CallDestination::Direct(node.clone(), channel))

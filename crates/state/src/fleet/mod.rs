@@ -75,7 +75,8 @@ impl Fleet {
     pub fn promoted_rollout(&self) -> Option<Rollout> {
         let spec_id = self.specs.document()?.revision_id();
         let rollout = self.overrides.unexpired().rollout;
-        let mut rollout = Rollout::clone(&*rollout.filter(|rollout| rollout.is_promoted_to(spec_id))?);
+        let mut rollout =
+            Rollout::clone(&*rollout.filter(|rollout| rollout.is_promoted_to(spec_id))?);
         if let Some(plan) = &mut rollout.plan {
             plan.promoted = Some(spec_id.revision);
         }
@@ -108,7 +109,8 @@ impl Fleet {
         let overrides = self.overrides.newest().value;
         let conflicts = self.cluster.conflicts(kind);
         let conflicts = conflicts.iter().rev().map(|conflict| &conflict.header);
-        let conflicts = conflicts.filter(|header| overrides.dismissal(kind, header.stamp).is_none());
+        let conflicts =
+            conflicts.filter(|header| overrides.dismissal(kind, header.stamp).is_none());
         conflicts.cloned().collect()
     }
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use hafleet_api::v1::admin_client::AdminClient;
-use hafleet_api::{Failure, failure, v1, delegation};
+use hafleet_api::{Failure, delegation, failure, v1};
 use hafleet_cluster::Cluster;
 use hafleet_identity::ConnectError;
 use hafleet_model::NodeId;
@@ -99,7 +99,10 @@ impl Peer {
         let call = async {
             let mut peer = Self::new(cluster, &node).map_err(|failure| failure.to_string())?;
             let response = peer.admin.plan_spec(default_request(message));
-            let response = response.await.map_err(|status| status_message(&status))?.into_inner();
+            let response = response
+                .await
+                .map_err(|status| status_message(&status))?
+                .into_inner();
             let plan = response.nodes.into_iter().next();
             plan.ok_or_else(|| "the node returned no plan".to_owned())
         };
@@ -132,7 +135,9 @@ impl Peer {
                 let warnings = response.into_inner().warnings.into_iter();
                 Ok(warnings.map(Into::into).collect())
             }
-            Err(status) if is_transport_failure(&status) || ConnectError::find_in(&status).is_some() => {
+            Err(status)
+                if is_transport_failure(&status) || ConnectError::find_in(&status).is_some() =>
+            {
                 Err(PeerCallError::Retryable(status_message(&status)))
             }
             Err(status) => Err(PeerCallError::Final(Failure::Remote(Box::new(status)))),
@@ -232,7 +237,11 @@ impl Peer {
     }
 
     /// Fetches the peer's part of a fleet-wide query.
-    pub async fn part(self, part_request: &PartRequest, timeout: Duration) -> Result<Part, PartError> {
+    pub async fn part(
+        self,
+        part_request: &PartRequest,
+        timeout: Duration,
+    ) -> Result<Part, PartError> {
         let request = request_with_timeout(v1::GetPartRequest::from(part_request.clone()), timeout);
         let mut query = hafleet_api::query::client(self.channel);
         let response = query.get_part(request).await;
@@ -241,7 +250,9 @@ impl Peer {
             is_reported: !is_transport_failure(&status) && ConnectError::find_in(&status).is_none(),
         })?;
         let part = response.into_inner().try_into();
-        part.map_err(|error: hafleet_query::InvalidResponseError| PartError::reported(error.to_string()))
+        part.map_err(|error: hafleet_query::InvalidResponseError| {
+            PartError::reported(error.to_string())
+        })
     }
 }
 

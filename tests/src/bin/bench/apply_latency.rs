@@ -123,7 +123,8 @@ pub(crate) fn spawn_marker_poller(
                 tasks.spawn(wait_for_marker(target, marker.clone(), started));
             }
             let times = tasks.join_all().await;
-            times.into_iter()
+            times
+                .into_iter()
                 .collect::<Option<Vec<_>>>()
                 .and_then(|times| times.into_iter().max())
         })

@@ -21,7 +21,7 @@ use tokio::runtime::Runtime;
 use tokio::time::sleep_until;
 
 use crate::measurement::{Measurement, percentile_ms, progress};
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 /// Requests per second while measuring client latency.
 const RATE: u32 = 1_500;
@@ -76,7 +76,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
 /// header, and `services` more backends with one route each.
 pub(crate) fn spec(fleet: &Fleet, servers: usize, services: u32) -> String {
     let mut text = String::from("version: 1\nfrontends:\n  - name: web\n");
-    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+    let mut line =
+        |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     line(
         "    binds: [{ address: node, port: 8080 }]\n    default_backend: app\n    routes:"
             .to_owned(),
@@ -127,7 +128,8 @@ impl ApiClient {
         let endpoint = fleet.node(1).endpoint();
         // A socket stays in the namespace in which it was created.
         let connection = fleet.outside().run(|| {
-            runtime.block_on(async { connect(&credentials, &endpoint, ExpectedPeer::AnyNode).await })
+            runtime
+                .block_on(async { connect(&credentials, &endpoint, ExpectedPeer::AnyNode).await })
         });
         let channel = connection.expect("node 1 accepts the connection").channel;
         Self {
@@ -169,7 +171,12 @@ pub(crate) fn runtime() -> Runtime {
 }
 
 /// Measures the time from the call that adds a server until every node's HAProxy has the server.
-pub(crate) fn add_server_latency(fleet: &Fleet, name: &str, rounds: u32, limit: f64) -> Measurement {
+pub(crate) fn add_server_latency(
+    fleet: &Fleet,
+    name: &str,
+    rounds: u32,
+    limit: f64,
+) -> Measurement {
     let mut api = ApiClient::new(fleet);
     let run_dirs = fleet.node_numbers().into_iter();
     let run_dirs: Vec<_> = run_dirs
@@ -178,7 +185,8 @@ pub(crate) fn add_server_latency(fleet: &Fleet, name: &str, rounds: u32, limit: 
     let (mut response_times, mut apply_times) = (Vec::new(), Vec::new());
     for round in 1..=rounds {
         let server = format!("one{round}");
-        let (response_time, apply_time) = time_change(&run_dirs, &server, || api.add_server(&server));
+        let (response_time, apply_time) =
+            time_change(&run_dirs, &server, || api.add_server(&server));
         response_times.push(response_time);
         apply_times.push(apply_time);
         progress("add a server", round, rounds, "applied");
@@ -196,12 +204,18 @@ pub(crate) fn add_server_latency(fleet: &Fleet, name: &str, rounds: u32, limit: 
 ///
 /// Polling starts only after `change` returns, because each query makes HAProxy search all its servers.
 fn time_change(run_dirs: &[PathBuf], server: &str, change: impl FnOnce()) -> (Duration, Duration) {
-    let sockets: Vec<_> = run_dirs.iter().map(|run_dir| newest_socket(run_dir)).collect();
+    let sockets: Vec<_> = run_dirs
+        .iter()
+        .map(|run_dir| newest_socket(run_dir))
+        .collect();
     let (full_name, runtime) = (format!("big/{server}"), runtime());
     let started = Instant::now();
     change();
     let response_time = started.elapsed();
-    (response_time, runtime.block_on(wait_for_server(sockets, &full_name, started)))
+    (
+        response_time,
+        runtime.block_on(wait_for_server(sockets, &full_name, started)),
+    )
 }
 
 /// Measures the same as [`add_server_latency`] with another version's binary, by applying whole specs.
@@ -239,7 +253,10 @@ async fn wait_for_server(sockets: Vec<PathBuf>, server: &str, started: Instant) 
     for socket in sockets {
         let socket = RuntimeSocket::new(socket);
         while !matches!(socket.query(&command).await, Ok(answer) if answer.contains("initial")) {
-            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for {server}");
+            assert!(
+                started.elapsed() < CHANGE_TIMEOUT,
+                "timed out waiting for {server}"
+            );
             sleep_briefly();
         }
     }
@@ -263,7 +280,12 @@ fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
         api.add_server(&format!("row{round}"));
     }
     let rate = f64::from(rounds) / started.elapsed().as_secs_f64();
-    Measurement::at_least("change throughput, one sequential caller", rate, "per second", 100.0)
+    Measurement::at_least(
+        "change throughput, one sequential caller",
+        rate,
+        "per second",
+        100.0,
+    )
 }
 
 /// Measures the changes per second of concurrent callers.
@@ -294,12 +316,16 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
         let started = Instant::now();
         api.apply(text);
         let probe = || {
-            let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
+            let mut connection =
+                KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
             let response = connection.get(&path).ok()?;
             response.header("x-from").is_none().then_some(())
         };
         while probe().is_none() {
-            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for a response at {path}");
+            assert!(
+                started.elapsed() < CHANGE_TIMEOUT,
+                "timed out waiting for a response at {path}"
+            );
             sleep_for(Duration::from_millis(1));
         }
         times.push(started.elapsed());

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::measurement::Measurement;
 use crate::neighbours;
 use crate::questions::spec;
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const SERVERS: usize = 200;
 const OPEN_PAGES: usize = 10;
@@ -65,7 +65,10 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         let used = agent.cpu_time().saturating_sub(before);
         used.as_secs_f64() / OPEN_DURATION.as_secs_f64() * 100.0
     };
-    let (idle_cpu, memory) = (cpu_percent(&|| sleep_for(OPEN_DURATION)), agent.resident_bytes());
+    let (idle_cpu, memory) = (
+        cpu_percent(&|| sleep_for(OPEN_DURATION)),
+        agent.resident_bytes(),
+    );
     let urls: Vec<_> = (0..OPEN_PAGES).map(|_| login_url()).collect();
     let open_cpu = cpu_percent(&|| drop(run("hold", OPEN_DURATION.as_secs(), urls.clone())));
     let added_memory = agent.resident_bytes().saturating_sub(memory);
@@ -85,7 +88,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
             "% of a core",
             3.0,
         )
-        .with_note(format!("{open_cpu:.1} with the pages, {idle_cpu:.1} without")),
+        .with_note(format!(
+            "{open_cpu:.1} with the pages, {idle_cpu:.1} without"
+        )),
         Measurement::below(
             &name(&format!("agent memory with {pages}")),
             to_f64(added_memory) / 1e6,

@@ -17,7 +17,10 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         eprintln!("skipping the ELB benchmarks; run `make test-tools` to install boto3");
         return Vec::new();
     };
-    let fleet = Fleet::builder().nodes(1).settings(elb::enable_listener).start();
+    let fleet = Fleet::builder()
+        .nodes(1)
+        .settings(elb::enable_listener)
+        .start();
     let _server = fleet.start_servers([8101]);
     eprintln!("{BALANCERS} load balancers with 3 instances each");
     fleet.apply_and_wait(1, &spec());
@@ -29,7 +32,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         .env("INSTANCE", fleet.outside_address().to_string())
         .env("NODE", fleet.node(1).address().to_string())
         .env("ROUNDS", scale(50).to_string());
-    let metrics: Value = elb::run_client(&fleet, 1, &key, client).expect_code(0).json();
+    let metrics: Value = elb::run_client(&fleet, 1, &key, client)
+        .expect_code(0)
+        .json();
     let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
     vec![
         Measurement::below(

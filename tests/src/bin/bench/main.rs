@@ -13,24 +13,24 @@
 
 mod acme;
 mod addresses;
+mod apply_latency;
 mod change;
 mod cluster;
 mod dashboard;
 mod discovery;
 mod dns;
 mod elb;
-mod measurement;
+mod idle;
 mod leader;
 mod limits;
+mod measurement;
 mod metrics;
 mod neighbours;
 mod node;
 mod questions;
 mod reach;
 mod reloads;
-mod idle;
 mod rollout;
-mod apply_latency;
 mod versions;
 
 use std::path::PathBuf;

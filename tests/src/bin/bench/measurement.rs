@@ -157,7 +157,15 @@ mod tests {
     fn percentiles_use_nearest_rank() {
         let times: Vec<_> = (1..=200).rev().map(Duration::from_millis).collect();
         let percentile = |percent| percentile_ms(&times, percent).round();
-        assert_eq!([percentile(0), percentile(50), percentile(99), percentile(100)], [1.0, 100.0, 198.0, 200.0]);
+        assert_eq!(
+            [
+                percentile(0),
+                percentile(50),
+                percentile(99),
+                percentile(100)
+            ],
+            [1.0, 100.0, 198.0, 200.0]
+        );
         assert_eq!(percentile_ms(&times[..20], 99).round(), 200.0);
     }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use hafleet_tests::{Fleet, statsd};
 
 use crate::measurement::{Measurement, percentile_ms};
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const SERVERS: u16 = 1_000;
 /// The port of HAProxy's built-in Prometheus exporter.
@@ -58,13 +58,16 @@ fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     fleet.node(1).namespace().run(|| {
         let started = Instant::now();
-        let mut connection = TcpStream::connect(address).expect("the metrics port accepts connections");
+        let mut connection =
+            TcpStream::connect(address).expect("the metrics port accepts connections");
         let request = "GET /metrics HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n";
         connection
             .write_all(request.as_bytes())
             .expect("the request is sent");
         let mut response = Vec::new();
-        connection.read_to_end(&mut response).expect("the response is complete");
+        connection
+            .read_to_end(&mut response)
+            .expect("the response is complete");
         assert!(response.starts_with(b"HTTP/1.0 200") || response.starts_with(b"HTTP/1.1 200"));
         (started.elapsed(), response.len())
     })
@@ -75,7 +78,8 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     fleet.apply_and_wait(1, &spec());
     eprintln!("{rounds} scrapes of {SERVERS} servers, alternating with HAProxy's exporter");
     let agent = fleet.node(1).agent_process();
-    let (mut agent_times, mut exporter_times, mut cpu_time) = (Vec::new(), Vec::new(), Duration::ZERO);
+    let (mut agent_times, mut exporter_times, mut cpu_time) =
+        (Vec::new(), Vec::new(), Duration::ZERO);
     let mut sizes = (0, 0);
     for _ in 0..rounds {
         let (elapsed, size) = scrape(&fleet, EXPORTER_PORT);
@@ -145,7 +149,9 @@ fn memory_overhead(scrapes: u32) -> Measurement {
         "MB",
         10.0,
     )
-    .with_note(format!("{with_export:.1} MB, against {without_export:.1} MB for {baseline_name}"))
+    .with_note(format!(
+        "{with_export:.1} MB, against {without_export:.1} MB for {baseline_name}"
+    ))
 }
 
 fn statsd_accuracy(reloads: u32) -> Measurement {
@@ -153,6 +159,9 @@ fn statsd_accuracy(reloads: u32) -> Measurement {
     let counts = statsd::count_across_reloads(&monitored_fleet(), reloads, 500);
     let miscounted = counts.reported.abs_diff(counts.received);
     let name = format!("responses miscounted by StatsD during {reloads} reloads");
-    let note = format!("{} reported by StatsD, {} received by clients", counts.reported, counts.received);
+    let note = format!(
+        "{} reported by StatsD, {} received by clients",
+        counts.reported, counts.received
+    );
     Measurement::exactly(&name, to_f64(miscounted), "", 0.0).with_note(note)
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::load::{Load, LoadStats, LoadPlan};
+use hafleet_tests::load::{Load, LoadPlan, LoadStats};
 use hafleet_tests::{Fleet, wait_until};
 
+use crate::apply_latency::{spawn_marker_poller, targets};
 use crate::measurement::{Measurement, percentile_ms, progress};
-use crate::apply_latency::{targets, spawn_marker_poller};
 
 /// New connections per second across all nodes, with one request each.
 const RATE: u32 = 1000;
@@ -43,7 +43,10 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
             "reloads under load",
             round,
             rounds,
-            &format!("served after {:.0} ms", latency_to_serve.as_secs_f64() * 1e3),
+            &format!(
+                "served after {:.0} ms",
+                latency_to_serve.as_secs_f64() * 1e3
+            ),
         );
         sleep_for((RELOAD_INTERVAL + RELOAD_INTERVAL / 4).saturating_sub(started.elapsed()));
     }
@@ -62,7 +65,11 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
             to_f64(control.failed()),
             "requests",
         )
-        .with_note(format!("of {}: {}", control.sent, describe_failures(&control))),
+        .with_note(format!(
+            "of {}: {}",
+            control.sent,
+            describe_failures(&control)
+        )),
         Measurement::without_limit(
             "apply until served by all nodes under load, p99",
             percentile_ms(&latencies, 99),
@@ -87,9 +94,11 @@ fn start_load(fleet: &Fleet) -> Load {
 /// Blocks the thread for `duration`.
 pub(crate) fn sleep_for(duration: Duration) {
     let started = Instant::now();
-    wait_until("the delay elapses", duration + Duration::from_secs(1), || {
-        started.elapsed() >= duration
-    });
+    wait_until(
+        "the delay elapses",
+        duration + Duration::from_secs(1),
+        || started.elapsed() >= duration,
+    );
 }
 
 fn describe_failures(outcome: &LoadStats) -> String {
@@ -122,10 +131,7 @@ fn handover_method(fleet: &Fleet) -> String {
         .unwrap_or_default()
 }
 
-#[expect(
-    clippy::cast_precision_loss,
-    reason = "counts are far below 2^52"
-)]
+#[expect(clippy::cast_precision_loss, reason = "counts are far below 2^52")]
 pub(crate) fn to_f64(value: u64) -> f64 {
     value as f64
 }

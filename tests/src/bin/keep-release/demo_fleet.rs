@@ -19,7 +19,8 @@ pub(crate) fn record_basic(archive: &Path) {
     let scratch = ScratchDir::new();
     let demo = Demo::start(&hafleet_binary(), ScratchDir::new(), &[], |_| {});
     demo.wait_ready();
-    let spec = fs::read_to_string(repository_root().join("examples/demo.yaml")).expect("the demo spec is readable");
+    let spec = fs::read_to_string(repository_root().join("examples/demo.yaml"))
+        .expect("the demo spec is readable");
     let spec = spec.replace("path_prefix: /api", "path_prefix: /v2");
     let spec = scratch.file("spec.yaml", &spec).display().to_string();
     let www = TestCertificate::generate(scratch.directory("www"), "www.shop.example", "rsa:2048");

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Command;
 
-use hafleet_tests::site::{SiteMachine, Site, AGENT_UNIT};
+use hafleet_tests::site::{AGENT_UNIT, Site, SiteMachine};
 use jiff::Timestamp;
 
 /// The directories that are archived from each machine.
@@ -45,7 +45,8 @@ pub(crate) fn record(archive: &Path) {
         );
         run(machine, &copy_command);
     }
-    std::fs::write(shared.join("made"), Timestamp::now().to_string()).expect("the timestamp file is written");
+    std::fs::write(shared.join("made"), Timestamp::now().to_string())
+        .expect("the timestamp file is written");
     let tar_status = Command::new("tar")
         .arg("-czf")
         .arg(archive)

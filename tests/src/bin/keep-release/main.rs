@@ -6,16 +6,16 @@
 
 #![allow(clippy::expect_used, reason = "a command-line tool for developers")]
 
-mod init_fleet;
 mod demo_fleet;
+mod init_fleet;
 
 use std::fs;
 use std::process::Command;
 
 use clap::Parser;
 use hafleet_tests::host::{hafleet_binary, repository_root};
-use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange};
 use hafleet_tests::released::fleet::{FLEET_ARCHIVE, INIT_ARCHIVE, RestoredFleet};
+use hafleet_tests::released::responses::{RecordedCommand, RecordedExchange};
 use hafleet_tests::released::{Release, command_line, protocol, schema};
 use jiff::Timestamp;
 
@@ -91,16 +91,24 @@ fn main() {
     let release = Release::named(&name);
     fs::create_dir_all(release.path("agent-files")).expect("the release directory is created");
     let files = repository_root().join("tests/agent-files");
-    for file in fs::read_dir(files).expect("tests/agent-files is readable").flatten() {
+    for file in fs::read_dir(files)
+        .expect("tests/agent-files is readable")
+        .flatten()
+    {
         let copy = release.path("agent-files").join(file.file_name());
         fs::copy(file.path(), copy).expect("the agent configuration is copied");
     }
     release.write_lines("protocol.txt", &protocol::protocol_lines());
-    let schema = Command::new(hafleet_binary()).args(["spec", "schema"]).output();
+    let schema = Command::new(hafleet_binary())
+        .args(["spec", "schema"])
+        .output();
     let schema = schema.expect("hafleet starts").stdout;
     let schema = serde_json::from_slice(&schema).expect("the schema is JSON");
     release.write_lines("spec.txt", &schema::schema_lines(&schema));
-    release.write_lines("command-line.txt", &command_line::accepted_command_lines(&hafleet_binary()));
+    release.write_lines(
+        "command-line.txt",
+        &command_line::accepted_command_lines(&hafleet_binary()),
+    );
     if !release.path(FLEET_ARCHIVE).is_file() {
         demo_fleet::record_basic(&release.path(FLEET_ARCHIVE));
     }
@@ -114,8 +122,14 @@ fn main() {
 }
 
 fn run_all(fleet: &RestoredFleet, commands: &[&[&str]]) -> Vec<RecordedCommand> {
-    let run =
-        |arguments: &&[&str]| fleet.record_command(&arguments.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let run = |arguments: &&[&str]| {
+        fleet.record_command(
+            &arguments
+                .iter()
+                .map(ToString::to_string)
+                .collect::<Vec<_>>(),
+        )
+    };
     commands.iter().map(run).collect()
 }
 
@@ -125,8 +139,14 @@ fn record_extended(release: &Release) {
         demo_fleet::record_extended(&release.path(FLEET_ARCHIVE));
     }
     let fleet = RestoredFleet::start(release, Timestamp::now());
-    release.write_json("stored.json", &run_all(&fleet, &EXTENDED_SAME_VALUE_COMMANDS));
-    release.write_json("answers.json", &run_all(&fleet, &EXTENDED_SAME_SHAPE_COMMANDS));
+    release.write_json(
+        "stored.json",
+        &run_all(&fleet, &EXTENDED_SAME_VALUE_COMMANDS),
+    );
+    release.write_json(
+        "answers.json",
+        &run_all(&fleet, &EXTENDED_SAME_SHAPE_COMMANDS),
+    );
 }
 
 fn record_responses(release: &Release) {
@@ -144,7 +164,7 @@ fn record_responses(release: &Release) {
         ("POST", "/reloadHaproxy", LB_AGENT_CONFIG),
         ("POST", "/reload", LB_AGENT_CONFIG),
     ];
-    let exchanges =
-        requests.map(|(method, path, body)| fleet.replay(&RecordedExchange::request(method, path, body)));
+    let exchanges = requests
+        .map(|(method, path, body)| fleet.replay(&RecordedExchange::request(method, path, body)));
     release.write_json("lb-agent.json", &exchanges);
 }

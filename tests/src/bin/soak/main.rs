@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use hafleet_model::spec::TimeSpan;
-use hafleet_tests::load::LoadStats;
 use hafleet_tests::fault_runner::FaultReport;
-use hafleet_tests::{Fleet, FaultRunner, disk, fault};
+use hafleet_tests::load::LoadStats;
+use hafleet_tests::{FaultRunner, Fleet, disk, fault};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
@@ -55,7 +55,11 @@ impl Totals {
         self.faults += 1;
         self.violations += verdict.violations().len();
         self.acknowledged_writes += verdict.writes.acknowledged;
-        self.requests += verdict.traffic.values().map(|outcome| outcome.sent).sum::<u64>();
+        self.requests += verdict
+            .traffic
+            .values()
+            .map(|outcome| outcome.sent)
+            .sum::<u64>();
         self.lost_requests += verdict.traffic.values().map(LoadStats::failed).sum::<u64>();
         if let Ok(elapsed) = &verdict.settled {
             self.recovery_times.insert(*elapsed, verdict.fault.clone());
@@ -67,9 +71,15 @@ impl Totals {
         let median = times.get(times.len() / 2).copied().copied();
         println!(
             "seed {seed}: {} faults, {} violations; {} writes acknowledged; {} requests, {} lost on faulty HAProxies",
-            self.faults, self.violations, self.acknowledged_writes, self.requests, self.lost_requests
+            self.faults,
+            self.violations,
+            self.acknowledged_writes,
+            self.requests,
+            self.lost_requests
         );
-        if let (Some(median), Some((longest, fault))) = (median, self.recovery_times.last_key_value()) {
+        if let (Some(median), Some((longest, fault))) =
+            (median, self.recovery_times.last_key_value())
+        {
             println!(
                 "recovery time: median {:.1} s, max {:.1} s, after: {fault}",
                 median.as_secs_f64(),
@@ -124,7 +134,10 @@ fn main() -> ExitCode {
     if totals.violations == 0 {
         ExitCode::SUCCESS
     } else {
-        println!("to reproduce: make soak FOR={} SEED={seed}", arguments.length);
+        println!(
+            "to reproduce: make soak FOR={} SEED={seed}",
+            arguments.length
+        );
         ExitCode::FAILURE
     }
 }

@@ -9,7 +9,7 @@ use hafleet_tests::host::{hafleet_binary, repository_root};
 use hafleet_tests::prometheus::{token_path, write_token};
 use hafleet_tests::{Fleet, is_long_run};
 
-use super::fixture::{Scenario, Fixture, Undo, scenario};
+use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 /// Problems caused by `agent.toml` or by the files that it references.
 pub(crate) const CONFIGURATION: &[Scenario] = &[
@@ -64,7 +64,12 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
         })
     }),
     scenario("identity-ends", |fixture| {
-        let file = fixture.fleet.node(1).settings().identity_dir.join("cert.pem");
+        let file = fixture
+            .fleet
+            .node(1)
+            .settings()
+            .identity_dir
+            .join("cert.pem");
         let original = fs::read(&file).expect("a certificate");
         fs::write(&file, "no certificate").expect("a file");
         Box::new(move || fs::write(&file, &original).expect("a file"))
@@ -89,7 +94,10 @@ pub(crate) const RESTARTS: &[Scenario] = &[
     scenario("own-configuration", |fixture| {
         let config = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
         let undo = fixture.add_agent_config(2, config.to_owned());
-        let (address, server) = (fixture.fleet.node(2).address(), fixture.fleet.outside_address());
+        let (address, server) = (
+            fixture.fleet.node(2).address(),
+            fixture.fleet.outside_address(),
+        );
         let configuration = format!(
             "defaults\n    mode http\n    timeout connect 5s\n    timeout client 30s\n    timeout server 30s\n\
                  frontend web\n    bind {address}:8080\n    default_backend app\nbackend app\n    server s1 {server}:8001\n"
@@ -168,7 +176,8 @@ fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
     assert!(response.contains("hafleet status"), "{response}");
     Box::new(move || {
         // The test machine has no `hafleet` group.
-        let documented = documented_command("monitoring.md", "openssl rand").replace("-g hafleet", "-g root");
+        let documented =
+            documented_command("monitoring.md", "openssl rand").replace("-g hafleet", "-g root");
         run(&documented.replace("/etc/hafleet/scrape.token", &path));
         assert!(scrape().contains("hafleet_info"), "{}", scrape());
         write_token(path.as_ref());

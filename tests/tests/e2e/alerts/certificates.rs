@@ -6,7 +6,7 @@ use std::time::Duration;
 use hafleet_tests::Fleet;
 use hafleet_tests::certificate::TestCertificate;
 
-use super::fixture::{Scenario, Fixture, Undo, scenario};
+use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 /// The agent queries HAProxy's certificates once per minute and after each change.
 const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::knot::{Knot, TSIG_SECRET};
 use hafleet_tests::wait_for;
 
+use super::fixture::{Fixture, Scenario, Undo, scenario};
 use super::hosts::advance_clocks;
-use super::fixture::{Scenario, Fixture, Undo, scenario};
 
 /// Scenarios for a two-node fleet.
 pub(crate) const SPLIT_FLEET: &[Scenario] = &[
@@ -56,9 +56,10 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
             let Some(conflict) = status.conflicts.first() else {
                 return Ok(());
             };
-            let dismissed = fixture
-                .client()
-                .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
+            let dismissed =
+                fixture
+                    .client()
+                    .run(&["spec", "conflicts", "dismiss", &conflict.revision]);
             Err(dismissed.to_string())
         });
     })

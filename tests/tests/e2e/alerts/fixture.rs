@@ -51,7 +51,10 @@ impl Scenario {
 
     /// Sets the probe that determines whether the affected clients get errors.
     pub(crate) const fn with_client_probe(self, probe: fn(&Fixture<'_>) -> bool) -> Self {
-        Self { has_client_impact: probe, ..self }
+        Self {
+            has_client_impact: probe,
+            ..self
+        }
     }
 }
 
@@ -115,7 +118,10 @@ impl<'f> Fixture<'f> {
     /// Triggers all `scenarios` together, then reverts them. Each problem must appear in every channel, fire one alert,
     /// and clear when its cause is removed.
     pub(crate) fn verify(&self, scenarios: &[Scenario]) {
-        let undo: Vec<_> = scenarios.iter().map(|scenario| (scenario.trigger)(self)).collect();
+        let undo: Vec<_> = scenarios
+            .iter()
+            .map(|scenario| (scenario.trigger)(self))
+            .collect();
         self.assert_reported(scenarios);
         undo.into_iter().rev().for_each(|undo| undo());
         self.wait_until_healthy();
@@ -141,7 +147,9 @@ impl<'f> Fixture<'f> {
             let channels: BTreeSet<_> = pending.iter().map(|(_, channel)| *channel).collect();
             for channel in channels {
                 let reported = self.reported_ids(channel, &problems);
-                pending.retain(|(id, pending_channel)| *pending_channel != channel || !reported.contains(*id));
+                pending.retain(|(id, pending_channel)| {
+                    *pending_channel != channel || !reported.contains(*id)
+                });
             }
             match pending.is_empty() {
                 true => Ok(()),
@@ -165,7 +173,8 @@ impl<'f> Fixture<'f> {
         wait_for("each problem has one alert", FLEET_TIMEOUT, || {
             let severities = |expression: &str| {
                 let series = self.prometheus.series(expression).into_iter();
-                let severity = |sample: Value| sample["metric"]["severity"].as_str().map(str::to_owned);
+                let severity =
+                    |sample: Value| sample["metric"]["severity"].as_str().map(str::to_owned);
                 let mut severities: Vec<_> = series.map(severity).collect();
                 severities.sort();
                 severities
@@ -204,12 +213,17 @@ impl<'f> Fixture<'f> {
     fn status_problems(&self) -> Result<BTreeMap<String, (Level, String)>, String> {
         let status = self.client().status()?;
         let problems = status.problems.into_iter();
-        let problems = problems.map(|problem| (problem.id.clone(), (problem.level(), problem.sentence)));
+        let problems =
+            problems.map(|problem| (problem.id.clone(), (problem.level(), problem.sentence)));
         Ok(problems.collect())
     }
 
     /// Returns the IDs that `channel` reports. The dashboard is searched for the messages of `problems`.
-    fn reported_ids(&self, channel: Channel, problems: &BTreeMap<String, (Level, String)>) -> BTreeSet<String> {
+    fn reported_ids(
+        &self,
+        channel: Channel,
+        problems: &BTreeMap<String, (Level, String)>,
+    ) -> BTreeSet<String> {
         let id = |value: &Value| value["id"].as_str().map(str::to_owned);
         match channel {
             Channel::Status => problems.keys().cloned().collect(),
@@ -221,7 +235,10 @@ impl<'f> Fixture<'f> {
             }
             Channel::Metric => {
                 let series = self.prometheus.series("hafleet:problem");
-                series.iter().filter_map(|value| id(&value["metric"])).collect()
+                series
+                    .iter()
+                    .filter_map(|value| id(&value["metric"]))
+                    .collect()
             }
             Channel::Dashboard => {
                 let page = self.dashboard_page();
@@ -338,7 +355,9 @@ impl<'f> Fixture<'f> {
             let backends: String = self.extra_backends.borrow().values().cloned().collect();
             self.apply(&format!("{}{backends}", self.spec));
         };
-        self.extra_backends.borrow_mut().insert(name, text.to_owned());
+        self.extra_backends
+            .borrow_mut()
+            .insert(name, text.to_owned());
         apply();
         Box::new(move || {
             self.extra_backends.borrow_mut().remove(name);

@@ -60,7 +60,8 @@ fn healthy_fleet_fires_no_alerts() {
         haproxy.kill();
     }
     for directory in ["data", "run"] {
-        fs::remove_dir_all(replaced.settings().home.join(directory)).expect("the node's directory exists");
+        fs::remove_dir_all(replaced.settings().home.join(directory))
+            .expect("the node's directory exists");
     }
     replaced.start_agent();
     fleet.wait_formed();
@@ -124,7 +125,9 @@ fn scrape_stays_small_with_two_thousand_servers() {
     prometheus.wait_series("the agent is scraped", "up == 1", 1);
     wait_for("all backends are exported", FLEET_TIMEOUT, || {
         let series = prometheus.series("count(haproxy_backend_active_servers) == 300");
-        (series.len() == 1).then_some(()).ok_or("backends are missing")
+        (series.len() == 1)
+            .then_some(())
+            .ok_or("backends are missing")
     });
     prometheus.wait_series("a scrape is small", "scrape_samples_scraped < 20000", 1);
 

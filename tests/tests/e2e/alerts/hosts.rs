@@ -3,7 +3,7 @@
 use hafleet_tests::{clock, disk, is_long_run};
 use rustix::process::Signal;
 
-use super::fixture::{Scenario, Fixture, Undo, scenario};
+use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 const HOUR: i64 = 3_600;
 
@@ -32,14 +32,17 @@ fn set_clock(fixture: &Fixture<'_>, seconds: i64, weight: &str) {
 
 /// These scenarios must run separately, because two full disks cause a different problem than one.
 pub(crate) const FULL_DISKS: &[Scenario] = &[
-    scenario("disk-fails", |fixture| fill_disks(fixture, &[fixture.fleet.follower()])),
+    scenario("disk-fails", |fixture| {
+        fill_disks(fixture, &[fixture.fleet.follower()])
+    }),
     scenario("cannot-lead", |fixture| {
         let both = [fixture.fleet.leader(), fixture.fleet.follower()];
         let undo = fill_disks(fixture, &both);
         Box::new(move || {
             undo();
             // Without a restart, the nodes would remain ineligible for ten minutes.
-            both.iter().for_each(|number| fixture.fleet.restart_agent(*number));
+            both.iter()
+                .for_each(|number| fixture.fleet.restart_agent(*number));
         })
     }),
 ];
@@ -98,7 +101,9 @@ pub(crate) const OVERRIDES: &[Scenario] = &[
     scenario("none-in-service", |_| Box::new(|| {})),
 ];
 
-pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", |fixture| advance_clocks(fixture, 280 * 24 * HOUR))];
+pub(crate) const NODE_CERTIFICATE_EXPIRY: &[Scenario] = &[scenario("no-issuer", |fixture| {
+    advance_clocks(fixture, 280 * 24 * HOUR)
+})];
 
 /// Sets all clocks `seconds` ahead.
 pub(crate) fn advance_clocks<'s>(fixture: &'s Fixture<'_>, seconds: i64) -> Undo<'s> {

@@ -6,13 +6,13 @@
 //! Every new problem in the manual needs a [`Scenario`](fixture::Scenario) here that triggers and clears it.
 
 mod agents;
+mod certificates;
 mod cluster;
+mod fixture;
 mod healthy;
 mod hosts;
 mod rules;
-mod fixture;
 mod servers;
-mod certificates;
 
 use std::collections::BTreeSet;
 use std::slice;
@@ -22,7 +22,7 @@ use hafleet_tests::agent::AgentSettings;
 use hafleet_tests::fleet::FleetBuilder;
 use hafleet_tests::prometheus::enable_monitoring;
 
-use fixture::{Scenario, Fixture};
+use fixture::{Fixture, Scenario};
 
 /// All scenarios, in the groups in which the tests run them.
 const SCENARIOS: &[&[Scenario]] = &[
@@ -186,7 +186,9 @@ fn delayed_reload_problems() {
 #[ignore = "needs root"]
 fn dns_problems() {
     // Use one node, because a leader that cannot publish would hand over to another.
-    let fleet = monitored_fleet_with(cluster::tsig_key_config).nodes(1).start();
+    let fleet = monitored_fleet_with(cluster::tsig_key_config)
+        .nodes(1)
+        .start();
     let (knot, spec) = cluster::start_dns(&fleet);
     let fixture = Fixture::start(&fleet, spec, &[]);
     fixture.knot.replace(Some(knot));

@@ -103,5 +103,8 @@ fn scrape_config_selects_the_metrics_that_are_used() {
         read("deploy/grafana/hafleet.json"),
         read("deploy/prometheus/hafleet.rules.yml"),
     );
-    assert_eq!(haproxy_metric_names(&config), haproxy_metric_names(&format!("{dashboard} {rules}")));
+    assert_eq!(
+        haproxy_metric_names(&config),
+        haproxy_metric_names(&format!("{dashboard} {rules}"))
+    );
 }

@@ -8,8 +8,8 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::wait_for;
 
-use super::fixture::{Scenario, Fixture, Undo, scenario};
 use super::certificates::certificate;
+use super::fixture::{Fixture, Scenario, Undo, scenario};
 
 /// The backends of [`spec`] and their server ports. The frontend of the backend at index `i` listens on port `8080 +
 /// i`.
@@ -54,11 +54,18 @@ pub(crate) fn spec(fleet: &Fleet) -> String {
 }
 
 pub(crate) const HEALTH_CHECKS: &[Scenario] = &[
-    scenario("backend-down", |fixture| fixture.stop_server(8102)).with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
-    scenario("backend-down-on-some", |fixture| block_server_from_node_3(fixture, 8103))
-        .with_client_probe(|fixture| fixture.fails_on_any_node(8082)),
-    scenario("server-down", |fixture| fixture.stop_server(8104)).with_client_probe(|fixture| fixture.fails_on_any_node(8083)),
-    scenario("lb-differs", |fixture| block_server_from_node_3(fixture, 8106)).with_client_probe(|fixture| fixture.fails_on_any_node(8084)),
+    scenario("backend-down", |fixture| fixture.stop_server(8102))
+        .with_client_probe(|fixture| fixture.fails_on_any_node(8081)),
+    scenario("backend-down-on-some", |fixture| {
+        block_server_from_node_3(fixture, 8103)
+    })
+    .with_client_probe(|fixture| fixture.fails_on_any_node(8082)),
+    scenario("server-down", |fixture| fixture.stop_server(8104))
+        .with_client_probe(|fixture| fixture.fails_on_any_node(8083)),
+    scenario("lb-differs", |fixture| {
+        block_server_from_node_3(fixture, 8106)
+    })
+    .with_client_probe(|fixture| fixture.fails_on_any_node(8084)),
 ];
 
 pub(crate) const DISCOVERY: &[Scenario] = &[

@@ -99,11 +99,9 @@ fn certificates_are_renewed_without_a_restart() {
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(status.stdout.contains("n1: certificate: "), "{status}");
     fs::write(identity.join("cert.pem"), own_certificate).expect("the certificate is restored");
-    wait_until(
-        "the certificate error clears",
-        FLEET_TIMEOUT,
-        || certificate_of(&fleet, 1).error.is_empty(),
-    );
+    wait_until("the certificate error clears", FLEET_TIMEOUT, || {
+        certificate_of(&fleet, 1).error.is_empty()
+    });
     fleet.wait_formed();
 }
 
@@ -128,14 +126,18 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     for file in ["key.pem", "cert.pem"] {
         fs::copy(short_lived.join(file), identity.join(file)).expect("the file is copied");
     }
-    let expiring = wait_for("the certificate is reported as expiring", FLEET_TIMEOUT, || {
-        let certificate = certificate_of(&fleet, 2);
-        if certificate.ending {
-            Ok(certificate)
-        } else {
-            Err(format!("{certificate:?}"))
-        }
-    });
+    let expiring = wait_for(
+        "the certificate is reported as expiring",
+        FLEET_TIMEOUT,
+        || {
+            let certificate = certificate_of(&fleet, 2);
+            if certificate.ending {
+                Ok(certificate)
+            } else {
+                Err(format!("{certificate:?}"))
+            }
+        },
+    );
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(
         status.stdout.contains("n2: its certificate ends at"),
@@ -180,14 +182,10 @@ fn revoked_nodes_and_users_stay_locked_out() {
         .node(3)
         .wait_logged("refused us: the certificate has been revoked");
     let wait_rejected = |number: usize| {
-        wait_until(
-            "the node rejects the revoked user",
-            FLEET_TIMEOUT,
-            || {
-                let rejected = status_as_eve(&[number]);
-                rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
-            },
-        );
+        wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
+            let rejected = status_as_eve(&[number]);
+            rejected.code == Some(3) && rejected.stderr.contains("has been revoked")
+        });
     };
     wait_rejected(1);
     wait_rejected(2);
@@ -219,7 +217,8 @@ fn revoked_nodes_and_users_stay_locked_out() {
     assert!(repeated.stdout.contains("already"), "{repeated}");
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
     let args = ["pki", "publish-revocations", path_str(&list)];
-    let exit_code = Terminal::run_with_confirmation(&fleet.client(), &args, "holds for good: ", "n\n");
+    let exit_code =
+        Terminal::run_with_confirmation(&fleet.client(), &args, "holds for good: ", "n\n");
     assert_eq!(exit_code, Some(3));
     let root = fleet.scratch().directory("foreign");
     let foreign_ca = hafleet_tests::ca::TestCa::create("shop", root);
@@ -243,7 +242,9 @@ fn roles_are_enforced_and_denials_are_audited() {
         .nodes(2)
         .settings(|settings| {
             let file = settings.home.join("audit.jsonl");
-            settings.extra_sections.push(format!("[audit]\nfile = {file:?}\n"));
+            settings
+                .extra_sections
+                .push(format!("[audit]\nfile = {file:?}\n"));
         })
         .start();
     let paths = || {
@@ -255,10 +256,7 @@ fn roles_are_enforced_and_denials_are_audited() {
     let node = fleet.node(1).settings().identity_dir.clone();
     let callers = [
         (None, node),
-        (
-            Some(Role::Viewer),
-            fleet.ca().issue_user("vic", "viewer"),
-        ),
+        (Some(Role::Viewer), fleet.ca().issue_user("vic", "viewer")),
         (
             Some(Role::Operator),
             fleet.ca().issue_user("oda", "operator"),
@@ -270,11 +268,15 @@ fn roles_are_enforced_and_denials_are_audited() {
         let raw_client = RawPeer::new(fleet.node(1), &identity);
         for (path, required) in paths() {
             let is_allowed = match (required, role) {
-                (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => true,
-                (AccessRule::Role(minimum) | AccessRule::NodeOrRole(minimum), Some(role)) => role >= minimum,
-                (AccessRule::Role(_), None) | (AccessRule::Node, Some(_)) | (AccessRule::NodeOnBehalfOf(_), _) => {
-                    false
+                (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => {
+                    true
                 }
+                (AccessRule::Role(minimum) | AccessRule::NodeOrRole(minimum), Some(role)) => {
+                    role >= minimum
+                }
+                (AccessRule::Role(_), None)
+                | (AccessRule::Node, Some(_))
+                | (AccessRule::NodeOnBehalfOf(_), _) => false,
             };
             // Other tests cover the permitted calls, with valid arguments.
             if !is_allowed {
@@ -330,5 +332,10 @@ fn roles_are_enforced_and_denials_are_audited() {
     let lines = fs::read_to_string(file).expect("an audit log");
     assert!(lines.lines().count() >= denied, "{lines}");
     let parse = |line| serde_json::from_str::<v1::AuditRecord>(line).expect("a record");
-    assert!(lines.lines().map(parse).all(|record| record.node_id == "n2"));
+    assert!(
+        lines
+            .lines()
+            .map(parse)
+            .all(|record| record.node_id == "n2")
+    );
 }

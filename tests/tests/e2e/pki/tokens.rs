@@ -13,7 +13,7 @@ use hafleet_tests::raw_peer::RawPeer;
 use hafleet_tests::{CliClient, Fleet, wait_until};
 use tonic::Code;
 
-use super::{certificate_of, pki, path_str, wait_dead};
+use super::{certificate_of, path_str, pki, wait_dead};
 
 /// Configures the agent with its own intermediate CA, which is valid for `valid_for`.
 fn add_intermediate_ca(settings: &mut AgentSettings, valid_for: &str) {
@@ -128,14 +128,19 @@ fn node_joins_with_a_token_and_renews_automatically() {
         let certificate = certificate_of(&fleet, 4);
         certificate.serial != first_serial && !certificate.ending && certificate.error.is_empty()
     });
-    assert_ne!(serial(&identity), first_serial, "the renewed certificate is saved");
+    assert_ne!(
+        serial(&identity),
+        first_serial,
+        "the renewed certificate is saved"
+    );
 
     // The token is single-use, and its secret is neither stored nor logged.
     let reused = join(&fleet, &token, &identity_dir(&fleet, "again"), &[]);
     reused.expect_failure(3, &["used before, by node n4"]);
     let secret = token.parse::<JoinToken>().expect("a token").secret;
     let home = &fleet.node(2).settings().home;
-    let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json")).expect("the token file is readable");
+    let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json"))
+        .expect("the token file is readable");
     assert!(
         stored_tokens.contains("n4") && !stored_tokens.contains(secret.expose()),
         "{stored_tokens}"
@@ -152,7 +157,9 @@ fn node_joins_with_a_token_and_renews_automatically() {
     assert_eq!(joins[1].outcome(), audit_record::Outcome::Done);
     let source_address = fleet.node(4).address().to_string();
     assert!(
-        joins.iter().all(|join| join.address.starts_with(&source_address)),
+        joins
+            .iter()
+            .all(|join| join.address.starts_with(&source_address)),
         "{joins:?}"
     );
 
@@ -179,7 +186,11 @@ fn node_joins_with_a_token_and_renews_automatically() {
     let old_token = self::create_token(&fleet, &["--node", "n4"]);
     let ca_directory = fleet.ca().directory();
     let ledger = fs::read_to_string(ca_directory.join("issued.jsonl")).expect("a ledger");
-    fs::write(ca_directory.join("issued.jsonl"), without_lines(&ledger, "/n4\"")).expect("a ledger");
+    fs::write(
+        ca_directory.join("issued.jsonl"),
+        without_lines(&ledger, "/n4\""),
+    )
+    .expect("a ledger");
     pki(&fleet, &["revoke", "--node", "n4"]).expect_failure(2, &["node n4", "--publish"]);
     pki(&fleet, &["revoke", "--node", "n4", "--publish"]).expect_code(0);
     wait_dead(&fleet, &[1, 2, 3], 4);

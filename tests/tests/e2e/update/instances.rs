@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
 use std::process::Command;
 
-use hafleet_tests::aws::{AwsFault, ACCESS_KEY_ID, REGION};
+use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, REGION};
 
 use super::{UpdateFixture, WEB_GROUP_ARGS, listen};
 
@@ -20,11 +20,16 @@ fn command_without_credentials(fixture: &UpdateFixture, arguments: &[&str]) -> C
 #[test]
 fn honours_group_region_key_and_format_options() {
     let fixture = UpdateFixture::new();
-    let (web, api) = (fixture.cloud.add_security_group("web"), fixture.cloud.add_security_group("api"));
+    let (web, api) = (
+        fixture.cloud.add_security_group("web"),
+        fixture.cloud.add_security_group("api"),
+    );
     fixture.cloud.launch_instance(&web, &[]);
     fixture.cloud.launch_instance(&api, &[]);
     let remote_group = fixture.cloud.add_security_group_in("us-east-1", "web");
-    fixture.cloud.launch_instance_in("us-east-1", &remote_group, &[]);
+    fixture
+        .cloud
+        .launch_instance_in("us-east-1", &remote_group, &[]);
     fixture.write_template(&[
         "http-response set-header web '{{ groups.web | length }}'",
         "http-response set-header zones '{{ instances | map(attribute=\"zone\") | join(\",\") }}'",
@@ -46,7 +51,10 @@ fn honours_group_region_key_and_format_options() {
     let mut command = command_without_credentials(&fixture, &arguments);
     command.env_remove("AWS_REGION");
     let result = fixture.run(command).expect_code(0);
-    assert!(result.stderr.contains("can be read by everyone"), "{result}");
+    assert!(
+        result.stderr.contains("can be read by everyone"),
+        "{result}"
+    );
     let outcome: serde_json::Value = result.json();
     assert_eq!(outcome["instances"], 3);
     assert_eq!(outcome["groups"]["web"], 2);
@@ -56,7 +64,8 @@ fn honours_group_region_key_and_format_options() {
     assert_eq!(outcome["pid"], fixture.pid().unwrap());
     assert!(fixture.config().contains("us-east-1a"));
 
-    fixture.run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
+    fixture
+        .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
         .expect_failure(3, &["refuses", "nothing was changed"]);
 }
 
@@ -169,7 +178,8 @@ fn uses_the_standard_aws_credential_and_region_chain() {
     fixture.run(with_profile).expect_code(0);
 
     // An `aws login` session has to be exported by the `aws` command, for which a file stands in here.
-    let key = format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
+    let key =
+        format!(r#"{{"Version": 1, "AccessKeyId": "{ACCESS_KEY_ID}", "SecretAccessKey": "s"}}"#);
     let key = fixture.scratch.file("key.json", &key);
     let profiles = fixture.scratch.file(
         "config",
@@ -202,7 +212,9 @@ fn uses_the_standard_aws_credential_and_region_chain() {
         .env_remove("AWS_REGION");
     // Without permission to list regions, the instance's own region is used.
     fixture.cloud.proxy().set_fault(AwsFault::RegionsDenied);
-    fixture.cloud.launch_instance(&fixture.cloud.add_security_group("api"), &[]);
+    fixture
+        .cloud
+        .launch_instance(&fixture.cloud.add_security_group("api"), &[]);
     on_instance.args(["--security-group", "api"]);
     let result = fixture.run(on_instance).expect_code(0);
     assert!(result.stderr.contains("ec2:DescribeRegions"), "{result}");
@@ -214,9 +226,16 @@ fn standby_instances_are_excluded_on_request() {
     let blue = fixture.cloud.add_auto_scaling_group("blue", 2);
     fixture.cloud.enter_standby("blue", &blue[0]);
     fixture.update(&["--security-group", "blue"]).expect_code(0);
-    assert_eq!(fixture.cloud.proxy().call_count("DescribeAutoScalingGroups"), 0);
+    assert_eq!(
+        fixture
+            .cloud
+            .proxy()
+            .call_count("DescribeAutoScalingGroups"),
+        0
+    );
     fixture.expect_served(&[&blue[0], &blue[1]]);
-    fixture.update(&["--security-group", "blue", "--leave-out-standby"])
+    fixture
+        .update(&["--security-group", "blue", "--leave-out-standby"])
         .expect_code(0);
     fixture.expect_served(&[&blue[1]]);
 }

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hafleet_tests::aws::{MockAws, AwsFault, ACCESS_KEY_ID, REGION};
+use hafleet_tests::aws::{ACCESS_KEY_ID, AwsFault, MockAws, REGION};
 use hafleet_tests::client::{CliClient, CommandOutput};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::process::Process;
@@ -196,7 +196,10 @@ fn reloads_haproxy_only_when_instances_change() {
     );
 
     let unchanged = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
-    assert_eq!((unchanged.stdout.as_str(), unchanged.stderr.as_str()), ("", ""));
+    assert_eq!(
+        (unchanged.stdout.as_str(), unchanged.stderr.as_str()),
+        ("", "")
+    );
     let metadata = fs::metadata(fixture.path("haproxy.cfg")).unwrap();
     assert_eq!((fixture.pid(), metadata.ino()), (Some(pid), inode));
 
@@ -274,7 +277,8 @@ fn failed_update_changes_nothing() {
     );
 
     fixture.write_template(&[]);
-    fixture.update(&[&empty_group[..], &["--allow-empty"]].concat())
+    fixture
+        .update(&[&empty_group[..], &["--allow-empty"]].concat())
         .expect_code(0);
     fixture.expect_served(&[]);
 }
@@ -306,7 +310,8 @@ backend servers
     fs::write(fixture.path("haproxy.j2"), template.replace('\n', "\r\n")).unwrap();
     let update = ["--security-group", "web", "--safe-mode", "--region", REGION];
     // The instance has only just been launched, so `--delay` excludes it.
-    fixture.update(&[&update[..], &["--delay", "3600"]].concat())
+    fixture
+        .update(&[&update[..], &["--delay", "3600"]].concat())
         .expect_failure(3, &["no running instance"]);
     wait_for("the instance is two seconds old", WAIT_TIMEOUT, || {
         let result = fixture.update(&[&update[..], &["--delay", "2", "--sleep", "0"]].concat());
@@ -316,7 +321,10 @@ backend servers
         }
     });
     fixture.expect_served(&[&instance]);
-    let server = format!("server {instance} {}:80", fixture.cloud.private_ip(&instance));
+    let server = format!(
+        "server {instance} {}:80",
+        fixture.cloud.private_ip(&instance)
+    );
     assert!(fixture.config().contains(&server), "{}", fixture.config());
 
     fs::write(fixture.path("haproxy.j2"), "global\n<% import os %>\n").unwrap();
@@ -340,10 +348,14 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
         .unwrap();
     let wait_served = |ids: &[&str]| {
         let ids = sorted(ids);
-        wait_for("HAProxy serves the expected instances", WAIT_TIMEOUT, || match fixture.served_ids() {
-            Ok(served) if served == ids => Ok(()),
-            other => Err(format!("{other:?}")),
-        });
+        wait_for(
+            "HAProxy serves the expected instances",
+            WAIT_TIMEOUT,
+            || match fixture.served_ids() {
+                Ok(served) if served == ids => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
+        );
     };
     fixture.cloud.clear_fault();
     wait_served(&[&instance]);
@@ -353,9 +365,11 @@ fn interval_mode_survives_faults_and_exits_on_sigterm() {
     wait_served(&[&instance, &second_instance]);
     let process = Process::find(child.id()).unwrap();
     process.signal(Signal::TERM);
-    let status = wait_for("the command exits", WAIT_TIMEOUT, || match child.try_wait().unwrap() {
-        Some(status) => Ok(status),
-        None => Err("still running"),
+    let status = wait_for("the command exits", WAIT_TIMEOUT, || {
+        match child.try_wait().unwrap() {
+            Some(status) => Ok(status),
+            None => Err("still running"),
+        }
     });
     assert_eq!(status.code(), Some(0));
     fixture.expect_served(&[&instance, &second_instance]);

@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use hafleet_tests::aws::{MockAws, ACCESS_KEY_ID, REGION};
+use hafleet_tests::aws::{ACCESS_KEY_ID, MockAws, REGION};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::namespace::Namespace;
 use hafleet_tests::process::Process;
@@ -17,7 +17,7 @@ use hafleet_tests::systemd::Systemd;
 use hafleet_tests::{wait_for, wait_until};
 use rustix::process::Signal;
 
-use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, request_ids, listen};
+use super::{UpdateFixture, WAIT_TIMEOUT, WEB_GROUP_ARGS, listen, request_ids};
 
 #[test]
 fn failed_reload_is_retried() {
@@ -40,10 +40,16 @@ fn failed_reload_is_retried() {
     fixture.write_template(&[&bind(address), &bind(occupied_address)]);
     for _ in 0..2 {
         fixture.expect_failure(&WEB_GROUP_ARGS, 1, &["the next update tries again"]);
-        assert!(fixture.config().contains(&bind(occupied_address)), "the configuration is written");
+        assert!(
+            fixture.config().contains(&bind(occupied_address)),
+            "the configuration is written"
+        );
         expect_served();
     }
-    assert!(Process::find(pid.unwrap()).is_some(), "the old process keeps running");
+    assert!(
+        Process::find(pid.unwrap()).is_some(),
+        "the old process keeps running"
+    );
     drop(port_holder);
     let retried = fixture.update(&WEB_GROUP_ARGS).expect_code(0);
     assert!(retried.stdout.contains("HAProxy reloaded"), "{retried}");
@@ -72,7 +78,9 @@ impl SupervisedHaproxy {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        wait_for("HAProxy serves", WAIT_TIMEOUT, || fixture.served_ids().map(|_| ()));
+        wait_for("HAProxy serves", WAIT_TIMEOUT, || {
+            fixture.served_ids().map(|_| ())
+        });
         Self(child)
     }
 }
@@ -93,13 +101,19 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
     // Keep the generated file, but replace the process with one that the command did not start.
     let daemon = Process::find(fixture.pid().unwrap()).unwrap();
     daemon.signal(Signal::KILL);
-    wait_until("the daemon exits", WAIT_TIMEOUT, || Process::find(daemon.pid).is_none());
+    wait_until("the daemon exits", WAIT_TIMEOUT, || {
+        Process::find(daemon.pid).is_none()
+    });
     fs::remove_file(fixture.path("haproxy.pid")).unwrap();
 
     let foreground = SupervisedHaproxy::start(&fixture, "-db");
     let second_instance = fixture.cloud.launch_instance(&web, &[]);
     let before = fixture.config();
-    fixture.expect_failure(&WEB_GROUP_ARGS, 3, &["in the foreground", "-W", "--servicename"]);
+    fixture.expect_failure(
+        &WEB_GROUP_ARGS,
+        3,
+        &["in the foreground", "-W", "--servicename"],
+    );
     assert_eq!(fixture.config(), before, "nothing was written");
     drop(foreground);
     let _ = fs::remove_file(fixture.path("haproxy.pid"));
@@ -112,7 +126,11 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         if let Some(added) = &added {
             fixture.expect_served(&[&instance, &second_instance, added]);
         }
-        assert_eq!(fixture.pid(), Some(master_pid), "the master process is unchanged");
+        assert_eq!(
+            fixture.pid(),
+            Some(master_pid),
+            "the master process is unchanged"
+        );
         assert!(Process::find(master_pid).is_some());
         fixture.write_template(&["http-response set-header changed yes"]);
     }
@@ -140,7 +158,8 @@ fn master_is_reloaded_and_foreground_process_is_left_alone() {
         false => argument,
     };
     command.args(arguments.into_iter().map(swap));
-    fixture.run(command)
+    fixture
+        .run(command)
         .expect_failure(3, &["haproxy.cfg", "other.cfg", "--output"]);
     assert!(!other_config.exists());
 }
@@ -220,7 +239,11 @@ fn systemd_service_is_reloaded_through_systemd() {
     };
     systemd.systemctl_checked(&["start", "haproxy.service"]);
     let update = |version: u32, extra_args: &[&str]| {
-        fs::write(systemd.host_path("/etc/haproxy/haproxy.j2"), template(version)).unwrap();
+        fs::write(
+            systemd.host_path("/etc/haproxy/haproxy.j2"),
+            template(version),
+        )
+        .unwrap();
         let args = format!(
             "AWS_ENDPOINT_URL={} AWS_ACCESS_KEY_ID={ACCESS_KEY_ID} AWS_SECRET_ACCESS_KEY=s AWS_REGION={REGION} AWS_EC2_METADATA_DISABLED=true \
              hafleet update --security-group web --template /etc/haproxy/haproxy.j2 --output /etc/haproxy/haproxy.cfg",

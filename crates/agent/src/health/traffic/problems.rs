@@ -8,7 +8,7 @@ use hafleet_model::report::{BackendPerformance, DataPlaneHealth, ProxyFailures};
 use hafleet_query::{Level, Problem};
 use hafleet_rollout::Ratio;
 
-use crate::health::problems::{HealthSnapshot, timestamp_from_ms, node_ids, format_names, problem};
+use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, timestamp_from_ms};
 
 /// The factor by which a node's failure rate or latency must exceed that of its peers.
 const OUTLIER_FACTOR: u64 = 3;
@@ -65,7 +65,8 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
     proxies.retain(|&(is_frontend, name), incidents| {
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
-            (outliers.iter()).any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
+            (outliers.iter())
+                .any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
         };
         is_frontend || !(down.contains(name) || incidents.iter().all(is_outlier))
     });
@@ -122,8 +123,14 @@ fn describe(
             "The servers pass their health checks but respond with errors",
         ),
     };
-    let (cause, next) = match incidents.iter().find_map(|incident| incident.failures.change) {
-        Some(change) => (format!("Started with spec {change}"), remedy(snapshot, change)),
+    let (cause, next) = match incidents
+        .iter()
+        .find_map(|incident| incident.failures.change)
+    {
+        Some(change) => (
+            format!("Started with spec {change}"),
+            remedy(snapshot, change),
+        ),
         None => (cause.to_owned(), format!("hafleet server list {name}")),
     };
     Problem {
@@ -163,7 +170,8 @@ struct Outlier<'a> {
 /// excludes idle and newly started nodes.
 fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
     let mut backends: BTreeMap<&str, Vec<(&Member, &BackendPerformance)>> = BTreeMap::new();
-    for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none()) {
+    for member in serving_nodes(snapshot).filter(|member| member.report.own_configuration.is_none())
+    {
         for stats in &member.report.paces {
             let reports = backends.entry(&stats.backend).or_default();
             reports.push((member, stats));
@@ -179,7 +187,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
                 continue;
             };
             let worst = outliers.get(id).map(|worst| worst.stats.failed);
-            if !snapshot.is_drained(&member.report) && worst.is_none_or(|worst| worst < stats.failed) {
+            if !snapshot.is_drained(&member.report)
+                && worst.is_none_or(|worst| worst < stats.failed)
+            {
                 outliers.insert(id, outlier);
             }
         }

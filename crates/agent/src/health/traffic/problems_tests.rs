@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
-use hafleet_cluster::{Liveness, Role, LeadershipStatus, View};
+use hafleet_cluster::{LeadershipStatus, Liveness, Role, View};
 use hafleet_model::overrides::Overrides;
-use hafleet_model::report::{TrafficFailures, DegradedBackend, NodeReport};
+use hafleet_model::report::{DegradedBackend, NodeReport, TrafficFailures};
 use hafleet_model::{Digest, DocumentKind, Header, NodeId, RevisionId, Term};
 
 use super::*;
@@ -113,7 +113,10 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
         (problem.id.as_str(), problem.level),
         ("requests-unanswered", Level::Critical)
     );
-    assert_eq!(problem.sentence, "50 % of the requests to web match no route");
+    assert_eq!(
+        problem.sentence,
+        "50 % of the requests to web match no route"
+    );
     assert_eq!(problem.cause, "Started with spec 4.33");
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // A rollback would also undo the later revision.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::metrics::{MetricBatch, Key, Subject};
+use super::metrics::{Key, MetricBatch, Subject};
 use crate::config::{StatsdConfig, StatsdFormat};
 
 /// The largest payload that common receivers accept and that networks carry without fragmentation.
@@ -37,7 +37,11 @@ fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: ch
         Subject::Frontend(frontend) => format!(".frontend.{}", sanitize(frontend, false)),
         Subject::Backend(backend) => format!(".backend.{}", sanitize(backend, false)),
         Subject::Server { backend, name } => {
-            format!(".server.{}.{}", sanitize(backend, false), sanitize(name, false))
+            format!(
+                ".server.{}.{}",
+                sanitize(backend, false),
+                sanitize(name, false)
+            )
         }
     };
     format!("{prefix}.{node}{scope}.{name}:{value}|{kind}")
@@ -48,9 +52,10 @@ fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: c
     let (subject, name) = key;
     let (scope, tags) = match subject {
         Subject::Process => ("", String::new()),
-        Subject::Frontend(frontend) => {
-            (".frontend", format!(",frontend:{}", sanitize(frontend, true)))
-        }
+        Subject::Frontend(frontend) => (
+            ".frontend",
+            format!(",frontend:{}", sanitize(frontend, true)),
+        ),
         Subject::Backend(backend) => (".backend", format!(",backend:{}", sanitize(backend, true))),
         Subject::Server { backend, name } => {
             let (backend, name) = (sanitize(backend, true), sanitize(name, true));

@@ -195,7 +195,8 @@ mod tests {
     #[test]
     fn old_and_new_processes_count_across_reload() {
         let mut tracker = CounterTracker::new();
-        let mut round = |serving, old: &[_]| tracker.next_batch(clients(6, 2), &serving, old).unwrap();
+        let mut round =
+            |serving, old: &[_]| tracker.next_batch(clients(6, 2), &serving, old).unwrap();
         let first = round(process_output(7, 0, 40), &[]);
         assert_eq!(sessions(&first), Some(40));
         assert_eq!(first.counters[&(Subject::Process, "errors")], 2);

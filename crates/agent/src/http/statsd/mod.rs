@@ -11,7 +11,7 @@ use std::time::Duration;
 use hafleet_dataplane::LocalNode;
 use hafleet_kit::block_in_place;
 use hafleet_query::RowKind;
-use hafleet_state::{Activation, Outcome, Schedule, Reconcile};
+use hafleet_state::{Activation, Outcome, Reconcile, Schedule};
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::timeout;
 

@@ -87,7 +87,8 @@ impl RolloutController {
     pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
         let (rollouts, author) = (&self.rollouts, self.author());
         let promoted = rollouts.fleet.promoted_rollout();
-        let Some((rollout, revision)) = promoted.and_then(|rollout| rollout.promoted().map(|revision| (rollout, revision)))
+        let Some((rollout, revision)) =
+            promoted.and_then(|rollout| rollout.promoted().map(|revision| (rollout, revision)))
         else {
             self.last_wave = None;
             return Ok(());

@@ -14,8 +14,8 @@ use std::time::Duration;
 use hafleet_api::Failure;
 use hafleet_cluster::View;
 use hafleet_model::rollout::Rollout;
-use hafleet_model::{Document, DocumentKind, NodeId, Overrides, Term, Attachments, with_causes};
-use hafleet_rollout::{CanaryAction, Canary, CanaryProgress};
+use hafleet_model::{Attachments, Document, DocumentKind, NodeId, Overrides, Term, with_causes};
+use hafleet_rollout::{Canary, CanaryAction, CanaryProgress};
 use hafleet_state::{LeaderTask, Outcome, Schedule, now_ms, wait_until, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -109,7 +109,8 @@ impl RolloutController {
         match action {
             None => return self.conclude(&rollout).await,
             Some(CanaryAction::Fail(reason)) => {
-                self.roll_back(&rollout, &reason, RollbackCause::Candidate).await?
+                self.roll_back(&rollout, &reason, RollbackCause::Candidate)
+                    .await?
             }
             Some(CanaryAction::Suspend(reason)) => {
                 let comment = format!("suspended until a retry: {reason}");
@@ -234,7 +235,9 @@ impl RolloutController {
             .current_canary()
             .or_else(|| rollouts.fleet.promoted_rollout().map(Arc::new));
         let previous = std::mem::replace(&mut self.previous_rollout, current.clone());
-        let has_ended = |rollout: &Arc<Rollout>| current.is_none_or(|current| !current.has_same_candidate(rollout));
+        let has_ended = |rollout: &Arc<Rollout>| {
+            current.is_none_or(|current| !current.has_same_candidate(rollout))
+        };
         if let Some(rollout) = previous.filter(has_ended) {
             let spec = rollouts.fleet.specs.document();
             let spec = spec.map(|spec| spec.revision_id().digest);

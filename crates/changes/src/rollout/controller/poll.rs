@@ -9,7 +9,7 @@ use hafleet_model::NodeId;
 use hafleet_model::overrides::NodeDrain;
 use hafleet_model::rollout::Rollout;
 use hafleet_query::statistics::Columns;
-use hafleet_query::{Part, Selection, Statistics, PartRequest};
+use hafleet_query::{Part, PartRequest, Selection, Statistics};
 use hafleet_rollout::{Observation, Sample};
 use hafleet_state::PartError;
 
@@ -52,7 +52,11 @@ impl Poller {
             .copied()
             .filter(|report| zones.contains(&report.zone))
             .collect();
-        let peers = if same_zone.len() >= 2 { same_zone } else { peers };
+        let peers = if same_zone.len() >= 2 {
+            same_zone
+        } else {
+            peers
+        };
         Self {
             canaries: canaries.iter().take(MAX_NODES).cloned().collect(),
             peers: peers
@@ -149,7 +153,9 @@ fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
 /// Returns the error with which the node's HAProxy rejects the candidate.
 fn rejection(member: Option<&Member>, rollout: &Rollout) -> Option<String> {
     let report = &member?.report;
-    let canary = report.tries.filter(|canary| rollout.has_candidate(canary.spec))?;
+    let canary = report
+        .tries
+        .filter(|canary| rollout.has_candidate(canary.spec))?;
     let local_config = report.own_configuration.as_ref()?;
     local_config.error.clone().filter(|_| !canary.runs)
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hafleet_api::Failure;
 use hafleet_api::call::WriteIntent;
-use hafleet_model::rollout::{Conclusion, RolloutPlan, Rollout, Verdict};
+use hafleet_model::rollout::{Conclusion, Rollout, RolloutPlan, Verdict};
 use hafleet_model::spec::{RolloutRules, Then};
-use hafleet_rollout::{Assessment, AnalysisRules};
+use hafleet_rollout::{AnalysisRules, Assessment};
 use hafleet_state::now_ms;
 use tokio::time::Instant;
 
@@ -118,7 +118,9 @@ impl RolloutController {
             .await;
         if let Err(Failure::InvalidSpec(diagnostics)) = &advanced {
             let reason = format!("the spec is no longer valid: {diagnostics}");
-            return self.roll_back(rollout, &reason, RollbackCause::Candidate).await;
+            return self
+                .roll_back(rollout, &reason, RollbackCause::Candidate)
+                .await;
         }
         advanced?;
         self.next_poll = Some(Instant::now());

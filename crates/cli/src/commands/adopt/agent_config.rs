@@ -29,7 +29,9 @@ const OBSOLETE_KEYS: [&str; 8] = [
 /// Updates the `[haproxy]` section of the agent configuration `text`, preserving all other content and formatting.
 pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String, Failure> {
     let mut document: DocumentMut = text.parse().map_err(Failure::invalid)?;
-    let haproxy = document.entry("haproxy").or_insert(Item::Table(Table::new()));
+    let haproxy = document
+        .entry("haproxy")
+        .or_insert(Item::Table(Table::new()));
     let Some(haproxy) = haproxy.as_table_like_mut() else {
         return Err(Failure::invalid(
             "`haproxy` in the agent configuration must be a table",
@@ -93,10 +95,11 @@ pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
 pub(super) fn privileges_drop_in(inspection: &Inspection) -> String {
     let directory = inspection.files.first().and_then(|path| path.parent());
     let directory = directory.unwrap_or(Path::new("/etc/haproxy"));
-    let protect_home = match is_in_protected_home(directory) || references_protected_home(&inspection.text) {
-        true => "ProtectHome=read-only\n",
-        false => "",
-    };
+    let protect_home =
+        match is_in_protected_home(directory) || references_protected_home(&inspection.text) {
+            true => "ProtectHome=read-only\n",
+            false => "",
+        };
     format!(
         "# Written by `hafleet adopt`: the agent manages an HAProxy whose files, socket and service belong to root.\n[Service]\n\
          User=root\nGroup=root\n\

@@ -9,7 +9,10 @@ const LOAD_STATE: &str = "load-server-state-from-file global";
 
 /// Adds the missing directives to `text`. Also returns the added lines, each group with the number (from 1) of the line
 /// that it follows.
-pub(super) fn add_reload_directives(text: &str, has_idle_close: bool) -> (String, Vec<(usize, Vec<String>)>) {
+pub(super) fn add_reload_directives(
+    text: &str,
+    has_idle_close: bool,
+) -> (String, Vec<(usize, Vec<String>)>) {
     let lines: Vec<_> = text.lines().collect();
     let (mut updated, mut added) = (String::new(), Vec::new());
     for (index, line) in lines.iter().enumerate() {
@@ -29,7 +32,10 @@ pub(super) fn add_reload_directives(text: &str, has_idle_close: bool) -> (String
             })
         };
         let mut missing = Vec::new();
-        if has_idle_close && has_directive("mode", "http") && !has_directive("option", "idle-close-on-response") {
+        if has_idle_close
+            && has_directive("mode", "http")
+            && !has_directive("option", "idle-close-on-response")
+        {
             missing.push(IDLE_CLOSE);
         }
         if !has_directive("load-server-state-from-file", "") {
@@ -75,7 +81,10 @@ mod tests {
             .map(|(line, added)| (*line, added.len()))
             .collect();
         assert_eq!(lines, [(4, 2), (11, 1)]);
-        assert_eq!(super::add_reload_directives(&updated, true), (updated.clone(), vec![]));
+        assert_eq!(
+            super::add_reload_directives(&updated, true),
+            (updated.clone(), vec![])
+        );
     }
 
     #[test]

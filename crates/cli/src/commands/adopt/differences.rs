@@ -53,12 +53,17 @@ impl MergedTemplate {
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
                 let variant = diffs.get(text.as_str());
-                let variant = variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &lines));
-                let (_, nodes) = variants.entry(normalized_lines(&variant)).or_insert((variant, Vec::new()));
+                let variant =
+                    variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &lines));
+                let (_, nodes) = variants
+                    .entry(normalized_lines(&variant))
+                    .or_insert((variant, Vec::new()));
                 nodes.push(node.clone());
             }
             end = range.end;
-            segments.push(Segment::Difference(ordered_variants(variants.into_values().collect())));
+            segments.push(Segment::Difference(ordered_variants(
+                variants.into_values().collect(),
+            )));
         }
         let rest = lines.get(end..).unwrap_or_default().concat();
         segments.extend((!rest.is_empty()).then(|| Segment::Common(escape_tags(&rest))));
@@ -72,7 +77,9 @@ impl MergedTemplate {
         let mut in_conditional = false;
         for line in template.split_inclusive('\n') {
             let tag = line.trim();
-            if !in_conditional && let Some(nodes) = tag.strip_prefix("{% if ").and_then(parse_condition) {
+            if !in_conditional
+                && let Some(nodes) = tag.strip_prefix("{% if ").and_then(parse_condition)
+            {
                 in_conditional = true;
                 let text = String::new();
                 segments.push(Segment::Difference(vec![Variant {
@@ -81,7 +88,8 @@ impl MergedTemplate {
                 }]));
                 continue;
             }
-            let (Some(Segment::Difference(variants)), true) = (segments.last_mut(), in_conditional) else {
+            let (Some(Segment::Difference(variants)), true) = (segments.last_mut(), in_conditional)
+            else {
                 match segments.last_mut() {
                     Some(Segment::Common(text)) => text.push_str(line),
                     _ => segments.push(Segment::Common(line.to_owned())),
@@ -120,7 +128,10 @@ impl MergedTemplate {
             .0
             .iter_mut()
             .filter(|segment| matches!(segment, Segment::Difference(_)));
-        let Some(segment) = number.checked_sub(1).and_then(|index| differences.nth(index)) else {
+        let Some(segment) = number
+            .checked_sub(1)
+            .and_then(|index| differences.nth(index))
+        else {
             return false;
         };
         if let Segment::Difference(variants) = segment {
@@ -182,7 +193,8 @@ impl MergedTemplate {
                 .collect();
             for variant in variants {
                 let others = || {
-                    all_nodes.iter()
+                    all_nodes
+                        .iter()
                         .filter(|node| !explicit_nodes.contains(node))
                         .cloned()
                         .collect()
@@ -299,7 +311,9 @@ fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
     let mut counts: BTreeMap<Vec<String>, (&String, usize)> = BTreeMap::new();
     texts.for_each(|text| counts.entry(normalized_lines(text)).or_insert((text, 0)).1 += 1);
     let most_frequent = counts.into_values().max_by_key(|(_, count)| *count);
-    most_frequent.map(|(text, _)| text.clone()).unwrap_or_default()
+    most_frequent
+        .map(|(text, _)| text.clone())
+        .unwrap_or_default()
 }
 
 /// Orders the variants by their number of nodes. The most common variant comes last and becomes the `else` branch.
@@ -307,11 +321,12 @@ fn ordered_variants(mut groups: Vec<(String, Vec<String>)>) -> Vec<Variant> {
     groups.sort_by_key(|(_, nodes)| nodes.len());
     let count = groups.len();
     let groups = groups.into_iter().enumerate();
-    groups.map(|(index, (text, nodes))| Variant {
-        nodes: (index + 1 < count).then_some(nodes),
-        text: escape_tags(&text),
-    })
-    .collect()
+    groups
+        .map(|(index, (text, nodes))| Variant {
+            nodes: (index + 1 < count).then_some(nodes),
+            text: escape_tags(&text),
+        })
+        .collect()
 }
 
 /// Escapes template delimiters, so that the template reproduces `text` literally.
@@ -350,7 +365,11 @@ fn parse_condition(tag: &str) -> Option<Vec<String>> {
 /// Returns the header of the last section that starts in `text`.
 fn last_section(text: &str) -> Option<String> {
     let mut lines = text.lines().rev();
-    let header = lines.find(|line| line.split_whitespace().next().is_some_and(is_section_keyword))?;
+    let header = lines.find(|line| {
+        line.split_whitespace()
+            .next()
+            .is_some_and(is_section_keyword)
+    })?;
     Some(
         header
             .split_whitespace()
@@ -369,7 +388,8 @@ mod tests {
     const BASE: &str = "defaults\n  timeout server 50s\nfrontend web\n  log-format \"%{+Q}o {{x}}\"\nbackend site\n  server a 1\n";
 
     fn texts(entries: &[(&str, String)]) -> BTreeMap<String, String> {
-        entries.iter()
+        entries
+            .iter()
             .map(|(node, text)| ((*node).to_owned(), text.clone()))
             .collect()
     }
@@ -404,7 +424,11 @@ mod tests {
         for (node, text) in &texts {
             assert_eq!(expand(&template, node), *text, "{node}\n{template}");
         }
-        assert_eq!(expand(&template, "lb9"), BASE, "an unknown node gets the most common text");
+        assert_eq!(
+            expand(&template, "lb9"),
+            BASE,
+            "an unknown node gets the most common text"
+        );
         assert_eq!(MergedTemplate::parse(&template), merged);
     }
 

@@ -62,7 +62,9 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
     let mut references: BTreeMap<&str, (FileKind, Vec<&str>)> = BTreeMap::new();
     for (node, config) in configs {
         for file in named_files(&config.text) {
-            let (_, nodes) = references.entry(file.name).or_insert((file.kind, Vec::new()));
+            let (_, nodes) = references
+                .entry(file.name)
+                .or_insert((file.kind, Vec::new()));
             if nodes.last() != Some(&node.as_str()) {
                 nodes.push(node);
             }
@@ -132,7 +134,10 @@ fn variants<'a>(
             }
         };
         let node = (*node).to_owned();
-        match variants.iter_mut().find(|variant| variant.content == content) {
+        match variants
+            .iter_mut()
+            .find(|variant| variant.content == content)
+        {
             Some(variant) => variant.nodes.push(node),
             None => variants.push(Variant {
                 content,
@@ -225,7 +230,10 @@ mod tests {
         let nodes = [
             ("lb1", local_config(text, &files("1\n2\n", Ok("x")))),
             ("lb2", local_config(text, &files("1\n3\n", Ok("x")))),
-            ("lb3", local_config(text, &files("1\n2\n", Err("it is a directory")))),
+            (
+                "lb3",
+                local_config(text, &files("1\n2\n", Err("it is a directory"))),
+            ),
         ];
         let nodes = nodes.map(|(node, config)| (node.to_owned(), config));
         let input = import_files(&nodes.into());

@@ -27,7 +27,8 @@ impl FilesDir {
         let Some(container) = &serving.container else {
             // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
             let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
-            let files = (owner != 0 || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
+            let files =
+                (owner != 0 || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
             return Self {
                 path: files,
                 link: None,
@@ -45,7 +46,11 @@ impl FilesDir {
         };
         let resolved = fs::canonicalize(&container.directory);
         let link = match resolved {
-            Ok(existing) if fs::canonicalize(host_dir).is_ok_and(|host_dir| host_dir == existing) => None,
+            Ok(existing)
+                if fs::canonicalize(host_dir).is_ok_and(|host_dir| host_dir == existing) =>
+            {
+                None
+            }
             Ok(_) => {
                 blockers.push(format!(
                     "{directory} on the host differs from the container's, which is mounted from \

@@ -5,18 +5,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use hafleet_agent::Config;
-use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::instances::HaproxyInstance;
+use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::{Binary, ProcessMode, RuntimeSocket, Version};
 
 use super::args::AdoptArgs;
-use super::preflight::{
-    starts_as_root, check_unloaded_changes, check_socket_dir, check_directives, check_other_writers, detect_process_mode,
-};
-use super::files_dir::FilesDir;
-use super::server_states::{ServerStates, changed_map_warnings, allows_runtime_changes};
 use super::defaults::add_reload_directives;
-use super::selection::{select, join_with_and, display_name, format_ports};
+use super::files_dir::FilesDir;
+use super::preflight::{
+    check_directives, check_other_writers, check_socket_dir, check_unloaded_changes,
+    detect_process_mode, starts_as_root,
+};
+use super::selection::{display_name, format_ports, join_with_and, select};
+use super::server_states::{ServerStates, allows_runtime_changes, changed_map_warnings};
 use crate::failure::{Exit, Failure};
 use crate::spec_file::SpecFile;
 
@@ -74,7 +75,10 @@ impl Inspection {
         if files.is_empty() {
             return Err(Failure::new(
                 Exit::Refused,
-                format!("{} has no readable configuration file", display_name(&serving)),
+                format!(
+                    "{} has no readable configuration file",
+                    display_name(&serving)
+                ),
             ));
         }
         let file = SpecFile::read(&files)?;
@@ -113,7 +117,10 @@ impl Inspection {
                 ),
             });
         }
-        let default_binary = Binary::find(None).await.ok().map(|default_binary| default_binary.path);
+        let default_binary = Binary::find(None)
+            .await
+            .ok()
+            .map(|default_binary| default_binary.path);
         let (text, added) = add_reload_directives(&original, installed.has_idle_close);
         check_unloaded_changes(&serving, &files, &process, &mut blockers);
         check_directives(&original, &file, &mut blockers, &mut remarks);
@@ -128,7 +135,11 @@ impl Inspection {
             remarks.extend(changed_map_warnings(socket).await);
         }
         remarks.extend(match &servers {
-            Some(servers) => servers.out_of_service().into_iter().map(preserved_state_note).collect(),
+            Some(servers) => servers
+                .out_of_service()
+                .into_iter()
+                .map(preserved_state_note)
+                .collect(),
             None if allows_runtime_changes(&serving, &original) => vec![
                 "Server states are unknown, because no runtime socket or stats page responds. \
                  Drained servers and servers in maintenance will receive traffic again unless they \
@@ -193,16 +204,15 @@ impl Inspection {
                     .iter()
                     .map(|diagnostic| {
                         let message = self.with_original_line(&diagnostic.message);
-                        let relocated = hafleet_model::spec::Diagnostic::new(diagnostic.path.clone(), message);
+                        let relocated =
+                            hafleet_model::spec::Diagnostic::new(diagnostic.path.clone(), message);
                         self.file.format_diagnostic(&relocated)
                     })
                     .collect();
                 let errors = errors.join("\n    ");
                 // Relative paths work with a master process, whose working directory is known.
                 let remedy = match !self.serving.has_master && errors.contains("failed to open") {
-                    true => {
-                        "\n    Relative paths cannot be resolved here; use absolute paths"
-                    }
+                    true => "\n    Relative paths cannot be resolved here; use absolute paths",
                     false => "",
                 };
                 self.blockers.push(format!(
@@ -255,7 +265,10 @@ struct Binaries {
     program: Option<PathBuf>,
 }
 
-async fn find_binaries(serving: &HaproxyInstance, socket: Option<&RuntimeSocket>) -> Result<Binaries, Failure> {
+async fn find_binaries(
+    serving: &HaproxyInstance,
+    socket: Option<&RuntimeSocket>,
+) -> Result<Binaries, Failure> {
     let to_failure = |error: &dyn std::fmt::Display| {
         Failure::new(Exit::Refused, format!("{}: {error}", display_name(serving)))
     };

@@ -116,9 +116,12 @@ pub(super) async fn merge(
         .nodes
         .iter()
         .filter(|node| !nodes.contains(&node.id) && !node.witness);
-    warnings.extend(
-        others.map(|node| format!("{} has no local configuration and will use the most common one.", node.id)),
-    );
+    warnings.extend(others.map(|node| {
+        format!(
+            "{} has no local configuration and will use the most common one.",
+            node.id
+        )
+    }));
     confirm_warnings(&warnings, skip_prompt, printer)?;
     let revision = apply_merged(
         &mut client,
@@ -230,7 +233,10 @@ pub(super) async fn settle(
     printer.print(&report, |report| {
         let remaining = match report.places {
             0 => "All nodes have the same configuration.".to_owned(),
-            _ => format!("Remaining differences:{}", merged_template.format_differences(&nodes)),
+            _ => format!(
+                "Remaining differences:{}",
+                merged_template.format_differences(&nodes)
+            ),
         };
         format!(
             "Revision {} is now the fleet's spec. {remaining}",
@@ -245,7 +251,10 @@ async fn fleet_status(client: &mut Client) -> Result<v1::FleetStatus, Failure> {
 }
 
 /// Fetches the local haproxy.cfg of `node`, if it has one.
-async fn fetch_local_config(client: &mut Client, node: &str) -> Result<Option<LocalConfig>, Failure> {
+async fn fetch_local_config(
+    client: &mut Client,
+    node: &str,
+) -> Result<Option<LocalConfig>, Failure> {
     let request = client.request(v1::GetOwnConfigurationRequest {
         node_id: node.to_owned(),
     });
@@ -414,7 +423,11 @@ async fn wait_for_revision(
 }
 
 /// Prints `warnings` and, if there are any, prompts for confirmation.
-fn confirm_warnings(warnings: &[String], skip_prompt: bool, printer: Printer) -> Result<(), Failure> {
+fn confirm_warnings(
+    warnings: &[String],
+    skip_prompt: bool,
+    printer: Printer,
+) -> Result<(), Failure> {
     if warnings.is_empty() || skip_prompt {
         warnings.iter().for_each(|warning| print::note(warning));
         return Ok(());

@@ -5,34 +5,34 @@
 //! [`defaults`] sections, updates the [`agent_config`], and saves a [`record`] of the changes for [`undo`]. Afterwards,
 //! [`merge`] combines the nodes' local configurations into the fleet's spec.
 
+mod agent_config;
 pub(crate) mod args;
+mod defaults;
 mod differences;
 mod files;
+mod files_dir;
 mod inspection;
 pub(crate) mod merge;
 mod preflight;
-mod files_dir;
 mod record;
-mod agent_config;
-mod server_states;
-mod defaults;
-mod undo;
 mod selection;
+mod server_states;
+mod undo;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use hafleet_agent::Config;
-use hafleet_haproxy::is_in_use;
 use hafleet_haproxy::instances::HaproxyInstance;
+use hafleet_haproxy::is_in_use;
 use serde::Serialize;
 
 use self::args::AdoptArgs;
 use self::inspection::Inspection;
 use self::record::AdoptionRecord;
+use self::selection::{format_ports, join_with_and};
 use self::server_states::{ServerStates, read_lossy};
-use self::selection::{join_with_and, format_ports};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
@@ -107,7 +107,8 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
     let new_config = agent_config::parse(&args.config, &new_agent_toml)?;
     let rendered = inspection.validate(&new_config).await?;
     if is_unmanaged_agent_running(config) {
-        let blocker = "the hafleet agent is running; stop it until the adoption is complete".to_owned();
+        let blocker =
+            "the hafleet agent is running; stop it until the adoption is complete".to_owned();
         inspection.blockers.push(blocker);
     }
     if printer.is_human_readable() {
@@ -143,7 +144,11 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         at: jiff::Timestamp::now().as_second(),
         name: inspection.name.clone(),
         text: inspection.text.clone(),
-        link: inspection.files_dir.link.as_ref().map(|(link, _)| link.clone()),
+        link: inspection
+            .files_dir
+            .link
+            .as_ref()
+            .map(|(link, _)| link.clone()),
         agent_file: (args.config.clone(), old_agent_toml),
         ..AdoptionRecord::default()
     };
@@ -179,13 +184,19 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
 }
 
 /// Reloads HAProxy with its existing configuration under hafleet's management, and returns the new PID.
-async fn take_over(inspection: &Inspection, config: &Config, record: &AdoptionRecord) -> Result<u32, Failure> {
+async fn take_over(
+    inspection: &Inspection,
+    config: &Config,
+    record: &AdoptionRecord,
+) -> Result<u32, Failure> {
     inspection.files_dir.create()?;
     record.join_files(&inspection.text)?;
     let out_of_service = inspection.stats_page_states.clone();
-    let adoption = hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
+    let adoption =
+        hafleet_agent::adopt_haproxy(config, &inspection.text, author(), out_of_service).await;
     adoption.map(|adoption| adoption.pid).map_err(|error| {
-        let message = format!("adoption failed; HAProxy keeps serving its original configuration: {error}");
+        let message =
+            format!("adoption failed; HAProxy keeps serving its original configuration: {error}");
         Failure::new(Exit::Failed, message)
     })
 }
@@ -212,10 +223,16 @@ async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Re
         return Ok(());
     }
     systemd::install_agent()?;
-    let property_is = |name: &str, values: &[&str]| values.contains(&&*systemd::property(systemd::AGENT_UNIT, name));
+    let property_is = |name: &str, values: &[&str]| {
+        values.contains(&&*systemd::property(systemd::AGENT_UNIT, name))
+    };
     if !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]) {
         let text = agent_config::privileges_drop_in(inspection);
-        record.drop_in = Some(systemd::write_drop_in(systemd::AGENT_UNIT, "adopted.conf", &text)?);
+        record.drop_in = Some(systemd::write_drop_in(
+            systemd::AGENT_UNIT,
+            "adopted.conf",
+            &text,
+        )?);
         systemd::run_vrrp_as_root()?;
         systemd::systemctl(&["daemon-reload"])?;
     }
@@ -248,7 +265,10 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
         .and_then(|loaded| loaded.spec.haproxy_cfg);
     let original = original.unwrap_or_default().lines().count();
     let added_lines = rendered.lines().count().saturating_sub(original);
-    let first = inspection.files.first().map(|path| path.display().to_string());
+    let first = inspection
+        .files
+        .first()
+        .map(|path| path.display().to_string());
     let mut text = match inspection.files.len() {
         1 => format!(
             "hafleet will\n  back up this file as {}\n",
@@ -270,7 +290,8 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
 fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
     let header = rendered.lines().take_while(|line| !line.is_empty());
-    let header = header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
+    let header =
+        header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
     header.for_each(|line| text.push_str(&format!("    {line}\n")));
     for (line, added) in &inspection.added {
         text.push_str(&format!("  after line {line} (`defaults`)\n"));
@@ -290,9 +311,15 @@ async fn verify_recovery(inspection: &Inspection) -> String {
     let (mut missing, mut unchanged) = (Vec::new(), None);
     while tokio::time::Instant::now() < deadline {
         let current = inspection.serving.rediscover();
-        let ports = current.as_ref().map(HaproxyInstance::ports).unwrap_or_default();
+        let ports = current
+            .as_ref()
+            .map(HaproxyInstance::ports)
+            .unwrap_or_default();
         let previous_ports = inspection.serving.ports();
-        missing = previous_ports.difference(&ports).map(u16::to_string).collect();
+        missing = previous_ports
+            .difference(&ports)
+            .map(u16::to_string)
+            .collect();
         // hafleet's runtime socket exists by now, even if HAProxy had none before.
         let text = inspection.files.first().map(|first| read_lossy(first));
         let servers = match &current {
@@ -300,18 +327,25 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             None => None,
         };
         let before = inspection.servers.as_ref();
-        unchanged = before.zip(servers).map(|(before, current)| before.count_unchanged(&current));
+        unchanged = before
+            .zip(servers)
+            .map(|(before, current)| before.count_unchanged(&current));
         if missing.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let ports = match missing.is_empty() {
-        true => format!("HAProxy is still running{}", format_ports(&inspection.serving)),
+        true => format!(
+            "HAProxy is still running{}",
+            format_ports(&inspection.serving)
+        ),
         false => format!("HAProxy no longer listens on {}", join_with_and(&missing)),
     };
     match unchanged {
-        Some((unchanged, total)) => format!("{ports}; {unchanged} of {total} servers kept their state."),
+        Some((unchanged, total)) => {
+            format!("{ports}; {unchanged} of {total} servers kept their state.")
+        }
         None => format!("{ports}."),
     }
 }

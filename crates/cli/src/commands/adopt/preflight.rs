@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hafleet_haproxy::ProcessMode;
-use hafleet_haproxy::instances::{SocketDirProblem, HaproxyInstance, Supervisor};
+use hafleet_haproxy::instances::{HaproxyInstance, SocketDirProblem, Supervisor};
 use hafleet_haproxy::text::{is_section_keyword, split};
 use hafleet_kit::Account;
 
@@ -26,7 +26,10 @@ const CONFIG_MANAGERS: [&str; 4] = ["Puppet", "Ansible", "Salt", "Chef"];
 const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Determines how to reload HAProxy, and adds a blocker if it cannot be reloaded.
-pub(super) fn detect_process_mode(serving: &HaproxyInstance, blockers: &mut Vec<String>) -> ProcessMode {
+pub(super) fn detect_process_mode(
+    serving: &HaproxyInstance,
+    blockers: &mut Vec<String>,
+) -> ProcessMode {
     match &serving.supervisor {
         Supervisor::Unit(unit) if systemd::is_booted() => {
             if systemd::property(unit, "NeedDaemonReload") == "yes" {
@@ -96,14 +99,18 @@ pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<Str
             format!("HAProxy sees {HAPROXY_HOME} as read-only, or as a different directory"),
             match &serving.supervisor {
                 Supervisor::Unit(unit) => {
-                    format!("Add `ReadWritePaths={HAPROXY_HOME}` to the unit: systemctl edit {unit}")
+                    format!(
+                        "Add `ReadWritePaths={HAPROXY_HOME}` to the unit: systemctl edit {unit}"
+                    )
                 }
                 _ => "Configure its process manager to allow writes to that directory".to_owned(),
             },
         ),
     };
     let remedy = match serving.container {
-        Some(_) => format!("Start the container with a directory at that path that {user} can write to"),
+        Some(_) => {
+            format!("Start the container with a directory at that path that {user} can write to")
+        }
         None => remedy,
     };
     blockers.push(format!(
@@ -218,7 +225,10 @@ pub(super) fn check_other_writers(
     let mut names: Vec<_> = names.map(|name| name.trim().to_owned()).collect();
     names.sort();
     names.dedup();
-    for name in names.iter().filter(|name| CONFIG_DAEMONS.contains(&name.as_str())) {
+    for name in names
+        .iter()
+        .filter(|name| CONFIG_DAEMONS.contains(&name.as_str()))
+    {
         match name.as_str() {
             "dataplaneapi" => blockers.push(
                 "the Data Plane API is running and also writes HAProxy's configuration.\n    Stop \
@@ -269,7 +279,11 @@ mod tests {
             ("# Ask the chef\n", None),
             ("global\n# managed by Puppet\n", None),
         ] {
-            assert_eq!(detect_manager(&format!("{header}global\n")), manager, "{header}");
+            assert_eq!(
+                detect_manager(&format!("{header}global\n")),
+                manager,
+                "{header}"
+            );
         }
     }
 }

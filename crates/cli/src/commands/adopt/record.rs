@@ -81,7 +81,8 @@ impl AdoptionRecord {
             let mut links = self.links.iter();
             if let Some((_, link_target)) = links.find(|(link, _)| link == path) {
                 if !path.is_symlink() {
-                    file::create_symlink(link_target, path).with_context(|| path.display().to_string())?;
+                    file::create_symlink(link_target, path)
+                        .with_context(|| path.display().to_string())?;
                 }
                 continue;
             }
@@ -187,7 +188,10 @@ mod tests {
         assert_eq!(files[0].1, path("haproxy.cfg.before-hafleet"));
         record.write(dir.path()).unwrap();
         record.join_files("one\ntwo\n").unwrap();
-        assert_eq!(fs::read_to_string(path("haproxy.cfg")).unwrap(), "one\ntwo\n");
+        assert_eq!(
+            fs::read_to_string(path("haproxy.cfg")).unwrap(),
+            "one\ntwo\n"
+        );
         assert!(!path("shop.cfg").exists() && !path("linked.cfg").is_symlink());
         // A second adoption with different content must not overwrite the first backup.
         assert_eq!(

@@ -46,7 +46,11 @@ pub(super) fn select(
         (Some(last), _, _) => {
             let choices = candidates.iter().chain([&last]).map(|serving| {
                 let pid = serving.process.pid;
-                format!("\n  --pid {pid}: {}{}", display_name(serving), format_ports(serving))
+                format!(
+                    "\n  --pid {pid}: {}{}",
+                    display_name(serving),
+                    format_ports(serving)
+                )
             });
             Err(Failure::invalid(format_args!(
                 "more than one HAProxy is running; select one with --unit or --pid:{}",

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use hafleet_haproxy::RuntimeSocket;
-use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::instances::{HaproxyInstance, StatisticsPage};
+use hafleet_haproxy::runtime::AdminState;
 use hafleet_haproxy::text::split;
 use hafleet_query::{RowKind, Statistics};
 
@@ -42,7 +42,9 @@ impl ServerStates {
         for stats_page in serving.stats_pages(text) {
             let stats_page = csv_page(stats_page);
             let secure = HttpsTrust::new(None);
-            let text = tokio::time::timeout(STATS_PAGE_TIMEOUT, fetch_stats_page(&stats_page, &secure)).await;
+            let text =
+                tokio::time::timeout(STATS_PAGE_TIMEOUT, fetch_stats_page(&stats_page, &secure))
+                    .await;
             if let Ok(Ok(text)) = text
                 && let Ok(statistics) = Statistics::parse(&text)
             {
@@ -53,7 +55,9 @@ impl ServerStates {
     }
 
     fn from_statistics(statistics: &Statistics) -> Self {
-        let servers = statistics.rows().filter(|row| row.kind() == RowKind::Server);
+        let servers = statistics
+            .rows()
+            .filter(|row| row.kind() == RowKind::Server);
         let states = servers.map(|row| {
             // Strip the transient check counter from a status such as `UP 1/3`.
             let status = row.status();

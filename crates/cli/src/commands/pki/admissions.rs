@@ -88,7 +88,8 @@ impl RevocationReport {
                 let unknown = names.filter(|name| !known.contains(*name));
                 report.unknown.extend(unknown.map(|name| UnknownUser {
                     name: name.to_owned(),
-                    suggestion: closest_match(name, known.iter().map(String::as_str)).map(str::to_owned),
+                    suggestion:
+                        closest_match(name, known.iter().map(String::as_str)).map(str::to_owned),
                 }));
                 report.admitted = admitted_by(users, &record.admissions);
                 report.missing.extend(record.missing);
@@ -193,7 +194,9 @@ impl RevocationReport {
         for holder in holders {
             let _ = match holder {
                 Holder::User(name) => write!(users, " --person {name}"),
-                Holder::Node(node) | Holder::IntermediateCa(node) => write!(nodes, " --node {node}"),
+                Holder::Node(node) | Holder::IntermediateCa(node) => {
+                    write!(nodes, " --node {node}")
+                }
             };
         }
         for (options, remark) in [(users, ""), (nodes, "    # needs the CA key")] {
@@ -207,7 +210,10 @@ impl RevocationReport {
 
 /// Returns the valid admissions that `users` granted, directly or through admins whom they admitted.
 fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
-    let mut pending: Vec<_> = users.iter().map(|name| format!("{USER_PREFIX}{name}")).collect();
+    let mut pending: Vec<_> = users
+        .iter()
+        .map(|name| format!("{USER_PREFIX}{name}"))
+        .collect();
     let mut visited: BTreeSet<_> = pending.iter().cloned().collect();
     let mut valid = Vec::new();
     while let Some(admitter) = pending.pop() {
@@ -229,7 +235,11 @@ fn has_passed(at: Option<pbjson_types::Timestamp>) -> bool {
 }
 
 fn table(admissions: &[Admission]) -> String {
-    let name = |path: &str| path.strip_prefix(USER_PREFIX).unwrap_or(path).replace('/', " ");
+    let name = |path: &str| {
+        path.strip_prefix(USER_PREFIX)
+            .unwrap_or(path)
+            .replace('/', " ")
+    };
     let time = |at: pbjson_types::Timestamp| Timestamp::from_second(at.seconds).unwrap_or_default();
     let rows = admissions.iter().map(|admission| {
         let access = match admission.expires_at {
@@ -272,7 +282,10 @@ mod tests {
             admission("person/root", "node/lb9", false),
         ];
         let admitted = admitted_by(&["bob".parse().unwrap()], &record);
-        let holders: Vec<_> = admitted.iter().map(|admission| admission.holder.as_str()).collect();
+        let holders: Vec<_> = admitted
+            .iter()
+            .map(|admission| admission.holder.as_str())
+            .collect();
         assert_eq!(holders, ["node/lb9", "person/root"]);
     }
 }

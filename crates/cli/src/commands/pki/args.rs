@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use hafleet_identity::certificate::Serial;
-use hafleet_identity::{UserName, Role};
+use hafleet_identity::{Role, UserName};
 use hafleet_model::{FleetName, NodeId};
 
 use super::ca_directory::RootCaArgs;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use hafleet_identity::{RootCa, IdentityFiles, REVOCATIONS_FILE, Revocations, revocation};
+use hafleet_identity::{IdentityFiles, REVOCATIONS_FILE, Revocations, RootCa, revocation};
 
 use crate::failure::Failure;
 
@@ -33,7 +33,10 @@ pub(super) fn load(root_ca: &RootCa, directory: &Path) -> Result<Revocations, Fa
 }
 
 /// Saves `revocations` with an identity, so that its node rejects revoked peers from its first start.
-pub(crate) fn save_with_identity(revocations: &Revocations, files: &IdentityFiles) -> Result<(), Failure> {
+pub(crate) fn save_with_identity(
+    revocations: &Revocations,
+    files: &IdentityFiles,
+) -> Result<(), Failure> {
     if revocations.lists().next().is_none() {
         return Ok(());
     }

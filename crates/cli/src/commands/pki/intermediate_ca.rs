@@ -7,16 +7,16 @@ use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_identity::intermediate_ca::INTERMEDIATE_CA_KEY_FILE;
-use hafleet_identity::{RootCa, Holder, IssuedCertificate};
+use hafleet_identity::{Holder, IssuedCertificate, RootCa};
 use hafleet_kit::file;
 use hafleet_model::NodeId;
 use serde::Serialize;
 use tokio::time::Instant;
 
 use super::args::{IntermediateArgs, NodeIntermediateArgs};
-use super::pki_client::PkiClient;
 use super::ca_directory::RootCaArgs;
-use super::{WrittenFiles, ledger, crl_files, renew, revoke};
+use super::pki_client::PkiClient;
+use super::{WrittenFiles, crl_files, ledger, renew, revoke};
 use crate::client::load_credentials;
 use crate::commands::init::ROOT_ISSUED_CERT_LIFETIME;
 use crate::failure::{Exit, Failure};
@@ -59,7 +59,8 @@ pub(super) async fn run(
         Ok((mut client, status)) => {
             let has_intermediate = !status.issuer.is_empty();
             if has_intermediate && args.replace {
-                args.consent.confirm(REPLACEMENT_WARNING.to_owned(), printer)?;
+                args.consent
+                    .confirm(REPLACEMENT_WARNING.to_owned(), printer)?;
                 replace((&root_ca, &directory), &mut client, target).await?;
             } else if !has_intermediate {
                 let intermediate = create(&root_ca, &directory)?;
@@ -108,7 +109,10 @@ pub(super) async fn run(
 async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetStatus), Failure> {
     let mut client = PkiClient::connect(target).await?;
     let status = client.status().await?;
-    let leader = status.leadership.as_ref().map(|leadership| leadership.leader.as_str());
+    let leader = status
+        .leadership
+        .as_ref()
+        .map(|leadership| leadership.leader.as_str());
     match leader {
         None | Some("") => Err(Failure::new(
             Exit::Refused,
@@ -149,12 +153,23 @@ pub(super) async fn replace(
     if caller.is_issued_by_intermediate_ca() {
         // Renew the caller's own certificate first, because agents will reject it after the revocation.
         let ca = (root_ca, directory);
-        renew::renew_with_root_ca(ca, ROOT_ISSUED_CERT_LIFETIME, &files, &caller.certificate_details())?;
+        renew::renew_with_root_ca(
+            ca,
+            ROOT_ISSUED_CERT_LIFETIME,
+            &files,
+            &caller.certificate_details(),
+        )?;
         *fleet = PkiClient::connect(target).await?;
     }
     let local_crls = crl_files::load(root_ca, directory)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
-    revoke::merge_and_publish((root_ca, directory), &local_crls, &old_serials.into(), fleet).await?;
+    revoke::merge_and_publish(
+        (root_ca, directory),
+        &local_crls,
+        &old_serials.into(),
+        fleet,
+    )
+    .await?;
     Ok(())
 }
 
@@ -162,8 +177,11 @@ pub(super) async fn replace(
 fn not_renewed(before: &v1::FleetStatus, now: &v1::FleetStatus) -> Vec<String> {
     let live = now.nodes.iter();
     let live = live.filter(|node| node.liveness() == Liveness::Live);
-    let serial =
-        |node: &v1::NodeStatus| node.certificate.as_ref().map(|certificate| certificate.serial.clone());
+    let serial = |node: &v1::NodeStatus| {
+        node.certificate
+            .as_ref()
+            .map(|certificate| certificate.serial.clone())
+    };
     let unchanged = live.filter(|node| {
         let mut before = before.nodes.iter();
         let before = before.find(|earlier| earlier.id == node.id);
@@ -204,7 +222,9 @@ fn create_for_node(
         .map_err(Failure::invalid)?;
     ledger::record_intermediate(&directory, node.as_str(), &intermediate)?;
     file::create_dir_all(out).with_context(|| out.display().to_string())?;
-    intermediate.save_intermediate_ca(out).map_err(Failure::invalid)?;
+    intermediate
+        .save_intermediate_ca(out)
+        .map_err(Failure::invalid)?;
     let output = WrittenFiles::new(out, &["issuer.pem", "issuer-key.pem"]);
     printer.print(&output, |output| {
         format!(

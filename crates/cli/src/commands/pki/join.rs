@@ -6,7 +6,9 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use hafleet_api::join::{self, v1};
-use hafleet_identity::{Credentials, Identity, IdentityFiles, JoinToken, SigningRequest, join_channel};
+use hafleet_identity::{
+    Credentials, Identity, IdentityFiles, JoinToken, SigningRequest, join_channel,
+};
 use hafleet_kit::file;
 use hafleet_model::secrets::Confidential;
 use serde::Serialize;
@@ -135,7 +137,11 @@ pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
 
 /// Verifies that the certificate names this node, and chains to the root CA that the token pins and that authenticated
 /// the issuing node.
-fn verify_certificate(credentials: &Credentials, token: &JoinToken, args: &JoinArgs) -> Result<(), Failure> {
+fn verify_certificate(
+    credentials: &Credentials,
+    token: &JoinToken,
+    args: &JoinArgs,
+) -> Result<(), Failure> {
     let requested_node = token.node.as_ref().or(args.node.as_ref());
     let expected = requested_node.map(|node| Identity::node(token.fleet.clone(), node.clone()));
     let is_expected = expected.as_ref() == Some(credentials.identity());

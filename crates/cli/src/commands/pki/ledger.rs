@@ -39,7 +39,11 @@ pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> a
 pub(super) const FLEET_OWNER: &str = "the fleet";
 
 /// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].
-pub(super) fn record_intermediate(ca_dir: &Path, owner: &str, issued: &IssuedCertificate) -> anyhow::Result<()> {
+pub(super) fn record_intermediate(
+    ca_dir: &Path,
+    owner: &str,
+    issued: &IssuedCertificate,
+) -> anyhow::Result<()> {
     let details = certificate::parse_pem(&issued.certificate_pem)?;
     append(&ca_dir.join(INTERMEDIATES_FILE), &details, owner.to_owned())
 }
@@ -61,17 +65,23 @@ fn append(path: &Path, details: &CertificateDetails, identity: String) -> anyhow
 
 /// Returns the serial numbers of all fleet-wide intermediate CAs.
 pub(super) fn fleet_intermediates(ca_dir: &Path) -> Result<Vec<Serial>, Failure> {
-    find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| Ok(owner == FLEET_OWNER))
+    find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| {
+        Ok(owner == FLEET_OWNER)
+    })
 }
 
 /// Returns the serial numbers of all certificates issued to `holder`, including expired ones.
 pub(super) fn issued_to(ca_dir: &Path, holder: &Holder) -> Result<Vec<Serial>, Failure> {
     match holder {
-        Holder::IntermediateCa(node) => find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| Ok(owner == node.as_str())),
-        Holder::Node(_) | Holder::User(_) => find_serials(&ca_dir.join(CERTIFICATES_FILE), |identity| {
-            let identity = Identity::from_uri(identity)?;
-            Ok(Holder::from(&identity.principal) == *holder)
+        Holder::IntermediateCa(node) => find_serials(&ca_dir.join(INTERMEDIATES_FILE), |owner| {
+            Ok(owner == node.as_str())
         }),
+        Holder::Node(_) | Holder::User(_) => {
+            find_serials(&ca_dir.join(CERTIFICATES_FILE), |identity| {
+                let identity = Identity::from_uri(identity)?;
+                Ok(Holder::from(&identity.principal) == *holder)
+            })
+        }
     }
 }
 

@@ -5,22 +5,23 @@
 
 mod admissions;
 pub(crate) mod args;
-mod pki_client;
+pub(crate) mod ca_directory;
+pub(crate) mod crl_files;
 pub(crate) mod intermediate_ca;
 pub(crate) mod join;
 pub(crate) mod ledger;
-pub(crate) mod crl_files;
-mod users;
-pub(crate) mod ca_directory;
+mod pki_client;
 mod renew;
 mod revoke;
 mod token;
+mod users;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use hafleet_identity::{
-    RootCa, Holder, IdentityFiles, IssueRequest, IssuedCertificate, Principal, Revocations, certificate,
+    Holder, IdentityFiles, IssueRequest, IssuedCertificate, Principal, Revocations, RootCa,
+    certificate,
 };
 use hafleet_kit::file;
 use jiff::Timestamp;
@@ -141,22 +142,28 @@ fn print_issued(
 }
 
 /// Saves an identity in `directory`. An existing identity is replaced only if it has expired; otherwise this fails.
-fn save_identity(issued: &IssuedCertificate, ca_pem: &str, directory: &Path) -> Result<IdentityFiles, Failure> {
+fn save_identity(
+    issued: &IssuedCertificate,
+    ca_pem: &str,
+    directory: &Path,
+) -> Result<IdentityFiles, Failure> {
     file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let files = IdentityFiles::from_directory(directory);
     let existing = std::fs::read_to_string(&files.certificate).unwrap_or_default();
     let existing = certificate::parse_pem(&existing);
     if !existing.is_ok_and(|existing| existing.not_after <= Timestamp::now()) {
-        return issued
-            .save(ca_pem, directory)
-            .map_err(Failure::invalid);
+        return issued.save(ca_pem, directory).map_err(Failure::invalid);
     }
     replace_identity(issued, ca_pem, &files)?;
     Ok(files)
 }
 
 /// Overwrites the identity in `files`.
-fn replace_identity(issued: &IssuedCertificate, ca_pem: &str, files: &IdentityFiles) -> anyhow::Result<()> {
+fn replace_identity(
+    issued: &IssuedCertificate,
+    ca_pem: &str,
+    files: &IdentityFiles,
+) -> anyhow::Result<()> {
     let result = file::write(&files.ca, ca_pem.as_bytes(), file::PUBLIC);
     result.with_context(|| files.ca.display().to_string())?;
     Ok(issued.replace(files)?)
@@ -237,7 +244,10 @@ fn show(path: &Path, printer: Printer) -> Result<(), Failure> {
             format!("spiffe id   {}", output.spiffe_id.as_deref().unwrap_or("-")),
             format!("subject     {}", output.subject),
             format!("valid       {} to {}", output.not_before, output.not_after),
-            format!("names       {}", output.subject_alternative_names.join(", ")),
+            format!(
+                "names       {}",
+                output.subject_alternative_names.join(", ")
+            ),
             format!("serial      {}", output.serial),
         ]
         .join("\n")

@@ -32,7 +32,9 @@ impl PkiClient {
     /// Fetches the agent's active CRLs from the CA `ca_id`, in DER.
     pub(super) async fn fetch_crls(&mut self, ca_id: &CaId) -> Result<Vec<Vec<u8>>, Failure> {
         let ca_id = ca_id.to_string();
-        let request = self.client.request(v1::GetRevocationsRequest { authority: ca_id });
+        let request = self
+            .client
+            .request(v1::GetRevocationsRequest { authority: ca_id });
         match self.client.admin.get_revocations(request).await {
             Ok(response) => {
                 let v1::GetRevocationsResponse { list, others } = response.into_inner();

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hafleet_identity::{
-    RootCa, CertificateDetails, Credentials, Holder, IdentityFiles, IssueRequest, certificate,
+    CertificateDetails, Credentials, Holder, IdentityFiles, IssueRequest, RootCa, certificate,
 };
 use serde::Serialize;
 
 use super::args::RenewArgs;
-use super::{ledger, crl_files};
+use super::{crl_files, ledger};
 use crate::client::{Client, default_identity_dir};
 use crate::failure::Failure;
 use crate::identity;
@@ -35,7 +35,8 @@ pub(super) async fn renew(
 ) -> Result<(), Failure> {
     let default_dir = || target.identity.clone().or_else(default_identity_dir);
     let dir = args.dir.clone().or_else(default_dir);
-    let dir = dir.ok_or_else(|| Failure::invalid("specify the directory of the identity to renew"))?;
+    let dir =
+        dir.ok_or_else(|| Failure::invalid("specify the directory of the identity to renew"))?;
     let files = IdentityFiles::from_directory(&dir);
     let old = read_certificate_details(&files)?;
     if old.is_temporary {

@@ -7,9 +7,7 @@ use std::time::SystemTime;
 use anyhow::Context as _;
 use hafleet_api::v1;
 use hafleet_identity::revocation::MAX_LIST_LEN;
-use hafleet_identity::{
-    RootCa, Credentials, Holder, RevocationList, RevokeRequest, certificate,
-};
+use hafleet_identity::{Credentials, Holder, RevocationList, RevokeRequest, RootCa, certificate};
 use hafleet_kit::file;
 use hafleet_model::spec::closest_match;
 use serde::Serialize;
@@ -17,11 +15,11 @@ use serde::Serialize;
 use super::admissions::{RevocationReport, user_names};
 use super::args::RevokeArgs;
 use super::pki_client::PkiClient;
-use super::{intermediate_ca, ledger, crl_files};
+use super::{crl_files, intermediate_ca, ledger};
 use crate::client::load_credentials;
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
-use crate::print::{Printer, truncated_list, note};
+use crate::print::{Printer, note, truncated_list};
 use crate::prompt::ConfirmArgs;
 
 /// The maximum number of attempts to publish a CRL while others publish CRLs concurrently.
@@ -91,8 +89,8 @@ pub(super) async fn revoke(
 pub(super) fn describe_impact(args: &RevokeArgs) -> String {
     let nodes = args.node.iter().map(|node| format!("node {node}"));
     let intermediates = args.issuer.iter();
-    let intermediates =
-        intermediates.map(|node| format!("the intermediate CA of {node} and all nodes that it has certified"));
+    let intermediates = intermediates
+        .map(|node| format!("the intermediate CA of {node} and all nodes that it has certified"));
     let users = args.person.iter().map(ToString::to_string);
     let serials = args.serial.iter().map(ToString::to_string);
     let files = args
@@ -125,11 +123,16 @@ async fn revoke_in_fleet(
     // An attacker who controlled a node also had the key of the fleet's intermediate CA.
     let replaces_intermediate = !args.node.is_empty() && !fleet.status().await?.issuer.is_empty();
     let impact = match replaces_intermediate {
-        true => format!("{}; {}", describe_impact(args), intermediate_ca::REPLACEMENT_WARNING),
+        true => format!(
+            "{}; {}",
+            describe_impact(args),
+            intermediate_ca::REPLACEMENT_WARNING
+        ),
         false => describe_impact(args),
     };
     args.consent.confirm(impact, printer)?;
-    let revoked = merge_and_publish((root_ca, directory), &local_crls, &request, &mut fleet).await?;
+    let revoked =
+        merge_and_publish((root_ca, directory), &local_crls, &request, &mut fleet).await?;
     let report = fleet.report(&args.person).await.with_known_users();
     if replaces_intermediate {
         intermediate_ca::replace((root_ca, directory), &mut fleet, target).await?;
@@ -148,7 +151,9 @@ pub(super) async fn merge_and_publish(
     request: &RevokeRequest,
     fleet: &mut PkiClient,
 ) -> Result<(v1::PublishRevocationsResponse, String), Failure> {
-    let id = root_ca.id().context("cannot read the root CA's certificate")?;
+    let id = root_ca
+        .id()
+        .context("cannot read the root CA's certificate")?;
     let verify = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
         let lists = lists.iter().map(|list| root_ca.verify_crl(list));
         lists.collect::<Result<_, _>>().map_err(Failure::invalid)
@@ -185,7 +190,9 @@ fn create_crl(
         .revoke(previous, request, SystemTime::now())
         .map_err(anyhow::Error::from)?;
     write_private_file(&crl_files::path_in(directory), &list)?;
-    root_ca.verify_crl(list.as_bytes()).map_err(Failure::invalid)
+    root_ca
+        .verify_crl(list.as_bytes())
+        .map_err(Failure::invalid)
 }
 
 /// Builds the revocation request for `args`. Holders are revoked by name. Their certificates in the ledger are also
@@ -306,10 +313,16 @@ pub(super) async fn publish(
     if let Ok(list) = caller.verify_crl(&list)
         && !is_covered(
             &list,
-            &fetch_active_crls(&caller, &list, &mut fleet).await.unwrap_or_default(),
+            &fetch_active_crls(&caller, &list, &mut fleet)
+                .await
+                .unwrap_or_default(),
         )
     {
-        let impact = format!("publishing CRL {} cannot be undone: {}", list.number(), summarise_crl(&list));
+        let impact = format!(
+            "publishing CRL {} cannot be undone: {}",
+            list.number(),
+            summarise_crl(&list)
+        );
         consent.confirm(impact, printer)?;
     }
     let published = fleet.publish(list.clone()).await?;
@@ -330,7 +343,14 @@ pub(super) async fn publish(
         ));
     }
     let report = RevocationReport::default();
-    report_published(&published, &summarise_crl(&list), &report, &mut fleet, printer).await
+    report_published(
+        &published,
+        &summarise_crl(&list),
+        &report,
+        &mut fleet,
+        printer,
+    )
+    .await
 }
 
 /// Fetches the fleet's active CRLs from the CA that signed `list`.
@@ -340,7 +360,9 @@ async fn fetch_active_crls(
     fleet: &mut PkiClient,
 ) -> Result<Vec<RevocationList>, Failure> {
     let active = fleet.fetch_crls(list.signer()).await?;
-    let active = active.iter().filter_map(|list| caller.verify_crl(list).ok());
+    let active = active
+        .iter()
+        .filter_map(|list| caller.verify_crl(list).ok());
     Ok(active.collect())
 }
 
@@ -357,7 +379,9 @@ async fn report_published(
     printer: Printer,
 ) -> Result<(), Failure> {
     let v1::PublishRevocationsResponse {
-        authority: ca_id, number, ..
+        authority: ca_id,
+        number,
+        ..
     } = published;
     let pending = fleet.wait_for_crl(ca_id, *number).await?;
     if !pending.is_empty() {
@@ -368,9 +392,7 @@ async fn report_published(
         ));
     }
     let summary = if published.unchanged {
-        format!(
-            "the fleet already has CRL {number} of CA {ca_id}, or a later CRL that includes it"
-        )
+        format!("the fleet already has CRL {number} of CA {ca_id}, or a later CRL that includes it")
     } else {
         format!("CRL {number} of CA {ca_id} is in effect: {crl_summary}")
     };

@@ -80,7 +80,10 @@ fn table(response: &v1::ListJoinTokensResponse) -> String {
         "no join tokens".to_owned()
     } else {
         let rows = response.tokens.iter().map(row).collect();
-        print::table(&["id", "node", "state", "expires", "issued by", "author"], rows)
+        print::table(
+            &["id", "node", "state", "expires", "issued by", "author"],
+            rows,
+        )
     };
     for missing in &response.missing {
         text.push_str(&format!("\n\nnot queried: {missing}"));

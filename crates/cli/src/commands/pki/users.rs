@@ -3,7 +3,7 @@
 
 use anyhow::Context as _;
 use hafleet_api::v1;
-use hafleet_identity::{SigningRequest, UserName, Principal, certificate};
+use hafleet_identity::{Principal, SigningRequest, UserName, certificate};
 use pbjson_types::Duration;
 
 use super::admissions::RevocationReport;
@@ -80,7 +80,8 @@ pub(super) async fn revoke(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = connect_admin_client(&args.authority, target).await?;
-    args.consent.confirm(revoke::describe_impact(args), printer)?;
+    args.consent
+        .confirm(revoke::describe_impact(args), printer)?;
     // Agents close the connections of a revoked user, so the caller's own name goes last.
     let is_own = |name: &&UserName| matches!(&client.principal, Principal::User { name: own, .. } if own == *name);
     let (own, others): (Vec<_>, Vec<_>) = args.person.iter().partition(is_own);

@@ -2,10 +2,10 @@
 //! fleet's agents or from the statistics of standalone HAProxies.
 
 pub(crate) mod args;
-pub(crate) mod querier;
 mod netrc;
-mod standalone;
+pub(crate) mod querier;
 pub(crate) mod source;
+mod standalone;
 pub(crate) mod transport;
 
 use std::process::ExitCode;
@@ -17,7 +17,7 @@ use hafleet_query::{Answer, Check, Evaluation, Expression, Standing};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use self::args::{CheckArgs, CheckCommand, QueryArgs, DataSourceArgs};
+use self::args::{CheckArgs, CheckCommand, DataSourceArgs, QueryArgs};
 use self::querier::Querier;
 use crate::failure::Failure;
 use crate::options::Target;
@@ -115,7 +115,11 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
             critical_days,
         } => Check::Certificates(v1::CertificatesCheck {
             warn: Some(days.map_or(MAX_EXPIRY_WARNING, |days| DAY * days).into()),
-            crit: Some(critical_days.map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days).into()),
+            crit: Some(
+                critical_days
+                    .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
+                    .into(),
+            ),
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -152,7 +156,10 @@ pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -
         }
     };
     for missing in &evaluation.missing {
-        print::note(&format!("no data from {}: {}", missing.node_id, missing.reason));
+        print::note(&format!(
+            "no data from {}: {}",
+            missing.node_id, missing.reason
+        ));
     }
     let status = match (args.exit_code, &value) {
         (true, Value::Bool(false)) => Standing::Critical,
@@ -216,7 +223,11 @@ impl WaitState {
             Ok(value) => {
                 self.unknown_reason = None;
                 let is_true = value == Value::Bool(true);
-                self.consecutive_successes = if is_true { self.consecutive_successes + 1 } else { 0 };
+                self.consecutive_successes = if is_true {
+                    self.consecutive_successes + 1
+                } else {
+                    0
+                };
             }
             Err(reason) => {
                 self.consecutive_successes = 0;
@@ -259,13 +270,20 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         }
         progress.set_message(state.describe(args.poll.successes));
     }
-    let (outcome, exit_status) = match (&state.unknown_reason, state.consecutive_successes >= args.poll.successes) {
+    let (outcome, exit_status) = match (
+        &state.unknown_reason,
+        state.consecutive_successes >= args.poll.successes,
+    ) {
         (_, true) => ("true", 0),
         (None, false) => ("timed out", 1),
         (Some(_), false) => ("unknown", 3),
     };
-    progress.finish(&format!("{outcome}: {}", state.describe(args.poll.successes)));
-    let output = json!({"outcome": outcome, "asked": state.attempts, "reason": state.unknown_reason});
+    progress.finish(&format!(
+        "{outcome}: {}",
+        state.describe(args.poll.successes)
+    ));
+    let output =
+        json!({"outcome": outcome, "asked": state.attempts, "reason": state.unknown_reason});
     if !printer.is_human_readable()
         && let Err(failure) = printer.print(&output, |_| String::new())
     {

@@ -3,7 +3,7 @@
 use hafleet_api::query::{self, QueryOptions};
 use hafleet_api::v1;
 use hafleet_api::v1::query_client::QueryClient;
-use hafleet_query::{Answer, InvalidResponseError, Check, Evaluation, Expression};
+use hafleet_query::{Answer, Check, Evaluation, Expression, InvalidResponseError};
 use jiff::Timestamp;
 use tonic::transport::Channel;
 
@@ -71,7 +71,8 @@ impl Querier {
             }
             Self::Standalone(args) => {
                 standalone::ensure_supported(check)?;
-                let responses = standalone::collect(&check.part_request(Timestamp::now()), args).await;
+                let responses =
+                    standalone::collect(&check.part_request(Timestamp::now()), args).await;
                 Ok(check.answer(&responses, args.allow_missing))
             }
         }

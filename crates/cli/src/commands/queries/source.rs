@@ -258,7 +258,8 @@ mod tests {
             ("lb1", 8404, "/stats;csv")
         );
         assert_eq!(page.credentials, Some(("ada".into(), "p@ss".into())));
-        let StatsLocation::Http(page) = parse("https://[2001:db8::1]/haproxy?stats;csv;norefresh").location
+        let StatsLocation::Http(page) =
+            parse("https://[2001:db8::1]/haproxy?stats;csv;norefresh").location
         else {
             panic!("expected an HTTP location");
         };
@@ -268,8 +269,13 @@ mod tests {
         );
         assert_eq!(page.path, "/haproxy?stats;csv;norefresh");
         assert!(parse("unix:/run/h.sock").location == StatsLocation::Unix("/run/h.sock".into()));
-        assert!(parse("tcp://127.0.0.1:9999").location == StatsLocation::Tcp("127.0.0.1:9999".into()));
-        assert!(parse("/tmp/no-such-file.csv").location == StatsLocation::File("/tmp/no-such-file.csv".into()));
+        assert!(
+            parse("tcp://127.0.0.1:9999").location == StatsLocation::Tcp("127.0.0.1:9999".into())
+        );
+        assert!(
+            parse("/tmp/no-such-file.csv").location
+                == StatsLocation::File("/tmp/no-such-file.csv".into())
+        );
     }
 
     #[test]
@@ -278,8 +284,13 @@ mod tests {
         let StatsLocation::Http(page) = parse("http://ada:s3/cr@t@lb1:8404/stats").location else {
             panic!("expected an HTTP location");
         };
-        assert_eq!(page.credentials, Some(("ada".to_owned(), "s3/cr@t".to_owned())));
-        let arg = "http://ada:s3cret@lb1:port/stats".parse::<StatsArg>().unwrap();
+        assert_eq!(
+            page.credentials,
+            Some(("ada".to_owned(), "s3/cr@t".to_owned()))
+        );
+        let arg = "http://ada:s3cret@lb1:port/stats"
+            .parse::<StatsArg>()
+            .unwrap();
         let error = arg.source().unwrap_err().to_string();
         assert!(!error.contains("s3cret"), "{error}");
         assert_eq!(parse("edge=http://ada:secret@lb1/stats").name, "edge");

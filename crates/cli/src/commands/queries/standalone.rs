@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
 use hafleet_query::v1::NodePart;
-use hafleet_query::{GatheredParts, Check, Missing, ProcessInfo, NodeReading, RowKind, Statistics, PartRequest};
+use hafleet_query::{
+    Check, GatheredParts, Missing, NodeReading, PartRequest, ProcessInfo, RowKind, Statistics,
+};
 
 use super::args::DataSourceArgs;
 use super::source::{StatsLocation, StatsSource};
@@ -31,7 +33,9 @@ pub(super) fn ensure_supported(check: &Check) -> Result<(), Failure> {
 pub(super) async fn collect(selection: &PartRequest, args: &DataSourceArgs) -> GatheredParts {
     let trust = HttpsTrust::new(args.stats_ca.as_deref());
     let sources = args.stats.iter();
-    let sources: Vec<_> = sources.filter_map(|stats_arg| stats_arg.source().ok()).collect();
+    let sources: Vec<_> = sources
+        .filter_map(|stats_arg| stats_arg.source().ok())
+        .collect();
     let parts = sources.iter().map(|source| {
         let reading = read(source, selection, &trust);
         tokio::time::timeout(args.node_timeout, reading)
@@ -55,14 +59,20 @@ pub(super) async fn collect(selection: &PartRequest, args: &DataSourceArgs) -> G
     responses.no_older_than(args.max_age)
 }
 
-async fn read(source: &StatsSource, selection: &PartRequest, trust: &HttpsTrust) -> Result<NodeReading, String> {
+async fn read(
+    source: &StatsSource,
+    selection: &PartRequest,
+    trust: &HttpsTrust,
+) -> Result<NodeReading, String> {
     let mut age = Duration::ZERO;
     let mut info = String::new();
     let page = match &source.location {
         StatsLocation::Http(page) => transport::fetch_stats_page(page, trust).await?,
         StatsLocation::File(path) => {
             let (text, modified) = transport::read_file(path).await?;
-            age = SystemTime::now().duration_since(modified).unwrap_or_default();
+            age = SystemTime::now()
+                .duration_since(modified)
+                .unwrap_or_default();
             text
         }
         StatsLocation::Unix(_) | StatsLocation::Tcp(_) => {
@@ -81,8 +91,7 @@ async fn read(source: &StatsSource, selection: &PartRequest, trust: &HttpsTrust)
             node_id: source.name.clone(),
             ..NodePart::default()
         },
-        statistics: statistics
-            .map_err(|error| format!("cannot parse the statistics: {error}"))?,
+        statistics: statistics.map_err(|error| format!("cannot parse the statistics: {error}"))?,
         info: ProcessInfo::parse(&info),
         certificates: Vec::new(),
         problems: None,

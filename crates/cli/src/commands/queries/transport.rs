@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::netrc;
-use super::source::{StatsPageUrl, StatsLocation};
+use super::source::{StatsLocation, StatsPageUrl};
 use crate::client::home_dir;
 
 /// The maximum size of the statistics: enough for 100,000 servers at about 500 bytes each.
@@ -34,7 +34,10 @@ impl HttpsTrust {
 }
 
 /// Fetches a statistics page over HTTP or HTTPS.
-pub(crate) async fn fetch_stats_page(page: &StatsPageUrl, https_trust: &HttpsTrust) -> Result<String, String> {
+pub(crate) async fn fetch_stats_page(
+    page: &StatsPageUrl,
+    https_trust: &HttpsTrust,
+) -> Result<String, String> {
     let stream = TcpStream::connect((page.host.as_str(), page.port)).await;
     let stream = stream.map_err(|error| format!("cannot connect: {error}"))?;
     if page.is_tls {
@@ -55,7 +58,10 @@ async fn get(
         .map_err(http_error)?;
     let connection = tokio::spawn(connection);
     let result = async {
-        let response = sender.send_request(build_request(page)?).await.map_err(http_error)?;
+        let response = sender
+            .send_request(build_request(page)?)
+            .await
+            .map_err(http_error)?;
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED => {
@@ -104,8 +110,10 @@ fn find_credentials(page: &StatsPageUrl) -> Option<(String, String)> {
         ))
     };
     let file = || {
-        let path = std::env::var_os("NETRC")
-            .map_or_else(|| Some(home_dir()?.join(".netrc")), |path| Some(path.into()))?;
+        let path = std::env::var_os("NETRC").map_or_else(
+            || Some(home_dir()?.join(".netrc")),
+            |path| Some(path.into()),
+        )?;
         netrc::login(&std::fs::read_to_string(path).ok()?, &page.host)
     };
     page.credentials.clone().or_else(environment).or_else(file)
@@ -120,11 +128,18 @@ fn host_port_prefix(path: &Path) -> Option<&str> {
 }
 
 /// Runs a Runtime API command over a stats socket.
-pub(super) async fn run_socket_command(location: &StatsLocation, command: &str) -> Result<String, String> {
+pub(super) async fn run_socket_command(
+    location: &StatsLocation,
+    command: &str,
+) -> Result<String, String> {
     let connect_error = |error: std::io::Error| format!("cannot connect: {error}");
     match location {
         StatsLocation::Unix(path) => {
-            exchange(UnixStream::connect(path).await.map_err(connect_error)?, command).await
+            exchange(
+                UnixStream::connect(path).await.map_err(connect_error)?,
+                command,
+            )
+            .await
         }
         StatsLocation::Tcp(address) => {
             exchange(

@@ -153,7 +153,9 @@ impl Roll<'_> {
                 remaining.max(MIN_MAINTENANCE_WAIT),
                 true,
                 |snapshot, server| match snapshot.not_in_maintenance_on(server).join(", ") {
-                    reachable if !reachable.is_empty() => Some(format!("not yet in maintenance on {reachable}")),
+                    reachable if !reachable.is_empty() => {
+                        Some(format!("not yet in maintenance on {reachable}"))
+                    }
                     _ => sessions(snapshot, server),
                 },
             )
@@ -166,7 +168,9 @@ impl Roll<'_> {
             Ok(snapshot) => snapshot,
             Err(failure) => return Ok(Some(StopReason::FleetError(failure))),
         };
-        let mut reachable = batch.iter().filter(|server| !snapshot.not_in_maintenance_on(server).is_empty());
+        let mut reachable = batch
+            .iter()
+            .filter(|server| !snapshot.not_in_maintenance_on(server).is_empty());
         if let Some(server) = reachable.next() {
             let lbs = snapshot.not_in_maintenance_on(server).join(", ");
             let message = format!(
@@ -274,7 +278,8 @@ impl Roll<'_> {
         let (settle, timeout) = (plan.settle, plan.up_timeout);
         tokio::time::sleep(settle).await;
         for server in servers {
-            self.set_state_if_present(server, ServerState::Drain).await?;
+            self.set_state_if_present(server, ServerState::Drain)
+                .await?;
         }
         let outcome = self
             .wait_for(
@@ -306,7 +311,8 @@ impl Roll<'_> {
             return Ok(());
         }
         for server in servers {
-            self.set_state_if_present(server, ServerState::Ready).await?;
+            self.set_state_if_present(server, ServerState::Ready)
+                .await?;
         }
         let timeout = self.journal.record.plan.up_timeout;
         let outcome = self
@@ -317,9 +323,11 @@ impl Roll<'_> {
                 false,
                 |snapshot, server| {
                     let up = snapshot.up_on(server).join(", ");
-                    (snapshot.contains(server) && !snapshot.is_up(server)).then(|| match up.as_str() {
-                        "" => "not up on any load balancer".to_owned(),
-                        up => format!("up only on {up}"),
+                    (snapshot.contains(server) && !snapshot.is_up(server)).then(|| {
+                        match up.as_str() {
+                            "" => "not up on any load balancer".to_owned(),
+                            up => format!("up only on {up}"),
+                        }
                     })
                 },
             )
@@ -333,7 +341,8 @@ impl Roll<'_> {
             }
         }
         for (server, _) in &pending {
-            self.set_state_if_present(server, ServerState::Drain).await?;
+            self.set_state_if_present(server, ServerState::Drain)
+                .await?;
         }
         failed.append(&mut pending);
         Ok(())
@@ -348,7 +357,10 @@ impl Roll<'_> {
 
     /// Marks as done, and returns, those of `servers` that no load balancer has any more, because the command replaced
     /// them.
-    pub(super) async fn complete_replaced(&mut self, servers: &[String]) -> Result<Vec<String>, Failure> {
+    pub(super) async fn complete_replaced(
+        &mut self,
+        servers: &[String],
+    ) -> Result<Vec<String>, Failure> {
         if servers
             .iter()
             .all(|server| !self.journal.record.out.contains(server))
@@ -359,7 +371,8 @@ impl Roll<'_> {
         let mut replaced = Vec::new();
         for server in servers.iter().filter(|server| !snapshot.contains(server)) {
             // Clear the override, which would otherwise apply to a new server with the same name.
-            self.set_state_if_present(server, ServerState::Ready).await?;
+            self.set_state_if_present(server, ServerState::Ready)
+                .await?;
             self.mark_done(server)?;
             self.events.emit(&Event::Replaced { server })?;
             replaced.push(server.clone());
@@ -369,7 +382,11 @@ impl Roll<'_> {
 
     /// Waits until as many new servers are up as were replaced, so that the next safety check sees the backend at full
     /// strength.
-    async fn wait_for_replacements(&mut self, replaced: &[String], before: &BackendSnapshot) -> Result<(), StopReason> {
+    async fn wait_for_replacements(
+        &mut self,
+        replaced: &[String],
+        before: &BackendSnapshot,
+    ) -> Result<(), StopReason> {
         let timeout = self.journal.record.plan.up_timeout;
         let outcome = self
             .wait_for(
@@ -378,7 +395,10 @@ impl Roll<'_> {
                 timeout,
                 true,
                 |snapshot, _| {
-                    let new = snapshot.names().iter().filter(|name| !before.contains(name));
+                    let new = snapshot
+                        .names()
+                        .iter()
+                        .filter(|name| !before.contains(name));
                     let up = new.filter(|name| snapshot.is_up(name)).count();
                     let is_complete = up >= replaced.len();
                     (!is_complete).then(|| "no replacement server is up".to_owned())
@@ -393,7 +413,11 @@ impl Roll<'_> {
     }
 
     /// Sets a server's state, and ignores the error if the server no longer exists.
-    async fn set_state_if_present(&mut self, server: &str, state: ServerState) -> Result<(), Failure> {
+    async fn set_state_if_present(
+        &mut self,
+        server: &str,
+        state: ServerState,
+    ) -> Result<(), Failure> {
         let Err(failure) = self.set_state(server, state).await else {
             return Ok(());
         };
@@ -416,9 +440,13 @@ impl Roll<'_> {
         if servers.is_empty() {
             return WaitOutcome::Satisfied;
         }
-        let mut progress = self.events.progress(format!("{}: {label}", servers.join(", ")));
+        let mut progress = self
+            .events
+            .progress(format!("{}: {label}", servers.join(", ")));
         loop {
-            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.fleet.snapshot()).await {
+            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.fleet.snapshot())
+                .await
+            {
                 Ok(Ok(snapshot)) => servers
                     .iter()
                     .filter_map(|server| Some((server.clone(), pending_reason(&snapshot, server)?)))
@@ -452,7 +480,11 @@ fn with_reason(servers: &[String], reason: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the servers that met a wait's condition, and appends the others to `failed`.
-fn partition_by_outcome(servers: &[String], outcome: WaitOutcome, failed: &mut Vec<(String, String)>) -> Vec<String> {
+fn partition_by_outcome(
+    servers: &[String],
+    outcome: WaitOutcome,
+    failed: &mut Vec<(String, String)>,
+) -> Vec<String> {
     let pending = match outcome {
         WaitOutcome::Satisfied | WaitOutcome::Interrupted => Vec::new(),
         WaitOutcome::TimedOut(pending) => pending,

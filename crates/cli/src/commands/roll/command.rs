@@ -33,7 +33,8 @@ impl CommandTarget {
             ("{backend}", &self.backend),
         ];
         let expand_arg = |arg: &String| {
-            let substitute = |arg: String, (name, value): &(&str, &String)| arg.replace(name, value);
+            let substitute =
+                |arg: String, (name, value): &(&str, &String)| arg.replace(name, value);
             values.iter().fold(arg.clone(), substitute)
         };
         argv.iter().map(expand_arg).collect()
@@ -127,7 +128,10 @@ async fn terminate(child: &mut Child) {
         }
     };
     send(Signal::TERM);
-    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait()).await.is_err() {
+    if tokio::time::timeout(KILL_GRACE_PERIOD, child.wait())
+        .await
+        .is_err()
+    {
         send(Signal::KILL);
         let _ = child.wait().await;
     }
@@ -163,7 +167,10 @@ fn forward_output(
 
 /// Waits briefly for remaining output. A daemon that the command started may keep the pipe open indefinitely.
 async fn join_reader(mut reader: JoinHandle<()>) {
-    if tokio::time::timeout(OUTPUT_TIMEOUT, &mut reader).await.is_err() {
+    if tokio::time::timeout(OUTPUT_TIMEOUT, &mut reader)
+        .await
+        .is_err()
+    {
         reader.abort();
     }
 }

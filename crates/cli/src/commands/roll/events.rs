@@ -66,7 +66,10 @@ impl Event<'_> {
                 done,
             } => match done.len() {
                 0 => format!("{backend}: {}", todo.join(", ")),
-                done => format!("{backend}: {done} already done; remaining: {}", todo.join(", ")),
+                done => format!(
+                    "{backend}: {done} already done; remaining: {}",
+                    todo.join(", ")
+                ),
             },
             Self::LeftAlone { server, reason } => format!("{server}: skipped: {reason}"),
             Self::Safe { servers, summary } => format!("{}: {summary}", servers.join(", ")),
@@ -82,13 +85,17 @@ impl Event<'_> {
             }
             Self::Running { server, command } => format!("{server}: running {}", command.join(" ")),
             Self::Output { server, line, .. } => format!("{server}| {line}"),
-            Self::Ran { server, seconds } => format!("{server}: command finished in {seconds:.1} s"),
+            Self::Ran { server, seconds } => {
+                format!("{server}: command finished in {seconds:.1} s")
+            }
             Self::Up { server } => format!("{server}: up on all load balancers"),
             Self::Replaced { server } => {
                 format!("{server}: done, and no longer in this backend")
             }
             Self::Failed { server, reason } => format!("{server}: failed: {reason}"),
-            Self::PutBack { server } => format!("{server}: back in service; the command was not run"),
+            Self::PutBack { server } => {
+                format!("{server}: back in service; the command was not run")
+            }
             Self::Done {
                 backend,
                 done,

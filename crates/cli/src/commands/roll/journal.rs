@@ -82,7 +82,9 @@ impl Journal {
         })?;
         let previous = read(&directory.join(FILE))?;
         let record = match (previous, mode) {
-            (Some(previous), ResumeMode::New) => return Err(incomplete_roll_error(backend, &previous)),
+            (Some(previous), ResumeMode::New) => {
+                return Err(incomplete_roll_error(backend, &previous));
+            }
             (None, ResumeMode::Resume) => {
                 let message = format!(
                     "no roll of {backend} to resume: this user has no incomplete roll on this machine"
@@ -152,7 +154,8 @@ fn read(path: &Path) -> Result<Option<Record>, Failure> {
             "{path}: {problem}; the roll cannot be resumed, so remove this file"
         ))
     };
-    let record: Record = serde_json::from_slice(&text).map_err(|error| invalid(error.to_string()))?;
+    let record: Record =
+        serde_json::from_slice(&text).map_err(|error| invalid(error.to_string()))?;
     if record.version != VERSION {
         return Err(invalid(format!("unknown version {}", record.version)));
     }
@@ -170,9 +173,7 @@ fn state_home() -> Result<PathBuf, Failure> {
     let state = env_path("XDG_STATE_HOME").filter(is_absolute);
     let state = state.or_else(|| Some(home_dir()?.join(".local/state")));
     let state = state.ok_or_else(|| {
-        Failure::invalid(
-            "no directory for the roll's journal; set XDG_STATE_HOME or HOME",
-        )
+        Failure::invalid("no directory for the roll's journal; set XDG_STATE_HOME or HOME")
     })?;
     Ok(state.join("hafleet"))
 }
@@ -200,14 +201,20 @@ mod tests {
     #[test]
     fn progress_persists_until_journal_is_removed() {
         let home = tempfile::tempdir().unwrap();
-        let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
+        let message = open(home.path(), ResumeMode::Resume)
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("no roll of app to resume"), "{message}");
         let mut journal = open(home.path(), ResumeMode::New).unwrap();
         journal
             .update(|record| record.done.push("s1".into()))
             .unwrap();
-        journal.update(|record| record.out.push("s2".into())).unwrap();
-        let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
+        journal
+            .update(|record| record.out.push("s2".into()))
+            .unwrap();
+        let message = open(home.path(), ResumeMode::Resume)
+            .unwrap_err()
+            .to_string();
         assert!(message.contains("another roll of app"), "{message}");
         drop(journal);
         let message = open(home.path(), ResumeMode::New).unwrap_err().to_string();
@@ -234,7 +241,9 @@ mod tests {
         fs::create_dir(home.path().join("app")).unwrap();
         for text in ["", "{}", "[1"] {
             fs::write(home.path().join("app").join(FILE), text).unwrap();
-            let message = open(home.path(), ResumeMode::Resume).unwrap_err().to_string();
+            let message = open(home.path(), ResumeMode::Resume)
+                .unwrap_err()
+                .to_string();
             assert!(message.contains("app/roll.json"), "{message}");
         }
     }

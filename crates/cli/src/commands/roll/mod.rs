@@ -25,7 +25,7 @@ use self::batch::StopReason;
 use self::events::{Event, EventPrinter};
 use self::fleet_client::FleetClient;
 use self::interrupt::Interrupt;
-use self::journal::{ResumeMode, Journal};
+use self::journal::{Journal, ResumeMode};
 use self::plan::Plan;
 use self::snapshot::BackendSnapshot;
 use crate::failure::{Exit, Failure};
@@ -94,8 +94,9 @@ impl Roll<'_> {
             let size = self.journal.record.plan.batch_size(snapshot.active_count());
             // Servers that receive no traffic go first, in their own batches: rolling them costs no capacity, and may
             // repair them.
-            let (idle, serving): (Vec<_>, Vec<_>) =
-                remaining.into_iter().partition(|server| snapshot.is_out_of_rotation(server));
+            let (idle, serving): (Vec<_>, Vec<_>) = remaining
+                .into_iter()
+                .partition(|server| snapshot.is_out_of_rotation(server));
             let next = if idle.is_empty() { serving } else { idle };
             let size = usize::try_from(size).unwrap_or(usize::MAX);
             let batch: Vec<_> = next.into_iter().take(size).collect();
@@ -114,13 +115,23 @@ impl Roll<'_> {
     }
 
     /// Runs one batch, unless the roll was interrupted or the safety check fails.
-    async fn run_batch_if_safe(&mut self, batch: &[String], snapshot: &BackendSnapshot) -> Result<(), StopReason> {
+    async fn run_batch_if_safe(
+        &mut self,
+        batch: &[String],
+        snapshot: &BackendSnapshot,
+    ) -> Result<(), StopReason> {
         if self.interrupt.is_stop_requested() {
             return Err(StopReason::Interrupted);
         }
-        let serving = batch.iter().filter(|server| !snapshot.is_out_of_rotation(server)).count();
+        let serving = batch
+            .iter()
+            .filter(|server| !snapshot.is_out_of_rotation(server))
+            .count();
         if let Ok(count @ 1..) = u32::try_from(serving) {
-            let summary = self.check_safety(count, snapshot).await.map_err(StopReason::Unsafe)?;
+            let summary = self
+                .check_safety(count, snapshot)
+                .await
+                .map_err(StopReason::Unsafe)?;
             self.events.emit(&Event::Safe {
                 servers: batch,
                 summary: &summary,
@@ -130,9 +141,14 @@ impl Roll<'_> {
     }
 
     /// Records the servers to roll: those named with `--server`, or otherwise all.
-    fn select_servers(&mut self, args: &RollArgs, snapshot: &BackendSnapshot) -> Result<(), Failure> {
+    fn select_servers(
+        &mut self,
+        args: &RollArgs,
+        snapshot: &BackendSnapshot,
+    ) -> Result<(), Failure> {
         let record = &mut self.journal.record;
-        let is_missing = |server: &&String| !snapshot.contains(server) && !record.done.contains(server);
+        let is_missing =
+            |server: &&String| !snapshot.contains(server) && !record.done.contains(server);
         if let Some(missing) = args.servers.iter().find(is_missing) {
             return Err(Failure::invalid(format!(
                 "backend {} has no server {missing}; its servers are {}",
@@ -151,7 +167,11 @@ impl Roll<'_> {
     }
 
     /// Checks that the backend can spare `at_a_time` more servers, and returns the check's summary.
-    async fn check_safety(&mut self, at_a_time: u32, snapshot: &BackendSnapshot) -> Result<String, Failure> {
+    async fn check_safety(
+        &mut self,
+        at_a_time: u32,
+        snapshot: &BackendSnapshot,
+    ) -> Result<String, Failure> {
         let min_up = self.journal.record.plan.min_up(snapshot.active_count())?;
         let check = Check::RollingRestart(RollingRestartCheck {
             backend: self.backend.to_owned(),
@@ -180,8 +200,13 @@ impl Roll<'_> {
             let entry = overrides.iter().find(|entry| entry.server == *server);
             let provenance = entry.and_then(|entry| entry.provenance.as_ref());
             let reason = match provenance {
-                Some(provenance) if provenance.comment.is_empty() => format!("taken out of service by {}", provenance.author),
-                Some(provenance) => format!("taken out of service by {}: {}", provenance.author, provenance.comment),
+                Some(provenance) if provenance.comment.is_empty() => {
+                    format!("taken out of service by {}", provenance.author)
+                }
+                Some(provenance) => format!(
+                    "taken out of service by {}: {}",
+                    provenance.author, provenance.comment
+                ),
                 None => "already draining or in maintenance".to_owned(),
             };
             self.events.emit(&Event::LeftAlone {
@@ -201,8 +226,18 @@ impl Roll<'_> {
             let is_pending = record.servers.contains(server) && !record.done.contains(server);
             is_pending && !skipped.contains(server)
         };
-        let mut remaining: Vec<_> = snapshot.names().iter().filter(is_remaining).cloned().collect();
-        remaining.sort_by_key(|server| (!record.out.contains(server), !snapshot.is_out_of_rotation(server)));
+        let mut remaining: Vec<_> = snapshot
+            .names()
+            .iter()
+            .filter(is_remaining)
+            .cloned()
+            .collect();
+        remaining.sort_by_key(|server| {
+            (
+                !record.out.contains(server),
+                !snapshot.is_out_of_rotation(server),
+            )
+        });
         remaining
     }
 
@@ -214,7 +249,10 @@ impl Roll<'_> {
             self.journal.remove()?;
             return Err(Failure::new(reason.exit(), message));
         }
-        let untouched: Vec<_> = remaining.iter().filter(|server| !out.contains(server)).collect();
+        let untouched: Vec<_> = remaining
+            .iter()
+            .filter(|server| !out.contains(server))
+            .collect();
         let mut lines = vec![reason.to_string()];
         lines.push(format!(
             "{} of {} servers are done, {} untouched",

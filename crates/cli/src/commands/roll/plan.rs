@@ -17,9 +17,7 @@ pub(crate) enum BatchSize {
     /// A fixed number of servers.
     Count(u32),
     /// A percentage of the active servers, rounded down to no less than one server.
-    Share {
-        millionths: u32,
-    },
+    Share { millionths: u32 },
 }
 
 impl BatchSize {
@@ -40,7 +38,9 @@ impl FromStr for BatchSize {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || {
-            format!("invalid number of servers {text:?}: expected a number such as 2, or a percentage such as 25%")
+            format!(
+                "invalid number of servers {text:?}: expected a number such as 2, or a percentage such as 25%"
+            )
         };
         if text.ends_with('%') {
             let share: Percentage = text.parse().map_err(|_| invalid())?;

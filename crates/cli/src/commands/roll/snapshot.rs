@@ -109,13 +109,18 @@ impl BackendSnapshot {
         self.servers.contains_key(server)
     }
 
-    fn observations<'a>(&'a self, server: &str) -> impl Iterator<Item = (&'a String, &'a ObservedServer)> + use<'a> {
+    fn observations<'a>(
+        &'a self,
+        server: &str,
+    ) -> impl Iterator<Item = (&'a String, &'a ObservedServer)> + use<'a> {
         self.servers.get(server).into_iter().flatten()
     }
 
     /// Returns the host and port of `server`, or empty strings if no load balancer reports them.
     pub(super) fn address(&self, server: &str) -> (String, String) {
-        let address = self.observations(server).find(|(_, observed)| !observed.address.is_empty());
+        let address = self
+            .observations(server)
+            .find(|(_, observed)| !observed.address.is_empty());
         let address = address.map(|(_, observed)| observed.address.as_str());
         let (host, port) = address
             .and_then(|text| text.rsplit_once(':'))
@@ -126,7 +131,8 @@ impl BackendSnapshot {
 
     /// Returns whether no load balancer includes `server` in load balancing.
     pub(super) fn is_out_of_rotation(&self, server: &str) -> bool {
-        self.observations(server).all(|(_, observed)| !observed.takes_traffic())
+        self.observations(server)
+            .all(|(_, observed)| !observed.takes_traffic())
     }
 
     /// Returns the load balancers on which `server` is not in maintenance, and so can still receive sticky sessions.
@@ -147,24 +153,32 @@ impl BackendSnapshot {
 
     /// Returns the load balancers that still send traffic to `server`.
     pub(super) fn in_rotation_on(&self, server: &str) -> Vec<&str> {
-        let sending = self.observations(server).filter(|(_, observed)| observed.takes_traffic());
+        let sending = self
+            .observations(server)
+            .filter(|(_, observed)| observed.takes_traffic());
         sending.map(|(lb, _)| lb.as_str()).collect()
     }
 
     /// Returns the current and queued sessions of `server`, summed over all load balancers.
     pub(super) fn sessions(&self, server: &str) -> u64 {
-        self.observations(server).map(|(_, observed)| observed.sessions).sum()
+        self.observations(server)
+            .map(|(_, observed)| observed.sessions)
+            .sum()
     }
 
     /// Returns the load balancers on which the health checks of `server` are failing.
     pub(super) fn failing_on(&self, server: &str) -> Vec<&str> {
-        let failing = self.observations(server).filter(|(_, observed)| observed.is_failing);
+        let failing = self
+            .observations(server)
+            .filter(|(_, observed)| observed.is_failing);
         failing.map(|(lb, _)| lb.as_str()).collect()
     }
 
     /// Returns the load balancers on which `server` is up.
     pub(super) fn up_on(&self, server: &str) -> Vec<&str> {
-        let up = self.observations(server).filter(|(_, observed)| observed.is_up());
+        let up = self
+            .observations(server)
+            .filter(|(_, observed)| observed.is_up());
         up.map(|(lb, _)| lb.as_str()).collect()
     }
 
@@ -176,7 +190,8 @@ impl BackendSnapshot {
     /// Returns whether `server` was deliberately taken out of service on any load balancer.
     pub(super) fn is_taken_out(&self, server: &str) -> bool {
         let is_deliberate = |state: &str| matches!(state, "draining" | "maintenance" | "stopping");
-        self.observations(server).any(|(_, observed)| is_deliberate(&observed.state))
+        self.observations(server)
+            .any(|(_, observed)| is_deliberate(&observed.state))
     }
 }
 
@@ -219,7 +234,13 @@ mod tests {
         assert_eq!(snapshot.names(), ["s1", "s2", "b1"]);
         assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("nobody"));
         assert!(snapshot.contains("b1") && !snapshot.contains("nobody"));
-        assert_eq!((snapshot.active_count(), snapshot.not_in_maintenance_on("s2")), (2, vec!["lb1", "lb2"]));
+        assert_eq!(
+            (
+                snapshot.active_count(),
+                snapshot.not_in_maintenance_on("s2")
+            ),
+            (2, vec!["lb1", "lb2"])
+        );
         assert!(!snapshot.is_out_of_rotation("s1") && snapshot.is_out_of_rotation("s2"));
         assert!(snapshot.is_taken_out("s2") && !snapshot.is_taken_out("s1"));
         assert_eq!((snapshot.sessions("s1"), snapshot.sessions("s2")), (7, 1));

@@ -10,10 +10,11 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::{
-    POLL_INTERVAL, DEFAULT_WAIT, comparison, fetch_rollout, fetch_rollout_if_supported, is_last_wave, canary_names, rollback_error,
+    DEFAULT_WAIT, POLL_INTERVAL, canary_names, comparison, fetch_rollout,
+    fetch_rollout_if_supported, is_last_wave, rollback_error,
 };
 use crate::client::{Client, into_message};
-use crate::commands::{trace, write_watcher, verdict};
+use crate::commands::{trace, verdict, write_watcher};
 use crate::failure::{Exit, Failure};
 use crate::options::WriteArgs;
 use crate::print::{self, Printer};
@@ -74,7 +75,8 @@ pub(crate) async fn apply_queued(
         };
         let reason = rejection.message().split(". ").next().unwrap_or_default();
         let _progress = Progress::start(format!("{reason}; waiting for it to end"));
-        base_revision.unwrap_or_default()
+        base_revision
+            .unwrap_or_default()
             .clone_into(&mut request.seen_revision);
         may_retry = request.expected_revision.is_empty();
         // Every rejected write enters the audit log, so only reads are repeated.
@@ -84,7 +86,11 @@ pub(crate) async fn apply_queued(
             }
             tokio::time::sleep(POLL_INTERVAL).await;
             let response = fetch_rollout(client).await;
-            if response.is_ok_and(|current| current.rollout.is_none_or(|current| current.waves.is_empty())) {
+            if response.is_ok_and(|current| {
+                current
+                    .rollout
+                    .is_none_or(|current| current.waves.is_empty())
+            }) {
                 break;
             }
         }
@@ -115,9 +121,15 @@ async fn follow(
     started: &v1::Rollout,
     write: &WriteArgs,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::start(format!("waiting for {} to apply the new spec", canary_names(started)));
+    let mut progress = Progress::start(format!(
+        "waiting for {} to apply the new spec",
+        canary_names(started)
+    ));
     let deadline = Instant::now() + write.wait.unwrap_or(DEFAULT_WAIT);
-    let since = started.provenance.as_ref().and_then(|provenance| provenance.since);
+    let since = started
+        .provenance
+        .as_ref()
+        .and_then(|provenance| provenance.since);
     let mut line = "the rollout has started".to_owned();
     let mut last = None;
     while Instant::now() < deadline {
@@ -135,8 +147,11 @@ async fn follow(
                     super::await_recovery(client, started).await;
                 }
                 let analysis = analysis?;
-                write_watcher::wait_for_latest_revision(client, deadline.saturating_duration_since(Instant::now()))
-                    .await?;
+                write_watcher::wait_for_latest_revision(
+                    client,
+                    deadline.saturating_duration_since(Instant::now()),
+                )
+                .await?;
                 return verdict::report(&analysis, write);
             };
             let is_running = (rollout.nodes.iter()).any(|node| node.state() == State::Running);
@@ -206,7 +221,11 @@ async fn wait_for_outcome(
             if let Some(result) = recorded_outcome(&response, digest, since) {
                 return result;
             }
-            if is_latest && response.rollout.is_none_or(|rollout| rollout.digest != digest) {
+            if is_latest
+                && response
+                    .rollout
+                    .is_none_or(|rollout| rollout.digest != digest)
+            {
                 return Ok(verdict::inconclusive("the leader recorded no verdict"));
             }
         }
@@ -225,8 +244,8 @@ fn recorded_outcome(
         return Some(Err(failure));
     }
     let promotion = response.promotion.as_ref();
-    let promotion =
-        promotion.filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, since));
+    let promotion = promotion
+        .filter(|promotion| promotion.digest == digest && !super::is_before(promotion.at, since));
     promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 
@@ -247,7 +266,9 @@ pub(crate) async fn wait_for_guard(
         match fetch_rollout_if_supported(client).await {
             Ok(response) => break response,
             // A leader election may be in progress.
-            Err(_) if Instant::now() + POLL_INTERVAL < retry_deadline => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if Instant::now() + POLL_INTERVAL < retry_deadline => {
+                tokio::time::sleep(POLL_INTERVAL).await
+            }
             Err(failure) => {
                 print::note(&format!(
                     "could not check whether the change was rolled back: {failure} (warning)"

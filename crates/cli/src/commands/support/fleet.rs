@@ -9,8 +9,8 @@ use super::Bundle;
 use super::redact::Redactor;
 use crate::client::{Client, into_message};
 use crate::commands::queries::args::CheckCommand;
-use crate::commands::queries::querier::Querier;
 use crate::commands::queries::build_check;
+use crate::commands::queries::querier::Querier;
 use crate::failure::Failure;
 
 const MAX_AUDIT_RECORDS: u32 = 500;
@@ -73,7 +73,9 @@ pub(super) async fn collect(
 
 /// Adds the current spec, the recent revisions and their traces.
 async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
-    let request = client.request(v1::ListSpecHistoryRequest { limit: MAX_REVISIONS });
+    let request = client.request(v1::ListSpecHistoryRequest {
+        limit: MAX_REVISIONS,
+    });
     let history = into_message(client.admin.list_spec_history(request).await);
     let revisions: Vec<_> = history
         .iter()

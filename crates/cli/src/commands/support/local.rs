@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hafleet_agent::{StandaloneMarker, Config};
+use hafleet_agent::{Config, StandaloneMarker};
 use hafleet_haproxy::{Binary, RuntimeSocket, runtime};
 
 use super::Bundle;
@@ -40,7 +40,11 @@ pub(super) async fn collect(
     }
     let file = read(path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
     bundle.add("agent.toml", "the agent configuration", file);
-    bundle.add("log.txt", "the agent's log for the last 6 hours", read_journal());
+    bundle.add(
+        "log.txt",
+        "the agent's log for the last 6 hours",
+        read_journal(),
+    );
     if let Some(config) = config.filter(|config| !config.witness) {
         let default_path = || {
             config
@@ -48,7 +52,11 @@ pub(super) async fn collect(
                 .files_in(&config.data_dir)
                 .join("haproxy.cfg")
         };
-        let running = config.haproxy.config_file.clone().unwrap_or_else(default_path);
+        let running = config
+            .haproxy
+            .config_file
+            .clone()
+            .unwrap_or_else(default_path);
         let running = read(&running).map(|text| redactor.redact_haproxy_config(&text));
         bundle.add("haproxy.cfg", "the local HAProxy configuration", running);
     }
@@ -121,7 +129,12 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
     ];
     let unit = unit.map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
     let standalone = StandaloneMarker::read(config);
-    let standalone = standalone.map(|standalone| format!("\nthe agent is managing HAProxy without the fleet: {}", standalone.reason));
+    let standalone = standalone.map(|standalone| {
+        format!(
+            "\nthe agent is managing HAProxy without the fleet: {}",
+            standalone.reason
+        )
+    });
     let agent = format!("{}{}", unit.join("\n"), standalone.unwrap_or_default());
     bundle.add(
         "agent.txt",
@@ -143,7 +156,11 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
             ["show", "stat"],
         ),
     ] {
-        bundle.add(name, description, query_haproxy(&config.haproxy.runtime_dir, &command).await);
+        bundle.add(
+            name,
+            description,
+            query_haproxy(&config.haproxy.runtime_dir, &command).await,
+        );
     }
 }
 

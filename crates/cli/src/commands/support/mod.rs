@@ -19,7 +19,7 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::Value;
 
-use self::redact::{Scrubber, Redactor};
+use self::redact::{Redactor, Scrubber};
 use crate::args::SupportArgs;
 use crate::failure::Failure;
 use crate::identity;
@@ -67,7 +67,11 @@ impl Bundle {
         let body =
             body.and_then(|body| serde_json::to_value(body).map_err(|error| error.to_string()));
         match body {
-            Ok(body) => self.entries.push(Entry { name, what: description, body }),
+            Ok(body) => self.entries.push(Entry {
+                name,
+                what: description,
+                body,
+            }),
             Err(reason) => self.add_missing(name, reason),
         }
     }
@@ -128,18 +132,25 @@ pub(crate) async fn run(
     let name = format!("hafleet-support{name}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = args.out.clone();
     let path = path.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let archive = build_archive(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
+    let archive =
+        build_archive(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
     let result = file::write_new(&path, &archive, file::PRIVATE);
     result.with_context(|| path.display().to_string())?;
 
     for missing in &bundle.missing {
-        print::note(&format!("not included: {}: {}", missing.what, missing.reason));
+        print::note(&format!(
+            "not included: {}: {}",
+            missing.what, missing.reason
+        ));
     }
     let mut output = serde_json::to_value(&bundle).map_err(anyhow::Error::from)?;
     output["file"] = path.display().to_string().into();
     printer.print(&output, |_| {
         let (file, table) = (path.display(), bundle.table());
-        format!("wrote {file}\n\n{table}\n\n{}", print::wrap(REDACTION_NOTICE, 0))
+        format!(
+            "wrote {file}\n\n{table}\n\n{}",
+            print::wrap(REDACTION_NOTICE, 0)
+        )
     })
 }
 
@@ -159,11 +170,15 @@ fn build_archive(
         archive.append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
     };
     let missing = bundle.missing.iter();
-    let missing = missing.map(|missing| format!("not included: {}: {}\n", missing.what, missing.reason));
+    let missing =
+        missing.map(|missing| format!("not included: {}: {}\n", missing.what, missing.reason));
     let rows = bundle.entries.iter();
     let rows = rows.map(|entry| format!("{:<16}{}\n", entry.name, entry.what));
     let (rows, missing) = (rows.collect::<String>(), missing.collect::<String>());
-    add("README.txt", &format!("{rows}\n{missing}\n{REDACTION_NOTICE}\n"))?;
+    add(
+        "README.txt",
+        &format!("{rows}\n{missing}\n{REDACTION_NOTICE}\n"),
+    )?;
     for entry in &bundle.entries {
         let mut body = entry.body.clone();
         if !REDACTED_FILES.contains(&entry.name) {

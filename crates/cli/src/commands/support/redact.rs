@@ -142,7 +142,8 @@ impl Redactor {
     /// # Errors
     /// Fails if `text` is not a valid spec.
     pub(super) fn redact_spec(&mut self, text: &str) -> Result<String, String> {
-        let loaded = spec::load(text).map_err(|_| "this version of hafleet cannot parse the spec".to_owned())?;
+        let loaded = spec::load(text)
+            .map_err(|_| "this version of hafleet cannot parse the spec".to_owned())?;
         let mut value = serde_json::to_value(&loaded.spec).map_err(|error| error.to_string())?;
         self.redact_value(&mut value);
         serde_saphyr::to_string(&value).map_err(|error| error.to_string())
@@ -158,12 +159,15 @@ impl Redactor {
                         }
                         Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
                             let lines = text.lines();
-                            let lines = lines.map(|line| self.redact_line(line, name == "template"));
+                            let lines =
+                                lines.map(|line| self.redact_line(line, name == "template"));
                             *text = lines.collect::<Vec<_>>().join("\n");
                         }
                         Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
                             for line in lines {
-                                *line = self.redact_haproxy_config(line.as_str().unwrap_or_default()).into();
+                                *line = self
+                                    .redact_haproxy_config(line.as_str().unwrap_or_default())
+                                    .into();
                             }
                         }
                         _ => self.redact_value(field),
@@ -222,8 +226,9 @@ impl Redactor {
         let Some(first) = tokens.first().map(String::as_str) else {
             return String::new();
         };
-        let is_safe =
-            is_section_keyword(first) || SAFE_DIRECTIVES.contains(&first) || first.starts_with("tune.");
+        let is_safe = is_section_keyword(first)
+            || SAFE_DIRECTIVES.contains(&first)
+            || first.starts_with("tune.");
         let kept_count = match first {
             _ if is_safe => tokens.len(),
             _ if SERVER_DIRECTIVES.contains(&first) => 3,
@@ -260,7 +265,11 @@ impl Redactor {
     ///
     /// # Errors
     /// Fails if `text` is not valid TOML.
-    pub(super) fn redact_agent_config(&mut self, text: &str, is_valid: bool) -> Result<String, String> {
+    pub(super) fn redact_agent_config(
+        &mut self,
+        text: &str,
+        is_valid: bool,
+    ) -> Result<String, String> {
         let file: DocumentMut = text
             .parse()
             .map_err(|_| "invalid TOML; run `hafleet agent --check` for details".to_owned())?;
@@ -291,10 +300,17 @@ impl Redactor {
                 }
                 Item::ArrayOfTables(tables) => {
                     for (index, table) in tables.iter().enumerate() {
-                        self.redact_toml_table(&format!("{path}[{index}]."), table, is_valid, lines);
+                        self.redact_toml_table(
+                            &format!("{path}[{index}]."),
+                            table,
+                            is_valid,
+                            lines,
+                        );
                     }
                 }
-                Item::Table(table) => self.redact_toml_table(&format!("{path}."), table, is_valid, lines),
+                Item::Table(table) => {
+                    self.redact_toml_table(&format!("{path}."), table, is_valid, lines)
+                }
                 Item::None => {}
             }
         }
@@ -303,7 +319,9 @@ impl Redactor {
     /// Records `secret` and its components, such as the password in `USER:PASSWORD`.
     fn record_secret(&mut self, secret: &str) {
         let parts = secret.split([' ', ':', '&', '=']);
-        let long = parts.chain([secret]).filter(|part| part.len() >= MIN_SECRET_LEN);
+        let long = parts
+            .chain([secret])
+            .filter(|part| part.len() >= MIN_SECRET_LEN);
         self.0.extend(long.map(str::to_owned));
     }
 
@@ -346,7 +364,9 @@ impl Scrubber {
     /// Scrubs every string in `value`, and keeps the keys.
     pub(super) fn scrub_value(&self, value: &mut Value) {
         match value {
-            Value::Object(fields) => fields.values_mut().for_each(|field| self.scrub_value(field)),
+            Value::Object(fields) => fields
+                .values_mut()
+                .for_each(|field| self.scrub_value(field)),
             Value::Array(items) => items.iter_mut().for_each(|item| self.scrub_value(item)),
             Value::String(text) => *text = self.scrub_text(text),
             _ => {}

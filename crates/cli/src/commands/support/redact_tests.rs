@@ -80,7 +80,10 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
         "server redis1 192.0.2.7:6379 (redacted)",
         "some-new-directive (redacted)",
     ] {
-        assert!(output.contains(expected), "{expected:?} is missing in\n{output}");
+        assert!(
+            output.contains(expected),
+            "{expected:?} is missing in\n{output}"
+        );
     }
     // HAProxy may quote secrets in its error messages.
     let scrubber = redactor.scrubber().unwrap();
@@ -107,7 +110,10 @@ fn spec_secrets_are_redacted_and_the_rest_is_kept() {
 #[test]
 fn template_secrets_are_redacted() {
     let output = Redactor::default().redact_spec(TEMPLATE).unwrap();
-    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    assert!(
+        !output.contains("geheim") && !output.contains("4711"),
+        "{output}"
+    );
     assert!(output.contains("bind :80"), "{output}");
 }
 
@@ -126,7 +132,9 @@ fn every_free_form_map_is_classified() {
                 for (key, value) in fields {
                     let has_named_schemas = ["properties", "$defs"].contains(&key.as_str());
                     match value.as_object().filter(|_| has_named_schemas) {
-                        Some(schemas) => schemas.iter().for_each(|(name, schema)| walk(name, schema, maps)),
+                        Some(schemas) => schemas
+                            .iter()
+                            .for_each(|(name, schema)| walk(name, schema, maps)),
                         None => walk(name, value, maps),
                     }
                 }
@@ -144,7 +152,10 @@ fn every_free_form_map_is_classified() {
     };
     let unknown: Vec<_> = maps.iter().filter(|name| !known(name)).collect();
     assert!(maps.len() > 5, "{maps:?}");
-    assert!(unknown.is_empty(), "classify {unknown:?} as secret or non-secret");
+    assert!(
+        unknown.is_empty(),
+        "classify {unknown:?} as secret or non-secret"
+    );
 }
 
 #[test]
@@ -159,8 +170,13 @@ fn agent_config_keeps_paths_and_redacts_secrets() {
          \"https://(redacted)@192.0.2.1:2376\"\nhttp.tokens = [\"/etc/token\"]"
     );
     let invalid = "fleet = \"shop\"\n[etcd]\npassword = \"geheim\"\npin = 4711\n";
-    let output = Redactor::default().redact_agent_config(invalid, false).unwrap();
-    assert!(!output.contains("geheim") && !output.contains("4711"), "{output}");
+    let output = Redactor::default()
+        .redact_agent_config(invalid, false)
+        .unwrap();
+    assert!(
+        !output.contains("geheim") && !output.contains("4711"),
+        "{output}"
+    );
     assert!(output.contains("etcd.password = "), "{output}");
     assert!(
         Redactor::default()

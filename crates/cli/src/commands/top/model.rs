@@ -123,7 +123,10 @@ impl Model {
 
     /// Returns the sort column of the current view.
     pub(super) fn sort_column(&self) -> usize {
-        self.sort_columns.get(&self.view).copied().unwrap_or_default()
+        self.sort_columns
+            .get(&self.view)
+            .copied()
+            .unwrap_or_default()
     }
 
     pub(super) fn is_reversed(&self) -> bool {
@@ -243,8 +246,10 @@ impl Model {
                         "" => "no health check",
                         detail => detail,
                     };
-                    let (states, since) =
-                        (format_states(&server.states), display::format_seconds(server.seconds));
+                    let (states, since) = (
+                        format_states(&server.states),
+                        display::format_seconds(server.seconds),
+                    );
                     format!(
                         "{}/{}: {states} for {since}: {check}",
                         server.backend, server.name
@@ -262,7 +267,8 @@ impl Model {
             return None;
         };
         let servers = self.snapshot.iter().flat_map(|snapshot| &snapshot.servers);
-        let mut serving = servers.filter(|entry| entry.backend == *backend && receives_traffic(entry));
+        let mut serving =
+            servers.filter(|entry| entry.backend == *backend && receives_traffic(entry));
         let is_last = serving.next()?.name == *server && serving.next().is_none();
         (action.is_drain && is_last)
             .then(|| format!("clients will lose the last available server of {backend}"))
@@ -284,7 +290,12 @@ impl Model {
 fn receives_traffic(server: &Server) -> bool {
     use ServerState::{GoingDown, Unchecked, Up};
     let mut states = server.states.keys();
-    states.any(|state| matches!(ServerState::from_status(state, None), Up | GoingDown | Unchecked))
+    states.any(|state| {
+        matches!(
+            ServerState::from_status(state, None),
+            Up | GoingDown | Unchecked
+        )
+    })
 }
 
 fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subject, f64> {
@@ -295,7 +306,10 @@ fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subj
         let new = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
         Some((subject, f64::from(new) / seconds.max(0.001)))
     };
-    table::error_counts(now).into_iter().filter_map(rate).collect()
+    table::error_counts(now)
+        .into_iter()
+        .filter_map(rate)
+        .collect()
 }
 
 #[cfg(test)]

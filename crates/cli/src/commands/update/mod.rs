@@ -7,7 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use hafleet_aws::{EC2_DISABLED, Ec2Settings, StaticKey};
-use hafleet_gateways::update::{UpdateErrorKind, Outcome, ProcessChange, Settings, Template, Updater, UpdateError};
+use hafleet_gateways::update::{
+    Outcome, ProcessChange, Settings, Template, UpdateError, UpdateErrorKind, Updater,
+};
 use tokio::signal::unix::{SignalKind, signal};
 
 pub(crate) use args::UpdateArgs;

@@ -6,7 +6,7 @@ use hafleet_identity::{ExpectedPeer, IssueRequest, connect};
 use hafleet_model::{Digest, DocumentKind};
 use tonic::Code;
 
-use super::{TestNode, heads_request, credentials, node, forced_write};
+use super::{TestNode, credentials, forced_write, heads_request, node};
 use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::{WriteRequest, proto};
@@ -126,7 +126,9 @@ async fn stale_terms_are_rejected() {
 #[tokio::test]
 async fn heads_lists_only_kinds_known_to_the_caller() {
     let fixture = TestNode::new().await;
-    fixture.wait_for_view(|view| view.leadership.is_leader()).await;
+    fixture
+        .wait_for_view(|view| view.leadership.is_leader())
+        .await;
     for kind in [DocumentKind::Spec, DocumentKind::Blocks] {
         let request = WriteRequest {
             kind,
@@ -181,20 +183,23 @@ async fn promises_and_pushes_require_the_revocation_check() {
 #[tokio::test]
 async fn leader_learns_a_higher_term_from_a_follower() {
     let leader = TestNode::new().await;
-    leader.wait_for_view(|view| view.leadership.is_leader()).await;
+    leader
+        .wait_for_view(|view| view.leadership.is_leader())
+        .await;
     let follower = leader.join("you").await;
     follower
         .wait_for_view(|view| view.leadership.leader == Some(node("me")))
         .await;
     leader.wait_for_view(|view| view.live_count() == 2).await;
     // A candidate obtained only the follower's promise for term 50, and then disappeared.
-    let candidate = credentials(
-        &leader.ca,
-        &IssueRequest::node(node("gone"), Vec::new()),
-    );
-    let connection = connect(&candidate, &follower.address.to_string(), ExpectedPeer::AnyNode)
-        .await
-        .unwrap();
+    let candidate = credentials(&leader.ca, &IssueRequest::node(node("gone"), Vec::new()));
+    let connection = connect(
+        &candidate,
+        &follower.address.to_string(),
+        ExpectedPeer::AnyNode,
+    )
+    .await
+    .unwrap();
     peer_client(connection.channel)
         .heads(heads_request(50))
         .await
@@ -209,7 +214,9 @@ async fn leader_learns_a_higher_term_from_a_follower() {
 #[tokio::test]
 async fn write_waits_for_a_starting_node_needed_for_quorum() {
     let leader = TestNode::new().await;
-    leader.wait_for_view(|view| view.leadership.is_leader()).await;
+    leader
+        .wait_for_view(|view| view.leadership.is_leader())
+        .await;
     let follower = leader.join("you").await;
     // On a busy machine the leader may have stalled, and resumes only after refreshing its view.
     leader

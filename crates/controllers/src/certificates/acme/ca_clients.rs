@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use hafleet_acme::{AcmeError, CaClient, AcmeErrorKind};
+use hafleet_acme::{AcmeError, AcmeErrorKind, CaClient};
 use hafleet_identity::ExternalTrust;
 use hafleet_model::secrets::AcmeAccount;
 use hafleet_model::spec::{AcmeDirectory, LoadedSpec};
@@ -66,7 +66,8 @@ impl CaClients {
                 ExternalTrust::from_pem(text.map_or("", |text| text), file)
             }
         };
-        let trust = trust.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?;
+        let trust =
+            trust.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?;
         let contact = config.and_then(AcmeDirectory::contact);
         let client = CaClient::connect(directory, &trust, &self.account, contact).await?;
         clients.insert(directory.to_owned(), client.clone());

@@ -12,13 +12,13 @@ use hafleet_kit::block_in_place;
 use hafleet_model::report::NodeCondition;
 use hafleet_model::secrets::CertificateName;
 use hafleet_model::spec::{CertificateOrder, LoadedSpec};
-use hafleet_model::{Document, DocumentKind, Spec, RevisionId, Term, with_causes};
+use hafleet_model::{Document, DocumentKind, RevisionId, Spec, Term, with_causes};
 use hafleet_state::{LeaderTask, Outcome, Schedule, watch_for};
 use jiff::Timestamp;
 use tokio::sync::watch;
 
 use super::progress::OrderProblem;
-use super::requests::{AcmeHandle, RenewRequest, RenewError};
+use super::requests::{AcmeHandle, RenewError, RenewRequest};
 use super::status::order_statuses;
 use super::store::stored_certificates;
 use super::term_state::TermState;
@@ -83,7 +83,12 @@ impl AcmeController {
         }
     }
 
-    async fn run_round(&mut self, state: &mut TermState, loaded: &LoadedSpec, spec_id: RevisionId) -> Outcome {
+    async fn run_round(
+        &mut self,
+        state: &mut TermState,
+        loaded: &LoadedSpec,
+        spec_id: RevisionId,
+    ) -> Outcome {
         let orders = &loaded.spec.certificates;
         let now = Timestamp::now();
         let secrets = match self.writer.fleet.secrets.decrypt_newest() {
@@ -123,7 +128,12 @@ impl AcmeController {
     }
 
     /// Handles a user's request for an immediate renewal.
-    async fn handle_request(&self, state: &mut TermState, orders: &[CertificateOrder], request: RenewRequest) {
+    async fn handle_request(
+        &self,
+        state: &mut TermState,
+        orders: &[CertificateOrder],
+        request: RenewRequest,
+    ) {
         let RenewRequest {
             names,
             revoke,
@@ -157,7 +167,9 @@ impl AcmeController {
             let reason = progress.last_error.as_deref().unwrap_or_default();
             let entry = (name.as_str(), reason);
             match progress.problem(state.stored.get(name), now) {
-                Some(OrderProblem::Missing) if is_referenced(&loaded.spec, name) => missing.push(entry),
+                Some(OrderProblem::Missing) if is_referenced(&loaded.spec, name) => {
+                    missing.push(entry)
+                }
                 Some(OrderProblem::Overdue) => overdue.push(entry),
                 Some(OrderProblem::Missing) | None => {}
             }
@@ -177,7 +189,8 @@ fn is_referenced(spec: &Spec, name: &CertificateName) -> bool {
     let raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let global_texts = [&spec.raw, &spec.template, &spec.haproxy_cfg];
     let mut texts = raw.chain(global_texts.into_iter().flatten());
-    references.any(|references| references == name.as_str()) || texts.any(|text| text.contains(name.as_str()))
+    references.any(|references| references == name.as_str())
+        || texts.any(|text| text.contains(name.as_str()))
 }
 
 impl LeaderTask for AcmeController {
@@ -237,7 +250,9 @@ impl LeaderTask for AcmeController {
             let zones = ChallengeZones::new(Arc::clone(&self.zones), self.owner.clone());
             TermState::new(term, zones)
         });
-        let outcome = self.run_round(&mut state, &loaded, document.revision_id()).await;
+        let outcome = self
+            .run_round(&mut state, &loaded, document.revision_id())
+            .await;
         self.term_state = Some(state);
         outcome
     }

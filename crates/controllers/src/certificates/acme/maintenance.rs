@@ -41,7 +41,8 @@ impl MaintenanceQueue {
     pub(super) fn sync_with(&mut self, account: &AcmeAccount, now: Timestamp) {
         let issuers = account.registrations.iter();
         let with_former_key = issuers.filter(|(_, issuer)| issuer.former_key.is_some());
-        let rollovers = with_former_key.map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
+        let rollovers = with_former_key
+            .map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
         let replaced = account.to_revoke.iter();
         let revocations = replaced.map(|(sha256, replaced)| {
             let has_expired = replaced.until <= now.as_second();
@@ -65,7 +66,12 @@ impl MaintenanceQueue {
         Some(job.clone())
     }
 
-    pub(super) fn record_result(&mut self, chore: &MaintenanceJob, result: Result<(), AcmeError>, now: Timestamp) {
+    pub(super) fn record_result(
+        &mut self,
+        chore: &MaintenanceJob,
+        result: Result<(), AcmeError>,
+        now: Timestamp,
+    ) {
         let Some(state) = self.0.get_mut(chore) else {
             return;
         };
@@ -112,7 +118,8 @@ impl MaintenanceJob {
             (Self::Revoke(_), None) => return Ok(()),
         };
         let mut configured = orders.iter().flat_map(|order| &order.issuers);
-        let config: Option<&AcmeDirectory> = configured.find(|issuer| issuer.directory() == directory);
+        let config: Option<&AcmeDirectory> =
+            configured.find(|issuer| issuer.directory() == directory);
         // Opening an account that has a former key performs the key rollover.
         let client = clients.open(config, directory).await?;
         let Some(replaced) = to_revoke else {

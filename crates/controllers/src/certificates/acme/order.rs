@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_acme::preflight::{self, PreflightOutcome};
-use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord, OrderHooks, OrderRequest, RenewalWindow};
+use hafleet_acme::{
+    AcmeError, AcmeErrorKind, ChallengeRecord, OrderHooks, OrderRequest, RenewalWindow,
+};
 use hafleet_cluster::Cluster;
 use hafleet_dns::challenge::ChallengeDigests;
 use hafleet_model::secrets::Confidential;
@@ -57,7 +59,8 @@ impl OrderJob {
             self.preflight().await.map_err(OrderError::Preflight)?;
         }
         let name = self.order.name();
-        let backoff_error = |issuer: &AcmeDirectory| self.clients.active_backoff(issuer.directory(), name);
+        let backoff_error =
+            |issuer: &AcmeDirectory| self.clients.active_backoff(issuer.directory(), name);
         // If every CA has asked for a backoff, a user must have requested this order, so the backoff is ignored.
         let all_backing_off = self
             .order
@@ -73,7 +76,12 @@ impl OrderJob {
             match self.order_from(issuer).await {
                 Ok(certificate) => return Ok(certificate),
                 // A failed challenge or a local error would recur with every other CA.
-                Err(error) if matches!(error.kind, AcmeErrorKind::ChallengeFailed | AcmeErrorKind::Local) => {
+                Err(error)
+                    if matches!(
+                        error.kind,
+                        AcmeErrorKind::ChallengeFailed | AcmeErrorKind::Local
+                    ) =>
+                {
                     return Err(OrderError::Failed(error));
                 }
                 Err(error) => {
@@ -87,13 +95,17 @@ impl OrderJob {
     }
 
     /// Queries the issuing CA for the current certificate's renewal window and the time of the next query.
-    pub(super) async fn renewal_window(self) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
+    pub(super) async fn renewal_window(
+        self,
+    ) -> Result<Option<(RenewalWindow, Timestamp)>, AcmeError> {
         let Some((pem, directory)) = &self.previous else {
             return Ok(None);
         };
         let mut issuers = self.order.issuers.iter();
         let issuer = issuers.find(|issuer| issuer.directory() == directory);
-        let Some(config) = issuer else { return Ok(None) };
+        let Some(config) = issuer else {
+            return Ok(None);
+        };
         let client = self.clients.open(Some(config), directory).await?;
         client.renewal_window(pem.expose()).await
     }
@@ -108,7 +120,9 @@ impl OrderJob {
                 PreflightOutcome::Passed => return Ok(()),
                 PreflightOutcome::PortClosed if attempts_left == 0 => return Ok(()),
                 PreflightOutcome::Failed(reason) if attempts_left == 0 => return Err(reason),
-                PreflightOutcome::PortClosed | PreflightOutcome::Failed(_) => tokio::time::sleep(PREFLIGHT_INTERVAL).await,
+                PreflightOutcome::PortClosed | PreflightOutcome::Failed(_) => {
+                    tokio::time::sleep(PREFLIGHT_INTERVAL).await
+                }
             }
         }
     }
@@ -120,7 +134,11 @@ impl OrderJob {
         self.obtain(issuer, issuer.directory()).await
     }
 
-    async fn obtain(&self, config: &AcmeDirectory, directory: &str) -> Result<IssuedCertificate, AcmeError> {
+    async fn obtain(
+        &self,
+        config: &AcmeDirectory,
+        directory: &str,
+    ) -> Result<IssuedCertificate, AcmeError> {
         let client = self.clients.open(Some(config), directory).await?;
         if self.options.preflight && !self.options.staging_first {
             let allowed = client.check_caa(&self.order.names, self.order.challenge());
@@ -169,7 +187,11 @@ impl OrderJob {
             Err(error) => Err(error.to_string()),
         };
         if let Err(error) = removed {
-            tracing::warn!(certificate = self.order.name(), error, "cannot remove DNS-01 challenge records");
+            tracing::warn!(
+                certificate = self.order.name(),
+                error,
+                "cannot remove DNS-01 challenge records"
+            );
         }
     }
 }

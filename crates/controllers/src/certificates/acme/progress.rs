@@ -48,7 +48,8 @@ impl StoredCertificate {
             sha256: leaf.sha256.clone(),
             directory: record.map(|issued| issued.directory.clone()),
             is_compromised: record.is_some_and(|issued| issued.is_exposed),
-            is_renewal_requested: record.is_some_and(|issued| issued.is_wanted || issued.is_exposed),
+            is_renewal_requested: record
+                .is_some_and(|issued| issued.is_wanted || issued.is_exposed),
         }
     }
 }
@@ -140,13 +141,18 @@ impl Progress {
     /// Marks a query of the renewal window as started and returns `true`, if one is due.
     pub(super) fn should_query(&mut self, stored: &StoredCertificate, now: Timestamp) -> bool {
         let is_due = self.next_window_query.is_none_or(|at| at <= now);
-        let asks = is_due && !self.is_running && !self.is_querying_window && stored.directory.is_some();
+        let asks =
+            is_due && !self.is_running && !self.is_querying_window && stored.directory.is_some();
         self.is_querying_window |= asks;
         asks
     }
 
     /// Records the result of a renewal window query. `None` keeps the previous window.
-    pub(super) fn record_window(&mut self, window: Option<(RenewalWindow, Timestamp)>, now: Timestamp) {
+    pub(super) fn record_window(
+        &mut self,
+        window: Option<(RenewalWindow, Timestamp)>,
+        now: Timestamp,
+    ) {
         self.is_querying_window = false;
         self.next_window_query = Some(window.map_or(now + WINDOW_QUERY_RETRY, |(_, next)| next));
         self.window = window.map(|(window, _)| window).or(self.window);
@@ -154,7 +160,9 @@ impl Progress {
 
     /// Returns the options for an order that starts now, or `None` while a task is running or a backoff applies.
     pub(super) fn start_options(&self, now: Timestamp) -> Option<OrderOptions> {
-        let can_start = !self.is_running && !self.is_querying_window && self.retry_at.is_none_or(|next| next <= now);
+        let can_start = !self.is_running
+            && !self.is_querying_window
+            && self.retry_at.is_none_or(|next| next <= now);
         let skip_preflight = self
             .preflight_failing_since
             .is_some_and(|since| now.duration_since(since) >= SKIP_PREFLIGHT_AFTER);
@@ -179,7 +187,12 @@ impl Progress {
     }
 
     /// Records a failed order and schedules a retry. The backoff scales with the lifetime of `stored`.
-    pub(super) fn record_failure(&mut self, error: AcmeError, stored: Option<&StoredCertificate>, now: Timestamp) {
+    pub(super) fn record_failure(
+        &mut self,
+        error: AcmeError,
+        stored: Option<&StoredCertificate>,
+        now: Timestamp,
+    ) {
         self.is_running = false;
         self.failures = self.failures.saturating_add(1);
         let lifetime = stored.map_or(DEFAULT_LIFETIME, |stored| stored.validity.lifetime());
@@ -188,11 +201,13 @@ impl Progress {
         self.failing_since.get_or_insert(now);
         self.link = error.link;
         self.last_error = Some(match error.kind {
-            AcmeErrorKind::ChallengeFailed if error.message.contains("econdary validation") => format!(
-                "{} (only some of the CA's validation locations can connect; check whether a \
+            AcmeErrorKind::ChallengeFailed if error.message.contains("econdary validation") => {
+                format!(
+                    "{} (only some of the CA's validation locations can connect; check whether a \
                  firewall filters by country)",
-                error.message
-            ),
+                    error.message
+                )
+            }
             _ => error.message,
         });
     }
@@ -209,12 +224,17 @@ impl Progress {
     /// Returns the problem to report once failures have lasted long enough.
     ///
     /// A renewal is overdue a day after the first failure, or after 1/24 of the lifetime of a short-lived certificate.
-    pub(super) fn problem(&self, stored: Option<&StoredCertificate>, now: Timestamp) -> Option<OrderProblem> {
+    pub(super) fn problem(
+        &self,
+        stored: Option<&StoredCertificate>,
+        now: Timestamp,
+    ) -> Option<OrderProblem> {
         let failing_for = now.duration_since(self.failing_since?);
         match stored.filter(|stored| stored.validity.not_after > now) {
             None => (failing_for >= REPORT_MISSING_AFTER).then_some(OrderProblem::Missing),
             Some(stored) => {
-                let grace_period = renewal_schedule::retry_delay(u32::MAX, stored.validity.lifetime());
+                let grace_period =
+                    renewal_schedule::retry_delay(u32::MAX, stored.validity.lifetime());
                 (failing_for >= grace_period).then_some(OrderProblem::Overdue)
             }
         }

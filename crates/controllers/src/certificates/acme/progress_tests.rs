@@ -61,9 +61,15 @@ fn renewal_request_cancels_backoff() {
     assert_eq!(progress.start_options(now()), None);
     progress.request_renewal();
     let stored = stored_certificate("a.example");
-    assert_eq!(progress.due_at(&order("a.example"), Some(&stored), now()), now());
+    assert_eq!(
+        progress.due_at(&order("a.example"), Some(&stored), now()),
+        now()
+    );
     let options = progress.start_options(now()).unwrap();
-    assert!(options.staging_first, "an order after a failure uses staging first");
+    assert!(
+        options.staging_first,
+        "an order after a failure uses staging first"
+    );
 }
 
 #[test]
@@ -107,13 +113,20 @@ fn retry_after_is_respected() {
 fn problem_is_reported_after_grace_period() {
     let mut progress = Progress::default();
     let stored = stored_certificate("a.example");
-    progress.record_failure(AcmeError::new(AcmeErrorKind::Rejected, "no"), Some(&stored), now());
+    progress.record_failure(
+        AcmeError::new(AcmeErrorKind::Rejected, "no"),
+        Some(&stored),
+        now(),
+    );
     let problem = |certificate, after| progress.problem(certificate, now() + after);
     assert_eq!(problem(None, MINUTE * 9), None);
     assert_eq!(problem(None, MINUTE * 10), Some(OrderProblem::Missing));
     assert_eq!(problem(Some(&stored), DAY - MINUTE), None);
     assert_eq!(problem(Some(&stored), DAY), Some(OrderProblem::Overdue));
-    assert_eq!(problem(Some(&stored), DAY * 90), Some(OrderProblem::Missing));
+    assert_eq!(
+        problem(Some(&stored), DAY * 90),
+        Some(OrderProblem::Missing)
+    );
 }
 
 #[test]
@@ -140,13 +153,18 @@ fn ca_outage_is_retried_daily_and_reported_after_a_day() {
     let (mut attempts, mut reported_at) = (0, None);
     for minute in 0..30 * 24 * 60 {
         let at = now() + MINUTE * minute;
-        if progress.due_at(&order, Some(&stored), at) <= at && progress.start_options(at).is_some() {
+        if progress.due_at(&order, Some(&stored), at) <= at && progress.start_options(at).is_some()
+        {
             attempts += 1;
             let down = AcmeError::new(AcmeErrorKind::Unreachable, "no answer");
             progress.record_failure(down, Some(&stored), at);
         }
         let problem = progress.problem(Some(&stored), at);
-        assert_ne!(problem, Some(OrderProblem::Missing), "the old certificate is still valid");
+        assert_ne!(
+            problem,
+            Some(OrderProblem::Missing),
+            "the old certificate is still valid"
+        );
         reported_at = reported_at.or(problem.map(|_| minute));
     }
     assert_eq!(reported_at, Some(24 * 60));

@@ -1,5 +1,4 @@
 //! RPC handlers for ACME orders and accounts.
-#![expect(missing_docs, reason = "admin.proto documents the RPCs")]
 
 use std::collections::BTreeMap;
 
@@ -32,7 +31,10 @@ pub async fn order(
     let (note, author, request) = received(request)?;
     let requested_name = match (request.all, request.name.as_str()) {
         (true, "") => None,
-        (true, _) => Err(Failure::invalid("name", "specify either a name or `all`, not both"))?,
+        (true, _) => Err(Failure::invalid(
+            "name",
+            "specify either a name or `all`, not both",
+        ))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
     note.set_subject(requested_name.as_deref().unwrap_or("all certificates"));
@@ -41,7 +43,11 @@ pub async fn order(
     let orders = newest.iter().flat_map(|newest| &newest.spec.certificates);
     let ordered: Vec<String> = orders
         .map(|order| order.name().to_owned())
-        .filter(|name| requested_name.as_ref().is_none_or(|requested_name| requested_name == name))
+        .filter(|name| {
+            requested_name
+                .as_ref()
+                .is_none_or(|requested_name| requested_name == name)
+        })
         .collect();
     if let (Some(name), []) = (&requested_name, ordered.as_slice()) {
         Err(not_managed(name))?;
@@ -181,7 +187,10 @@ fn result(
         (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());
     }
     if let Some(binding) = binding {
-        let issuer = account.registrations.entry(directory.to_owned()).or_default();
+        let issuer = account
+            .registrations
+            .entry(directory.to_owned())
+            .or_default();
         issuer.binding = Some(binding.clone());
     }
     let put = secrets.put_acme(account);

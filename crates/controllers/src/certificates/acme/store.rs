@@ -36,14 +36,14 @@ impl AcmeController {
         };
         let comment = "create the ACME account key".to_owned();
         let intent = WriteIntent::new(self.author.clone(), comment, false);
-        let written = self
-            .writer
-            .edit(KeyChoice::Current, &intent, |secrets| match secrets.acme() {
+        let written = self.writer.edit(KeyChoice::Current, &intent, |secrets| {
+            match secrets.acme() {
                 Some(_) => Ok(false),
                 None => secrets
                     .put_acme(account.clone())
                     .map_err(|error| storage_failure(&error)),
-            });
+            }
+        });
         match written.await {
             Ok(_) => Outcome::Done,
             Err(error) => Outcome::Failed(error.to_string()),
@@ -111,7 +111,10 @@ impl AcmeController {
                 Ok(None) => {}
                 Err(error @ Failure::InvalidArgument { .. }) => {
                     let message = format!("the ACME CA issued an unusable certificate: {error}");
-                    invalid.push((name.clone(), AcmeError::new(AcmeErrorKind::Rejected, message)));
+                    invalid.push((
+                        name.clone(),
+                        AcmeError::new(AcmeErrorKind::Rejected, message),
+                    ));
                 }
                 Err(error) => return Err(error),
             }
@@ -131,7 +134,8 @@ impl AcmeController {
         for (name, certificate, bundle) in &valid {
             tracing::info!(certificate = %name, "stored a new certificate");
             // Update the cache immediately, so that the certificate is not ordered again.
-            let stored = StoredCertificate::new(bundle.leaf(), Some(&issuance_record(certificate, bundle)));
+            let stored =
+                StoredCertificate::new(bundle.leaf(), Some(&issuance_record(certificate, bundle)));
             state.stored.insert((*name).clone(), stored);
         }
         let now = Timestamp::now();
@@ -170,9 +174,14 @@ fn put_all(
         let revocation = pending_revocation(secrets, name, account.issued.get(*name));
         account.to_revoke.extend(revocation);
         is_changed |= secrets.put((*name).clone(), bundle.pem().clone())?;
-        let issuer = account.registrations.entry(certificate.directory.clone()).or_default();
+        let issuer = account
+            .registrations
+            .entry(certificate.directory.clone())
+            .or_default();
         issuer.account = Some(certificate.account.clone());
-        account.issued.insert((*name).clone(), issuance_record(certificate, bundle));
+        account
+            .issued
+            .insert((*name).clone(), issuance_record(certificate, bundle));
     }
     Ok(secrets.put_acme(account)? || is_changed)
 }

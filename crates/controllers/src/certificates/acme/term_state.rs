@@ -9,15 +9,15 @@ use hafleet_acme::{AcmeError, RenewalWindow};
 use hafleet_cluster::Cluster;
 use hafleet_model::secrets::{CertificateName, Confidential};
 use hafleet_model::spec::{CertificateOrder, LoadedSpec};
-use hafleet_model::{Secrets, Spec, RevisionId, Term};
+use hafleet_model::{RevisionId, Secrets, Spec, Term};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::ca_clients::{CaClients, CaCache};
+use super::ca_clients::{CaCache, CaClients};
 use super::maintenance::{MaintenanceJob, MaintenanceQueue};
-use super::order::{OrderJob, IssuedCertificate, OrderError};
-use super::progress::{StoredCertificate, Progress};
+use super::order::{IssuedCertificate, OrderError, OrderJob};
+use super::progress::{Progress, StoredCertificate};
 use super::zones::{ChallengeZones, challenge_zone};
 
 /// The limit on concurrent orders, renewal window queries and maintenance jobs.
@@ -87,15 +87,25 @@ impl TermState {
             match finished {
                 TaskResult::Order(name, result) => self.record_order(name, result, now),
                 TaskResult::RenewalWindow(name, window) => {
-                    self.progress.entry(name).or_default().record_window(window, now);
+                    self.progress
+                        .entry(name)
+                        .or_default()
+                        .record_window(window, now);
                 }
-                TaskResult::Maintenance(chore, result) => self.maintenance.record_result(&chore, result, now),
+                TaskResult::Maintenance(chore, result) => {
+                    self.maintenance.record_result(&chore, result, now)
+                }
                 TaskResult::ZoneSweep => {}
             }
         }
     }
 
-    fn record_order(&mut self, name: CertificateName, result: Result<IssuedCertificate, OrderError>, now: Timestamp) {
+    fn record_order(
+        &mut self,
+        name: CertificateName,
+        result: Result<IssuedCertificate, OrderError>,
+        now: Timestamp,
+    ) {
         let progress = self.progress.entry(name.clone()).or_default();
         match result {
             Ok(certificate) => {
@@ -181,8 +191,8 @@ impl TermState {
             }
             let is_due = progress.due_at(order, stored, now) <= now;
             let options = progress.start_options(now).filter(|_| is_due);
-            let queries_window =
-                options.is_none() && stored.is_some_and(|stored| progress.should_query(stored, now));
+            let queries_window = options.is_none()
+                && stored.is_some_and(|stored| progress.should_query(stored, now));
             if options.is_none() && !queries_window {
                 continue;
             }
@@ -219,7 +229,8 @@ impl TermState {
     fn sweep_zones(&mut self, spec: &Spec) {
         let mut zones = Vec::new();
         for order in &spec.certificates {
-            let Some(zone) = challenge_zone(spec, order).filter(|zone| !zones.contains(zone)) else {
+            let Some(zone) = challenge_zone(spec, order).filter(|zone| !zones.contains(zone))
+            else {
                 continue;
             };
             zones.push(zone.clone());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_acme::{AcmeError, AcmeErrorKind, ChallengeRecord};
-use hafleet_dns::challenge::{ChallengeError, ChallengeZone, ChallengeOwner, ChallengeDigests};
+use hafleet_dns::challenge::{ChallengeDigests, ChallengeError, ChallengeOwner, ChallengeZone};
 use hafleet_dns::{ProviderError, ZoneLookup};
 use hafleet_model::spec::{CertificateOrder, DnsProvider};
 use hafleet_model::{Spec, with_causes};
@@ -88,8 +88,12 @@ impl ChallengeZones {
             }
         };
         let ready = tokio::time::timeout(PROPAGATION_TIMEOUT, ready).await;
-        ready
-            .map_err(|_| AcmeError::new(AcmeErrorKind::Local, "timed out waiting for the challenge records to reach all name servers"))
+        ready.map_err(|_| {
+            AcmeError::new(
+                AcmeErrorKind::Local,
+                "timed out waiting for the challenge records to reach all name servers",
+            )
+        })
     }
 }
 
@@ -108,7 +112,10 @@ fn local_error(error: &(dyn std::error::Error + 'static)) -> AcmeError {
 }
 
 /// Returns the provider and zone for the DNS-01 challenges of `order`, or `None` if it uses HTTP-01.
-pub(super) fn challenge_zone(spec: &Spec, order: &CertificateOrder) -> Option<(DnsProvider, String)> {
+pub(super) fn challenge_zone(
+    spec: &Spec,
+    order: &CertificateOrder,
+) -> Option<(DnsProvider, String)> {
     let (provider, zone) = spec.challenge_zone(order)?;
     Some((provider.clone(), zone.to_owned()))
 }

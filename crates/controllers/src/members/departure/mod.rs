@@ -10,7 +10,7 @@ use futures_util::stream::{self, BoxStream};
 use hafleet_api::call::{RpcResult, caller, required};
 use hafleet_api::relay::{InProcessClient, NodeLocator as _};
 use hafleet_api::v1::admin_server::Admin;
-use hafleet_api::{Failure, v1, delegation};
+use hafleet_api::{Failure, delegation, v1};
 use hafleet_model::NodeId;
 use hafleet_state::Fleet;
 use tokio::time::Instant;
@@ -41,7 +41,8 @@ pub async fn watch<A: Admin>(
         last_sent: None,
     };
     // The stream makes its RPCs on behalf of the caller, long after this handler has returned.
-    let next = move |watcher| delegation::on_behalf_of(caller.clone(), DepartureWatcher::next(watcher));
+    let next =
+        move |watcher| delegation::on_behalf_of(caller.clone(), DepartureWatcher::next(watcher));
     Ok(Response::new(stream::unfold(Some(watcher), next).boxed()))
 }
 
@@ -86,7 +87,8 @@ impl<A: Admin> DepartureWatcher<A> {
             Err(reason) => self.departure.set_connections_unknown(reason),
         }
         let view = self.fleet.view();
-        self.departure.observe_floating_ips(floating_ip_statuses(&self.fleet, &view));
+        self.departure
+            .observe_floating_ips(floating_ip_statuses(&self.fleet, &view));
         Ok(())
     }
 }

@@ -150,12 +150,17 @@ impl Departure {
 
     /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
     fn is_out_of_dns(&self) -> bool {
-        matches!(self.dns, DnsProgress::Removed | DnsProgress::NothingPublished) && self.floating_ips.is_empty()
+        matches!(
+            self.dns,
+            DnsProgress::Removed | DnsProgress::NothingPublished
+        ) && self.floating_ips.is_empty()
     }
 
     /// Returns whether the node can be stopped without affecting clients.
     pub(super) fn may_stop(&self) -> bool {
-        self.is_out_of_dns() && self.floating_ips.is_empty() && self.connections == ConnectionCount::Open(0)
+        self.is_out_of_dns()
+            && self.floating_ips.is_empty()
+            && self.connections == ConnectionCount::Open(0)
     }
 
     /// Returns the progress as an API message.
@@ -179,7 +184,9 @@ impl Departure {
     fn summary(&self) -> String {
         let node = &self.node;
         let dns = match &self.dns {
-            DnsProgress::Unknown(reason) => format!("the DNS status of {node} is unknown ({reason})"),
+            DnsProgress::Unknown(reason) => {
+                format!("the DNS status of {node} is unknown ({reason})")
+            }
             DnsProgress::Published(detail) => format!("{node} is in DNS: {detail}"),
             DnsProgress::Propagating(name) => {
                 format!("{node} is out of DNS, and the change is propagating ({name})")
@@ -196,7 +203,9 @@ impl Departure {
             }
         };
         let connections = match &self.connections {
-            ConnectionCount::Unknown(reason) => format!("its connection count is unknown ({reason})"),
+            ConnectionCount::Unknown(reason) => {
+                format!("its connection count is unknown ({reason})")
+            }
             ConnectionCount::Open(0) => "no connections are left".to_owned(),
             ConnectionCount::Open(1) => "1 connection is left".to_owned(),
             ConnectionCount::Open(count) => format!("{count} connections are left"),
@@ -307,7 +316,10 @@ mod tests {
             ..name(&["lb2"])
         };
         departure.observe_dns(&list(vec![propagating]), start);
-        assert!(departure.summary().contains("is propagating"), "{departure:?}");
+        assert!(
+            departure.summary().contains("is propagating"),
+            "{departure:?}"
+        );
         departure.observe_dns(&list(vec![name(&["lb2"])]), start);
         assert!(departure.summary().contains("cache it for up to 30 s"));
         // A later change to the name, such as the removal of another node, does not restart the TTL wait.
@@ -342,7 +354,10 @@ mod tests {
         departure.observe_floating_ips(held_by("lb1"));
         assert!(!departure.may_stop(), "{departure:?}");
         let summary = departure.summary();
-        assert!(summary.starts_with("lb1 still holds 192.0.2.9; "), "{summary}");
+        assert!(
+            summary.starts_with("lb1 still holds 192.0.2.9; "),
+            "{summary}"
+        );
         departure.observe_floating_ips(held_by("lb2"));
         assert!(departure.may_stop(), "{departure:?}");
     }
@@ -358,7 +373,10 @@ mod tests {
             }])
         };
         departure.observe_dns(&unchanged(), start);
-        departure.observe_dns(&unchanged(), start + ASSUMED_PROPAGATION_TIME + TTL - EPSILON);
+        departure.observe_dns(
+            &unchanged(),
+            start + ASSUMED_PROPAGATION_TIME + TTL - EPSILON,
+        );
         assert!(!departure.may_stop(), "{departure:?}");
         departure.observe_dns(&unchanged(), start + ASSUMED_PROPAGATION_TIME + TTL);
         assert!(departure.may_stop(), "{departure:?}");

@@ -14,13 +14,13 @@ use hafleet_cluster::{Cluster, View};
 use hafleet_dataplane::Renderer;
 use hafleet_dns::service::PublicationState;
 use hafleet_model::floating_ip::Fence;
-use hafleet_model::report::{NodeCondition, ElasticIpPlacement};
+use hafleet_model::report::{ElasticIpPlacement, NodeCondition};
 use hafleet_model::{Document, DocumentKind, NodeId, RevisionId, Term};
 use hafleet_state::{LeaderTask, Outcome, Schedule, now_ms, watch_for};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::plan::{Move, Node, Ec2Snapshot};
+use super::plan::{Ec2Snapshot, Move, Node};
 use super::read::read_snapshot;
 use crate::conditions::{ConditionReporter, with_reasons};
 use crate::dns::listeners::Listeners;
@@ -125,7 +125,10 @@ impl ElasticIpController {
 
     /// Takes or creates the state for `term`, and updates it for the newest spec.
     fn prepare(&mut self, term: Term) -> Result<TermState, String> {
-        let term_state = self.term_state.take().filter(|term_state| term_state.term == term);
+        let term_state = self
+            .term_state
+            .take()
+            .filter(|term_state| term_state.term == term);
         let mut term_state = term_state.unwrap_or_else(|| TermState {
             term,
             ..TermState::default()
@@ -148,7 +151,12 @@ impl ElasticIpController {
     }
 
     /// Runs one round: evaluates the nodes, refreshes the snapshot if needed, moves addresses and reports the result.
-    async fn run_round(&mut self, term_state: &mut TermState, view: &View, state: &ServiceState) -> Outcome {
+    async fn run_round(
+        &mut self,
+        term_state: &mut TermState,
+        view: &View,
+        state: &ServiceState,
+    ) -> Outcome {
         let nodes = term_state.listeners.evidence(&state.nodes).await;
         let has_uncertain_node = nodes
             .values()
@@ -164,10 +172,15 @@ impl ElasticIpController {
         });
         let nodes: BTreeMap<_, _> = nodes.collect();
 
-        let is_due = term_state.read_at.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
+        let is_due = term_state
+            .read_at
+            .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         let mut error = None;
         if is_due || !term_state.snapshot.moves(&nodes).is_empty() {
-            match self.fetch_snapshot(term_state, &nodes, state.has_majority).await {
+            match self
+                .fetch_snapshot(term_state, &nodes, state.has_majority)
+                .await
+            {
                 Ok(snapshot) => {
                     term_state.snapshot = snapshot;
                     term_state.read_at = Some(Instant::now());
@@ -179,17 +192,21 @@ impl ElasticIpController {
         let mut is_settled = true;
         if error.is_none() {
             self.check_permission(term_state).await;
-            is_settled = self.apply_moves(term_state, &nodes, state.has_majority, &mut blockers).await;
+            is_settled = self
+                .apply_moves(term_state, &nodes, state.has_majority, &mut blockers)
+                .await;
         } else {
-            term_state.fence
+            term_state
+                .fence
                 .set_quorum(state.has_majority, Instant::now().into_std());
         }
         self.publish_status(term_state, view, &nodes, &blockers, error.as_ref());
         match error.as_ref().or(term_state.last_move_error.as_ref()) {
             Some(error) => Outcome::Failed(error.to_string()),
-            None if has_uncertain_node || !is_settled => {
-                Outcome::defer(RECHECK_DELAY, "an Elastic IP is moving, or a node's health is uncertain")
-            }
+            None if has_uncertain_node || !is_settled => Outcome::defer(
+                RECHECK_DELAY,
+                "an Elastic IP is moving, or a node's health is uncertain",
+            ),
             None => Outcome::Done,
         }
     }
@@ -202,10 +219,12 @@ impl ElasticIpController {
         has_majority: bool,
     ) -> Result<Ec2Snapshot, SourceError> {
         let instances = nodes.values().filter_map(|node| node.instance.clone());
-        let mut snapshot = read_snapshot(&*self.ec2, instances.collect(), &term_state.allocation_ids).await?;
+        let mut snapshot =
+            read_snapshot(&*self.ec2, instances.collect(), &term_state.allocation_ids).await?;
         let now = Instant::now().into_std();
         for (id, address) in &mut snapshot.addresses {
-            term_state.fence
+            term_state
+                .fence
                 .observe(id, &mut address.association, has_majority, now);
         }
         Ok(snapshot)
@@ -231,9 +250,13 @@ impl ElasticIpController {
         due.retain(|planned| {
             let id = &planned.address.id;
             // Without permission to associate the address again, disassociating it would leave it on no node.
-            let denied = term_state.permission_error().filter(|_| planned.address.association.is_some());
+            let denied = term_state
+                .permission_error()
+                .filter(|_| planned.address.association.is_some());
             let denied = denied.map(ToString::to_string);
-            let hold = term_state.fence.hold_reason(id, holds_dns, term_state.lease_ttl, now);
+            let hold = term_state
+                .fence
+                .hold_reason(id, holds_dns, term_state.lease_ttl, now);
             let blocker = denied.or_else(|| hold.map(|hold| hold.to_string()));
             let may_move = blocker.is_none();
             blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
@@ -257,8 +280,13 @@ impl ElasticIpController {
                         cached.association = Some(association.clone());
                     }
                     let (previous, now) = (address.association.clone(), Instant::now().into_std());
-                    term_state.fence.record_move(&address.id, previous, association, now);
-                    let cause = term_state.pending_causes.remove(&address.id).unwrap_or_default();
+                    term_state
+                        .fence
+                        .record_move(&address.id, previous, association, now);
+                    let cause = term_state
+                        .pending_causes
+                        .remove(&address.id)
+                        .unwrap_or_default();
                     tracing::info!(address = %address.address, %node, cause, "moved an Elastic IP");
                     let placement = ElasticIpPlacement {
                         node: Some(node.clone()),
@@ -269,7 +297,10 @@ impl ElasticIpController {
                 }
                 MoveOutcome::LostRace => {
                     term_state.pending_causes.remove(&address.id);
-                    blockers.insert(address.id.clone(), "another EC2 client is moving it".to_owned());
+                    blockers.insert(
+                        address.id.clone(),
+                        "another EC2 client is moving it".to_owned(),
+                    );
                 }
                 MoveOutcome::Failed(error) => {
                     tracing::warn!(address = %address.address, %node, %error, "cannot move an Elastic IP");
@@ -294,14 +325,17 @@ impl ElasticIpController {
 
     /// Checks with a dry run that moves are permitted, so that a missing permission is reported before a failover.
     async fn check_permission(&self, term_state: &mut TermState) {
-        let is_recent = term_state.permission_check.as_ref().is_some_and(|(at, denied)| {
-            let interval = if denied.is_some() {
-                DENIED_RECHECK_INTERVAL
-            } else {
-                PERMITTED_RECHECK_INTERVAL
-            };
-            at.elapsed() < interval
-        });
+        let is_recent = term_state
+            .permission_check
+            .as_ref()
+            .is_some_and(|(at, denied)| {
+                let interval = if denied.is_some() {
+                    DENIED_RECHECK_INTERVAL
+                } else {
+                    PERMITTED_RECHECK_INTERVAL
+                };
+                at.elapsed() < interval
+            });
         if is_recent {
             return;
         }
@@ -327,16 +361,24 @@ impl ElasticIpController {
     ) {
         let stranded = term_state.snapshot.stranded(nodes);
         // A missing permission is no reason to hand over leadership until an address needs to move.
-        let blocking_denial = term_state.permission_error().filter(|_| !stranded.is_empty());
-        let failure = error.or(term_state.last_move_error.as_ref()).or(blocking_denial);
+        let blocking_denial = term_state
+            .permission_error()
+            .filter(|_| !stranded.is_empty());
+        let failure = error
+            .or(term_state.last_move_error.as_ref())
+            .or(blocking_denial);
         let inability = failure.and_then(JobFault::from_aws);
         let inaccessible = inability.map(|inability| (String::new(), inability));
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
         let error = failure.or(term_state.permission_error());
         let stranded = stranded.into_iter().map(|(id, address)| {
-            let reason = blockers.get(&id).cloned().or(error.map(ToString::to_string));
-            let no_capacity = || "no load balancer in service has a free secondary private IP for it".to_owned();
+            let reason = blockers
+                .get(&id)
+                .cloned()
+                .or(error.map(ToString::to_string));
+            let no_capacity =
+                || "no load balancer in service has a free secondary private IP for it".to_owned();
             (address.to_string(), reason.unwrap_or_else(no_capacity))
         });
         let stranded: Vec<_> = stranded.collect();
@@ -346,7 +388,9 @@ impl ElasticIpController {
                 .iter()
                 .map(|id| (id.clone(), error.to_string()))
                 .collect(),
-            None => term_state.snapshot.obstacles(nodes, &term_state.allocation_ids),
+            None => term_state
+                .snapshot
+                .obstacles(nodes, &term_state.allocation_ids),
         };
         self.conditions.update(&with_reasons([
             (NodeCondition::Stranded, &stranded[..]),
@@ -357,7 +401,10 @@ impl ElasticIpController {
         }
         let placements = term_state.snapshot.addresses.values().map(|address| {
             let node = term_state.snapshot.holder(address, nodes).cloned();
-            (address.address, find_placement(term_state, view, address.address, node))
+            (
+                address.address,
+                find_placement(term_state, view, address.address, node),
+            )
         });
         let placements: BTreeMap<_, _> = placements.collect();
         if view
@@ -365,19 +412,31 @@ impl ElasticIpController {
             .is_none_or(|own| own.report.elastic_ips != placements)
         {
             let placements = placements.clone();
-            self.cluster.update_report(|report| report.elastic_ips = placements);
+            self.cluster
+                .update_report(|report| report.elastic_ips = placements);
         }
         term_state.placements = placements;
     }
 }
 
 /// Returns when and why `address` moved to `node`, from this leader's records or an earlier leader's report.
-fn find_placement(term_state: &TermState, view: &View, address: Ipv4Addr, node: Option<NodeId>) -> ElasticIpPlacement {
+fn find_placement(
+    term_state: &TermState,
+    view: &View,
+    address: Ipv4Addr,
+    node: Option<NodeId>,
+) -> ElasticIpPlacement {
     let reports = view.members.iter().map(|member| &member.report.elastic_ips);
     let reported = reports.filter_map(|reported| reported.get(&address));
-    let placement = term_state.placements.get(&address).into_iter().chain(reported);
+    let placement = term_state
+        .placements
+        .get(&address)
+        .into_iter()
+        .chain(reported);
     let placement = placement.filter(|placement| placement.node == node);
-    let placement = placement.max_by_key(|placement| placement.since_ms).cloned();
+    let placement = placement
+        .max_by_key(|placement| placement.since_ms)
+        .cloned();
     placement.unwrap_or_else(|| ElasticIpPlacement {
         node,
         since_ms: now_ms(),
@@ -403,7 +462,8 @@ impl LeaderTask for ElasticIpController {
 
     fn observe(&mut self, view: &View) {
         self.overrides.mark_unchanged();
-        self.observed = ServiceState::from_view(view, &drained_nodes(&self.renderer.fleet.overrides));
+        self.observed =
+            ServiceState::from_view(view, &drained_nodes(&self.renderer.fleet.overrides));
     }
 
     fn step_down(&mut self) {
@@ -423,13 +483,16 @@ impl LeaderTask for ElasticIpController {
                 .local_member()
                 .is_some_and(|own| !own.report.elastic_ips.is_empty())
             {
-                self.cluster.update_report(|report| report.elastic_ips.clear());
+                self.cluster
+                    .update_report(|report| report.elastic_ips.clear());
             }
             self.step_down();
             self.term_state = Some(term_state);
             return Outcome::Idle("the spec has no Elastic IPs");
         }
-        let outcome = self.run_round(&mut term_state, view, &self.observed.clone()).await;
+        let outcome = self
+            .run_round(&mut term_state, view, &self.observed.clone())
+            .await;
         self.term_state = Some(term_state);
         outcome
     }

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use hafleet_aws::{ElasticIp, PrivateAddress};
 use hafleet_dns::service::{NodeObservation, PublicationState};
 use hafleet_model::NodeId;
-use hafleet_model::floating_ip::{self, MoveReason, Eligibility, FailoverHost};
+use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, MoveReason};
 
 use crate::instance::Ec2Instance;
 
@@ -35,8 +35,12 @@ impl Node {
             PublicationState::InService => Eligibility::InService,
             PublicationState::Uncertain(_) if holds_any => Eligibility::InService,
             PublicationState::Draining => Eligibility::Drained,
-            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) if self.is_live => Eligibility::Failing,
-            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) => Eligibility::Unreachable,
+            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) if self.is_live => {
+                Eligibility::Failing
+            }
+            PublicationState::Uncertain(_) | PublicationState::OutOfService(_) => {
+                Eligibility::Unreachable
+            }
         }
     }
 }
@@ -91,7 +95,13 @@ impl Ec2Snapshot {
     }
 
     /// Returns the planner's input: each node's fitness and capacity, and the holder of each address.
-    fn hosts(&self, nodes: &Nodes) -> (BTreeMap<NodeId, FailoverHost<String>>, BTreeMap<String, NodeId>) {
+    fn hosts(
+        &self,
+        nodes: &Nodes,
+    ) -> (
+        BTreeMap<NodeId, FailoverHost<String>>,
+        BTreeMap<String, NodeId>,
+    ) {
         let holders = self.addresses.values().filter_map(|address| {
             let holder = self.holder(address, nodes)?;
             Some((address.id.clone(), holder.clone()))
@@ -125,7 +135,8 @@ impl Ec2Snapshot {
         let moves = rankings.filter_map(|(id, ranking)| {
             let (cause, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
             let is_free = |target: &&PrivateAddress| {
-                !self.is_taken(target) && !used.contains(&(target.interface.clone(), target.address))
+                !self.is_taken(target)
+                    && !used.contains(&(target.interface.clone(), target.address))
             };
             let to = self.targets(nodes.get(&node)?).find(is_free)?.clone();
             used.insert((to.interface.clone(), to.address));
@@ -180,7 +191,8 @@ impl Ec2Snapshot {
         let has_public_ip = |node: &Node| {
             let instance = &node.instance.as_ref()?.id;
             let mut private_addresses = self.private_addresses.iter();
-            let primary = private_addresses.find(|target| target.is_primary && target.instance == *instance)?;
+            let primary = private_addresses
+                .find(|target| target.is_primary && target.instance == *instance)?;
             Some(primary.public.is_some())
         };
         let any_has_public_ip = nodes.values().any(|node| has_public_ip(node) == Some(true));

@@ -13,7 +13,10 @@ fn node(name: &str, standing: PublicationState) -> (NodeId, Node) {
         region: None,
         id: format!("i-{name}"),
     };
-    let is_live = !matches!(standing, PublicationState::OutOfService("silent") | PublicationState::Uncertain(_));
+    let is_live = !matches!(
+        standing,
+        PublicationState::OutOfService("silent") | PublicationState::Uncertain(_)
+    );
     let node = Node {
         status: standing,
         is_live,
@@ -61,7 +64,10 @@ fn snapshot_with(holders: &[Option<&str>], spare: u8) -> Ec2Snapshot {
         };
         addresses.insert(id.to_string(), address);
     }
-    Ec2Snapshot { addresses, private_addresses: targets }
+    Ec2Snapshot {
+        addresses,
+        private_addresses: targets,
+    }
 }
 
 /// Returns the allocation ID, target node and cause of each planned move.
@@ -69,7 +75,11 @@ fn moves(snapshot: &Ec2Snapshot, nodes: &Nodes) -> Vec<(String, String, String)>
     let moves = snapshot.moves(nodes).into_iter().map(|planned| {
         assert_eq!(planned.to.instance, format!("i-{}", planned.node));
         assert_eq!((planned.to.is_primary, planned.to.public), (false, None));
-        (planned.address.id, planned.node.to_string(), planned.cause.to_string())
+        (
+            planned.address.id,
+            planned.node.to_string(),
+            planned.cause.to_string(),
+        )
     });
     moves.collect()
 }
@@ -83,13 +93,20 @@ fn all_in_service() -> Nodes {
 #[test]
 fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
     let snapshot = snapshot_with(&[Some("lb1"), Some("lb2"), None], 3);
-    let expected = |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
+    let expected =
+        |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
     let free = expected("c", "lb3", "no node had it");
-    assert_eq!(moves(&snapshot, &all_in_service()), std::slice::from_ref(&free));
+    assert_eq!(
+        moves(&snapshot, &all_in_service()),
+        std::slice::from_ref(&free)
+    );
     for (standing, reason) in [
         (PublicationState::Draining, "lb1 is drained"),
         (PublicationState::OutOfService("silent"), "lb1 is silent"),
-        (PublicationState::OutOfService("down"), "HAProxy of lb1 does not serve"),
+        (
+            PublicationState::OutOfService("down"),
+            "HAProxy of lb1 does not serve",
+        ),
     ] {
         let mut nodes = all_in_service();
         nodes.extend([node("lb1", standing)]);
@@ -126,7 +143,10 @@ fn moves_use_distinct_free_targets() {
     assert_eq!((moves.len(), to.len()), (2, 2), "{moves:?}");
 
     let full = snapshot_with(&[Some("lb1"), Some("lb2")], 1);
-    assert!(full.moves(&nodes).is_empty(), "lb2 has no free private address");
+    assert!(
+        full.moves(&nodes).is_empty(),
+        "lb2 has no free private address"
+    );
     assert_eq!(
         full.stranded(&nodes),
         [("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]
@@ -159,6 +179,9 @@ fn failover_obstacles_are_reported_in_advance() {
     ];
     assert_eq!(obstacles.len(), expected.len(), "{obstacles:?}");
     for ((subject, reason), (node, fragment)) in obstacles.iter().zip(expected) {
-        assert!(subject == node && reason.contains(fragment), "{subject}: {reason}");
+        assert!(
+            subject == node && reason.contains(fragment),
+            "{subject}: {reason}"
+        );
     }
 }

@@ -8,19 +8,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_cluster::View;
-use hafleet_dataplane::{Networks, has_address, address_owner};
+use hafleet_dataplane::{Networks, address_owner, has_address};
 use hafleet_haproxy::is_in_use;
 use hafleet_kit::file;
-use hafleet_model::floating_ip::{self, MoveReason, Eligibility, FailoverHost, FailoverOrder};
+use hafleet_model::floating_ip::{self, Eligibility, FailoverHost, FailoverOrder, MoveReason};
 use hafleet_model::report::{DataPlaneHealth, VipOwnership};
 use hafleet_model::{Document, DocumentKind, NodeId};
-use hafleet_state::{Activation, Fleet, Outcome, Schedule, Reconcile, now_ms};
+use hafleet_state::{Activation, Fleet, Outcome, Reconcile, Schedule, now_ms};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
-use super::keepalived::{VrrpInstance, render_configuration, rank_priority};
+use super::keepalived::{VrrpInstance, rank_priority, render_configuration};
 use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
@@ -88,16 +88,19 @@ impl VrrpController {
             let interface = networks.interface(*address)?.to_owned();
             let (address, id) = (*address, *id);
             // Skip a node's own address, which keepalived would remove from the interface.
-            address_owner(&view, address).is_none().then_some(VrrpInstance {
-                address,
-                id,
-                interface,
-            })
+            address_owner(&view, address)
+                .is_none()
+                .then_some(VrrpInstance {
+                    address,
+                    id,
+                    interface,
+                })
         });
         let vips: Vec<_> = vips.collect();
         let write_result = self.write_configuration(&vips);
         let is_supervised = !vips.is_empty() && is_in_use(self.files.directory());
-        self.supervised_since = is_supervised.then(|| self.supervised_since.unwrap_or_else(Instant::now));
+        self.supervised_since =
+            is_supervised.then(|| self.supervised_since.unwrap_or_else(Instant::now));
         let unsupervised = (!vips.is_empty() && !is_supervised).then(|| {
             let addresses = vips.iter().map(|vip| vip.address.to_string());
             addresses.collect::<Vec<_>>().join(", ")
@@ -134,7 +137,8 @@ impl VrrpController {
                 let text = render_configuration(&self.files, vips).map_err(io::Error::other)?;
                 write_if_changed(&path, &text)?;
             }
-            obsolete.into_iter()
+            obsolete
+                .into_iter()
                 .try_for_each(|address| file::remove(&self.files.rank_file(address)))
         };
         write().map_err(|error| format!("{}: {error}", path.display()))
@@ -169,16 +173,23 @@ impl VrrpController {
     }
 
     fn report(&self, vips: &[VrrpInstance]) {
-        let is_stable = self.supervised_since.is_some_and(|at| at.elapsed() >= MIN_UPTIME_FOR_REBALANCE);
+        let is_stable = self
+            .supervised_since
+            .is_some_and(|at| at.elapsed() >= MIN_UPTIME_FOR_REBALANCE);
         let reported = vips.iter().filter_map(|vip| {
             let held = self.held.get(&vip.address).cloned();
             (held.is_some() || is_stable).then_some((vip.address, held))
         });
         let reported: BTreeMap<_, _> = reported.collect();
         let view = self.view.borrow();
-        if view.local_member().is_none_or(|own| own.report.moving != reported) {
+        if view
+            .local_member()
+            .is_none_or(|own| own.report.moving != reported)
+        {
             drop(view);
-            self.fleet.cluster.update_report(|report| report.moving = reported);
+            self.fleet
+                .cluster
+                .update_report(|report| report.moving = reported);
         }
         let text = serde_json::to_string(&self.held).unwrap_or_default();
         if let Err(error) = write_if_changed(&self.files.causes_file(), &text) {
@@ -214,7 +225,8 @@ impl VrrpController {
             let ranking = plan.get(&vip.address);
             let holder = holders.get(&vip.address);
             if let Some(holder) = holder.filter(|holder| **holder != self.fleet.node) {
-                let planned = ranking.filter(|ranking| ranking.nodes.first() == Some(&self.fleet.node));
+                let planned =
+                    ranking.filter(|ranking| ranking.nodes.first() == Some(&self.fleet.node));
                 let remote = RemoteVip {
                     holder: holder.clone(),
                     planned: planned.and_then(|ranking| ranking.cause.clone()),
@@ -222,14 +234,21 @@ impl VrrpController {
                 self.remote.insert(vip.address, remote);
             }
             let is_due = |ranking: &&FailoverOrder| {
-                holder.is_some() && (is_settled || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
+                holder.is_some()
+                    && (is_settled || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
             };
             let rank = match ranking.filter(is_due) {
-                Some(ranking) => ranking.nodes.iter().position(|node| *node == self.fleet.node),
+                Some(ranking) => ranking
+                    .nodes
+                    .iter()
+                    .position(|node| *node == self.fleet.node),
                 None if is_drained => None,
                 None => continue,
             };
-            write_if_changed(&self.files.rank_file(vip.address), rank_priority(rank, is_drained))?;
+            write_if_changed(
+                &self.files.rank_file(vip.address),
+                rank_priority(rank, is_drained),
+            )?;
         }
         Ok(())
     }
@@ -279,13 +298,18 @@ fn move_cause(
         (Some(planned), ..) => planned.to_string(),
         (None, Eligibility::InService, Some(recorded)) => recorded.cause.clone(),
         // keepalived detected the failure before gossip did.
-        (None, Eligibility::InService, None) => MoveReason::Ineligible(holder.clone(), Eligibility::Unreachable).to_string(),
+        (None, Eligibility::InService, None) => {
+            MoveReason::Ineligible(holder.clone(), Eligibility::Unreachable).to_string()
+        }
         (None, fitness, _) => MoveReason::Ineligible(holder.clone(), fitness).to_string(),
     }
 }
 
 /// Returns each member's fitness and the VIPs that it reports being able to hold.
-fn candidate_hosts(view: &View, drained: &BTreeSet<NodeId>) -> BTreeMap<NodeId, FailoverHost<IpAddr>> {
+fn candidate_hosts(
+    view: &View,
+    drained: &BTreeSet<NodeId>,
+) -> BTreeMap<NodeId, FailoverHost<IpAddr>> {
     let members = view.members.iter().filter(|member| member.is_counted);
     let hosts = members.map(|member| {
         let report = &member.report;

@@ -42,7 +42,10 @@ pub(super) fn rank_priority(place: Option<usize>, is_drained: bool) -> &'static 
 ///
 /// # Errors
 /// Fails if the directory's path contains characters that keepalived's syntax cannot express.
-pub(super) fn render_configuration(files: &VrrpFiles, vips: &[VrrpInstance]) -> Result<String, String> {
+pub(super) fn render_configuration(
+    files: &VrrpFiles,
+    vips: &[VrrpInstance],
+) -> Result<String, String> {
     let directory = files.directory().display().to_string();
     if directory.contains(|c: char| c.is_control() || "\"\\$~!#".contains(c)) {
         return Err(format!(
@@ -100,7 +103,8 @@ mod tests {
     fn priorities_stay_in_range_and_favor_healthy_nodes() {
         let number = |text: &str| text.trim().parse::<i32>().unwrap();
         let base = i32::from(BASE_PRIORITY);
-        let adjustments = [Some(0), Some(3), Some(4), None].map(|rank| number(rank_priority(rank, false)));
+        let adjustments =
+            [Some(0), Some(3), Some(4), None].map(|rank| number(rank_priority(rank, false)));
         assert_eq!(adjustments, [40, 10, 0, 0]);
         let drained = number(rank_priority(Some(0), true));
         assert!(base + drained >= 1);
@@ -115,7 +119,8 @@ mod tests {
             id: 10,
             interface: "eth0".into(),
         });
-        let text = render_configuration(&VrrpFiles::new(Path::new("/var/lib/hafleet")), &vips).unwrap();
+        let text =
+            render_configuration(&VrrpFiles::new(Path::new("/var/lib/hafleet")), &vips).unwrap();
         for line in [
             "file \"/var/lib/hafleet/vrrp/place-2001:db8::a\"",
             "vrrp_instance address-v4-10 {",

@@ -41,10 +41,7 @@ pub enum VrrpError {
     #[error("{0}")]
     Log(String),
     #[error("{path}: {source}")]
-    File {
-        path: String,
-        source: io::Error,
-    },
+    File { path: String, source: io::Error },
     #[error("cannot start keepalived: {0}. Install it with `apt install keepalived`")]
     Keepalived(io::Error),
 }
@@ -60,13 +57,17 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
         source,
     };
     let lock = files.lock().map_err(|error| match error.kind() {
-        io::ErrorKind::WouldBlock => VrrpError::AlreadyRunning(files.directory().display().to_string()),
+        io::ErrorKind::WouldBlock => {
+            VrrpError::AlreadyRunning(files.directory().display().to_string())
+        }
         _ => file_error(error),
     });
     let _lock = lock?;
     let mut signals = [SignalKind::terminate(), SignalKind::interrupt()].map(signal);
     let [Ok(terminate), Ok(interrupt)] = &mut signals else {
-        return Err(file_error(io::Error::other("cannot install signal handlers")));
+        return Err(file_error(io::Error::other(
+            "cannot install signal handlers",
+        )));
     };
     reset_ranks(&files).map_err(file_error)?;
     let mut keepalived = Keepalived::new(files.clone());
@@ -108,7 +109,10 @@ async fn watch_haproxy(files: &VrrpFiles, mut haproxy: LivenessProbe) {
             Liveness::Gone => ABSENT_GRACE_PERIOD,
         };
         let serves = last_healthy.is_some_and(|last_healthy| last_healthy.elapsed() < grace_period);
-        match write_if_changed(&files.health_file(), if serves { HEALTHY_ADJUSTMENT } else { "0\n" }) {
+        match write_if_changed(
+            &files.health_file(),
+            if serves { HEALTHY_ADJUSTMENT } else { "0\n" },
+        ) {
             Ok(true) => tracing::info!(serves, "HAProxy"),
             Ok(false) => {}
             Err(error) => tracing::error!(%error, "cannot write HAProxy's health for keepalived"),

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use hafleet_discovery::{SourceResponse, SourceError};
+use hafleet_discovery::{SourceError, SourceResponse};
 use hafleet_model::spec::DnsRecord;
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::RData;
 
-use crate::watcher::{SourceWatcher, has_servers};
-use crate::fixture::{SETTINGS, Fixture};
+use crate::fixture::{Fixture, SETTINGS};
 use crate::fixtures::{DnsFixture, ServerMode};
+use crate::watcher::{SourceWatcher, has_servers};
 
 const NAME: &str = "app.test.";
 
@@ -68,9 +68,13 @@ async fn flapping_records_never_cause_a_partial_response() {
     let mut watcher = watch_a_records(&fixture);
     for _ in 0..3 {
         fixture.set_records(NAME, 1, addresses(20));
-        watcher.wait_for(|update| server_count(update) == Some(20)).await;
+        watcher
+            .wait_for(|update| server_count(update) == Some(20))
+            .await;
         fixture.set_records(NAME, 1, Vec::new());
-        watcher.wait_for(|update| server_count(update) == Some(0)).await;
+        watcher
+            .wait_for(|update| server_count(update) == Some(0))
+            .await;
     }
     let counts: Vec<_> = watcher.history.iter().map(server_count).collect();
     let are_complete = counts
@@ -81,7 +85,11 @@ async fn flapping_records_never_cause_a_partial_response() {
 }
 
 fn server_count(update: &hafleet_discovery::source::SourceUpdate) -> Option<usize> {
-    update.result.as_ref().ok().map(|response| response.servers.len())
+    update
+        .result
+        .as_ref()
+        .ok()
+        .map(|response| response.servers.len())
 }
 
 #[tokio::test]
@@ -95,7 +103,9 @@ async fn slow_name_server_is_an_error_only_after_the_timeout() {
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     fixture.set_mode(ServerMode::Healthy);
-    watcher.wait_for(|update| server_count(update) == Some(3)).await;
+    watcher
+        .wait_for(|update| server_count(update) == Some(3))
+        .await;
     watcher.stop().await;
 }
 

@@ -9,9 +9,9 @@ use hickory_resolver::proto::rr::rdata::{CNAME, SRV};
 use hickory_resolver::proto::rr::{Name, RData};
 
 use super::NO_POLLING;
-use crate::watcher::SourceWatcher;
-use crate::fixture::{SETTINGS, Fixture};
+use crate::fixture::{Fixture, SETTINGS};
 use crate::fixtures::DnsFixture;
+use crate::watcher::SourceWatcher;
 
 const NAME: &str = "app.test.";
 
@@ -19,7 +19,11 @@ async fn fixture() -> DnsFixture {
     DnsFixture::start().await.unwrap()
 }
 
-fn watch_records(fixture: &DnsFixture, record: DnsRecord, settings: SourceSettings) -> SourceWatcher {
+fn watch_records(
+    fixture: &DnsFixture,
+    record: DnsRecord,
+    settings: SourceSettings,
+) -> SourceWatcher {
     // The name is treated as fully qualified even without a trailing dot.
     SourceWatcher::spawn(Box::new(fixture.source_for("app.test", record, settings)))
 }
@@ -54,7 +58,11 @@ async fn response_is_independent_of_record_order() {
     fixture.set_records(NAME, 1, vec![a_record(1), a_record(2), a_record(3)]);
     let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let first = watcher.next().await.result.unwrap();
-    fixture.set_records(NAME, 1, vec![a_record(3), a_record(1), a_record(2), a_record(1)]);
+    fixture.set_records(
+        NAME,
+        1,
+        vec![a_record(3), a_record(1), a_record(2), a_record(1)],
+    );
     watcher.next().await;
     let second = watcher.next().await.result.unwrap();
     assert_eq!(first, second);

@@ -6,9 +6,9 @@ use hafleet_discovery::{AddressKind, Readiness, SourceError};
 use tempfile::TempDir;
 
 use super::NO_POLLING;
-use crate::watcher::{SourceWatcher, has_servers};
-use crate::fixture::{SETTINGS, Fixture, start};
+use crate::fixture::{Fixture, SETTINGS, start};
 use crate::fixtures::{DockerFixture, DockerProxy};
+use crate::watcher::{SourceWatcher, has_servers};
 
 /// Starts a source whose poll interval is so long that only events trigger updates.
 fn watch_events(fixture: &DockerFixture) -> SourceWatcher {
@@ -40,11 +40,15 @@ async fn readiness_follows_the_container_health_check() {
     let mut watcher = watch_events(&fixture);
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
     let has_readiness = |expected| move |update: &SourceUpdate| readiness(update) == Some(expected);
-    watcher.wait_for(has_readiness(Readiness::OutOfService)).await;
+    watcher
+        .wait_for(has_readiness(Readiness::OutOfService))
+        .await;
     std::fs::write(flags.join("well"), "").unwrap();
     watcher.wait_for(has_readiness(Readiness::InService)).await;
     std::fs::remove_file(flags.join("well")).unwrap();
-    watcher.wait_for(has_readiness(Readiness::OutOfService)).await;
+    watcher
+        .wait_for(has_readiness(Readiness::OutOfService))
+        .await;
     watcher.stop().await;
 }
 
@@ -58,7 +62,9 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     let mut watcher = watch_events(&fixture);
     watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["pause", "server-1"]);
-    watcher.wait_for(|update| skipped_names(update) == ["server-1"]).await;
+    watcher
+        .wait_for(|update| skipped_names(update) == ["server-1"])
+        .await;
     fixture.docker(&["unpause", "server-1"]);
     watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     fixture.docker(&["stop", "--time=0", "server-1"]);
@@ -68,8 +74,13 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
     fixture.run("wrong", &labels, &[], "test");
     fixture.run("another", &["other=1"], &[], "test");
-    let last_update = watcher.wait_for(|update| skipped_names(update) == ["wrong"]).await;
-    assert!(has_servers::<DockerFixture>(&last_update, &[1, 2]), "{last_update:?}");
+    let last_update = watcher
+        .wait_for(|update| skipped_names(update) == ["wrong"])
+        .await;
+    assert!(
+        has_servers::<DockerFixture>(&last_update, &[1, 2]),
+        "{last_update:?}"
+    );
     watcher.stop().await;
 }
 
@@ -110,7 +121,10 @@ async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     let before = watcher.next().await.count;
     fixture.recover().await;
     watcher.wait_for_servers::<DockerFixture>(&[]).await;
-    let before_restart = watcher.history.iter().filter(|update| update.count <= before);
+    let before_restart = watcher
+        .history
+        .iter()
+        .filter(|update| update.count <= before);
     assert!(
         before_restart
             .filter(|update| update.result.is_ok())
@@ -140,7 +154,10 @@ async fn frozen_engine_is_an_error_within_the_interval() {
 }
 
 fn server_count(update: &SourceUpdate) -> usize {
-    update.result.as_ref().map_or(0, |response| response.servers.len())
+    update
+        .result
+        .as_ref()
+        .map_or(0, |response| response.servers.len())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,14 +7,15 @@ use hafleet_aws::{Ec2Api, Ec2Settings, InstanceQuery, StaticKey};
 use hafleet_discovery::ec2::Ec2Source;
 use hafleet_discovery::source::SourceUpdate;
 use hafleet_discovery::{
-    AddressKind, SourceResponse, ResponseSender, Readiness, Source as _, SourceError, SourceSettings,
+    AddressKind, Readiness, ResponseSender, Source as _, SourceError, SourceResponse,
+    SourceSettings,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::aws::{MockAws, AwsFault, ACCESS_KEY_ID, REGION};
+use crate::aws::{ACCESS_KEY_ID, AwsFault, MockAws, REGION};
 
 /// How long a test waits for an expected event.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,7 +51,11 @@ fn group(name: &str) -> InstanceQuery {
     }
 }
 
-fn start_source(client: &Arc<dyn Ec2Api>, query: InstanceQuery, interval: Duration) -> RunningSource {
+fn start_source(
+    client: &Arc<dyn Ec2Api>,
+    query: InstanceQuery,
+    interval: Duration,
+) -> RunningSource {
     let stop = CancellationToken::new();
     let (sender, updates) = ResponseSender::new(stop.clone());
     let settings = SourceSettings {
@@ -59,7 +64,11 @@ fn start_source(client: &Arc<dyn Ec2Api>, query: InstanceQuery, interval: Durati
     };
     let source = Box::new(Ec2Source::new(Arc::clone(client), query, settings));
     let task = tokio::spawn(source.run(sender));
-    RunningSource { updates, stop, task }
+    RunningSource {
+        updates,
+        stop,
+        task,
+    }
 }
 
 impl RunningSource {
@@ -68,11 +77,19 @@ impl RunningSource {
         &mut self,
         predicate: impl Fn(&Result<SourceResponse, SourceError>) -> bool,
     ) -> Result<SourceResponse, SourceError> {
-        let update = self
-            .updates
-            .wait_for(|update| update.as_ref().is_some_and(|update| predicate(&update.result)));
-        let update = timeout(WAIT_TIMEOUT, update).await.expect("the expected update should arrive");
-        update.expect("the source should keep running").clone().unwrap().result
+        let update = self.updates.wait_for(|update| {
+            update
+                .as_ref()
+                .is_some_and(|update| predicate(&update.result))
+        });
+        let update = timeout(WAIT_TIMEOUT, update)
+            .await
+            .expect("the expected update should arrive");
+        update
+            .expect("the source should keep running")
+            .clone()
+            .unwrap()
+            .result
     }
 
     async fn wait_for_ids(&mut self, ids: &[&str]) -> SourceResponse {
@@ -88,7 +105,9 @@ impl RunningSource {
     async fn stop(self) {
         self.stop.cancel();
         let joined = timeout(Duration::from_secs(2), self.task).await;
-        joined.expect("the source should stop promptly").expect("the source should not panic");
+        joined
+            .expect("the source should stop promptly")
+            .expect("the source should not panic");
     }
 }
 
@@ -199,7 +218,8 @@ async fn standby_instances_are_out_of_service() {
     assert_eq!(standby_ids(&running.wait_for_ids(&ids).await), [""; 0]);
     cloud.enter_standby("blue", &blue[0]);
     let is_on_standby = |result: &Result<SourceResponse, _>| {
-        result.as_ref()
+        result
+            .as_ref()
             .is_ok_and(|response| standby_ids(response) == blue[..1])
     };
     running.wait_for(is_on_standby).await.unwrap();
@@ -218,9 +238,16 @@ async fn server_error_is_distinguished_from_unreachable() {
         ..settings(&cloud)
     };
     cloud.proxy().set_fault(AwsFault::FailingPage);
-    let mut running = start_source(&hafleet_ec2::connect(settings), group("web"), SHORT_INTERVAL);
+    let mut running = start_source(
+        &hafleet_ec2::connect(settings),
+        group("web"),
+        SHORT_INTERVAL,
+    );
     let error = running.wait_for(Result::is_err).await.unwrap_err();
-    assert!(matches!(error, SourceError::ServerError { .. }), "{error:?}");
+    assert!(
+        matches!(error, SourceError::ServerError { .. }),
+        "{error:?}"
+    );
     running.stop().await;
 }
 
@@ -264,7 +291,9 @@ async fn stops_during_a_request_when_cancelled_or_abandoned() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(WAIT_TIMEOUT, arrived).await.expect("the source should send a request");
+        timeout(WAIT_TIMEOUT, arrived)
+            .await
+            .expect("the source should send a request");
     };
     let running = start_source(&client, group("web"), SHORT_INTERVAL);
     wait_for_requests(1).await;

@@ -9,9 +9,9 @@ use hafleet_discovery::file::{FileSource, MAX_SIZE};
 use tempfile::TempDir;
 
 use super::NO_POLLING;
-use crate::watcher::{SourceWatcher, has_servers};
-use crate::fixture::{SETTINGS, Fixture};
+use crate::fixture::{Fixture, SETTINGS};
 use crate::fixtures::FileFixture;
+use crate::watcher::{SourceWatcher, has_servers};
 
 async fn fixture(servers: u8) -> FileFixture {
     let mut fixture = FileFixture::start().await.unwrap();
@@ -60,7 +60,8 @@ async fn partial_write_never_causes_a_partial_response() {
     fixture.remove(30).await;
     watcher.wait_for_servers::<FileFixture>(&all[..29]).await;
     for update in &watcher.history {
-        let is_complete = has_servers::<FileFixture>(update, &all) || has_servers::<FileFixture>(update, &all[..29]);
+        let is_complete = has_servers::<FileFixture>(update, &all)
+            || has_servers::<FileFixture>(update, &all[..29]);
         assert!(update.result.is_err() || is_complete, "{update:?}");
     }
     watcher.stop().await;

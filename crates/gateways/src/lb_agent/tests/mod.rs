@@ -6,9 +6,7 @@ use std::path::PathBuf;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use hafleet_identity::{
-    RootCa, Identity, IdentityFiles, IssueRequest, UserName, Principal, Role,
-};
+use hafleet_identity::{Identity, IdentityFiles, IssueRequest, Principal, Role, RootCa, UserName};
 use hafleet_kit::Account;
 use hafleet_model::spec::{Diagnostic, Diagnostics};
 use hafleet_model::{FleetName, NodeId, Term};
@@ -157,7 +155,11 @@ impl Fixture {
         }
     }
 
-    async fn send(&self, auth_config: AuthConfig, request: Request<Body>) -> (StatusCode, serde_json::Value) {
+    async fn send(
+        &self,
+        auth_config: AuthConfig,
+        request: Request<Body>,
+    ) -> (StatusCode, serde_json::Value) {
         self.send_as(None, auth_config, request).await
     }
 
@@ -188,7 +190,13 @@ impl Fixture {
 
     fn audit_records(&self) -> Vec<(String, String, Outcome)> {
         let audit = self.audit.0.lock().unwrap();
-        let summarize = |summarize: &AuditRecord| (summarize.caller.clone(), summarize.method.clone(), summarize.outcome());
+        let summarize = |summarize: &AuditRecord| {
+            (
+                summarize.caller.clone(),
+                summarize.method.clone(),
+                summarize.outcome(),
+            )
+        };
         audit.iter().map(summarize).collect()
     }
 }
@@ -278,7 +286,9 @@ async fn invalid_body_is_rejected_with_reason() {
         ),
     ];
     for (request, status, expected) in cases {
-        let (actual, response) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
+        let (actual, response) = fixture
+            .send(fixture.loopback_auth(Role::Admin), request)
+            .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
             actual == status && error.contains(expected),
@@ -289,7 +299,10 @@ async fn invalid_body_is_rejected_with_reason() {
     assert_eq!(fixture.configured(), []);
     let body = form("global\n  maxconn 5\n").unwrap();
     assert_eq!(
-        fixture.send(fixture.loopback_auth(Role::Admin), body).await.0,
+        fixture
+            .send(fixture.loopback_auth(Role::Admin), body)
+            .await
+            .0,
         StatusCode::OK
     );
 }
@@ -299,14 +312,18 @@ async fn incomplete_body_times_out() {
     let fixture = Fixture::new(MockAgent::default());
     let endless = futures_util::stream::pending::<Result<Bytes, std::io::Error>>();
     let request = post("/reload", Body::from_stream(endless));
-    let (status, response) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
+    let (status, response) = fixture
+        .send(fixture.loopback_auth(Role::Admin), request)
+        .await;
     assert_eq!(status, StatusCode::REQUEST_TIMEOUT, "{response}");
 }
 
 #[tokio::test]
 async fn token_has_role_of_its_user() {
     let fixture = Fixture::new(MockAgent::default());
-    let response = fixture.send(fixture.token_auth(Role::Admin), with_token(TOKEN)).await;
+    let response = fixture
+        .send(fixture.token_auth(Role::Admin), with_token(TOKEN))
+        .await;
     assert_eq!(response, (StatusCode::OK, up_to_date()));
     let (status, response) = fixture
         .send(fixture.token_auth(Role::Operator), with_token(TOKEN))
@@ -316,9 +333,13 @@ async fn token_has_role_of_its_user() {
         status == StatusCode::FORBIDDEN && error.contains("the role admin"),
         "{response}"
     );
-    let get_backends = Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
+    let get_backends =
+        Request::get("/getBackends").header("authorization", format!("bearer {TOKEN}"));
     let (status, _) = fixture
-        .send(fixture.token_auth(Role::Viewer), get_backends.body(Body::empty()).unwrap())
+        .send(
+            fixture.token_auth(Role::Viewer),
+            get_backends.body(Body::empty()).unwrap(),
+        )
         .await;
     assert_eq!(
         status,
@@ -414,10 +435,14 @@ async fn node_identity_can_only_change_local_config() {
         local: LoopbackIdentity::Node,
         users: LocalUsers::default(),
     };
-    let (status, response) = fixture.send(auth_config(), post("/reload", "global\n")).await;
+    let (status, response) = fixture
+        .send(auth_config(), post("/reload", "global\n"))
+        .await;
     assert_eq!(status, StatusCode::FORBIDDEN, "{response}");
     fixture.settings.scope = Scope::ThisNode;
-    let (status, _) = fixture.send(auth_config(), post("/reload", "global\n")).await;
+    let (status, _) = fixture
+        .send(auth_config(), post("/reload", "global\n"))
+        .await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(fixture.configured()[0].author, "node lb1");
 }
@@ -448,18 +473,25 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         ),
     ] {
         fixture.user = user;
-        let (status, response) = fixture.send(auth_config(&fixture), post("/reload", "global\n")).await;
+        let (status, response) = fixture
+            .send(auth_config(&fixture), post("/reload", "global\n"))
+            .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
             status == StatusCode::FORBIDDEN && error.contains(expected),
             "{response}"
         );
         let read = Request::get("/getBackends").body(Body::empty()).unwrap();
-        assert_eq!(fixture.send(auth_config(&fixture), read).await.0, StatusCode::OK);
+        assert_eq!(
+            fixture.send(auth_config(&fixture), read).await.0,
+            StatusCode::OK
+        );
     }
     assert_eq!(fixture.configured(), []);
     fixture.user = Some(1001);
-    let response = fixture.send(auth_config(&fixture), post("/reload", "global\n")).await;
+    let response = fixture
+        .send(auth_config(&fixture), post("/reload", "global\n"))
+        .await;
     assert_eq!(response, (StatusCode::OK, up_to_date()));
     let audit = fixture.audit.0.lock().unwrap();
     let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
@@ -486,7 +518,9 @@ async fn web_pages_cannot_call_loopback() {
     for (request, expected) in cases {
         let request = request.body("global\n".into()).unwrap();
         let headers = format!("{:?}", request.headers());
-        let (status, _) = fixture.send(fixture.loopback_auth(Role::Admin), request).await;
+        let (status, _) = fixture
+            .send(fixture.loopback_auth(Role::Admin), request)
+            .await;
         assert_eq!(status, expected, "{headers}");
     }
 }

@@ -40,7 +40,9 @@ pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
     let Expr { text, kind } = base;
     match kind {
         ValueType::Instance => {
-            let entry = INSTANCE_ATTRIBUTES.iter().find(|(candidate, ..)| *candidate == name);
+            let entry = INSTANCE_ATTRIBUTES
+                .iter()
+                .find(|(candidate, ..)| *candidate == name);
             let Some((_, field, kind)) = entry else {
                 let supported: Vec<_> = INSTANCE_ATTRIBUTES
                     .iter()
@@ -55,7 +57,10 @@ pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
             Ok(Expr::new(format!("{text}.{field}"), *kind))
         }
         ValueType::Region if name == "name" => Ok(Expr::new(text.clone(), ValueType::Text)),
-        ValueType::Loop => match LOOP_ATTRIBUTES.iter().find(|(candidate, _)| *candidate == name) {
+        ValueType::Loop => match LOOP_ATTRIBUTES
+            .iter()
+            .find(|(candidate, _)| *candidate == name)
+        {
             Some((_, code)) => Ok(Expr::new((*code).to_owned(), ValueType::Other)),
             None => Err(format!(
                 "nothing is known of loop.{name}: there are index, reverse_index, first, last, even and odd"

@@ -260,7 +260,10 @@ impl Parser<'_> {
             if self.eat_punct("%") {
                 if is_text || left.kind == ValueType::Text {
                     let values = self.format_arguments()?;
-                    left = Expr::new(format!("({} | format({values}))", left.text), ValueType::Text);
+                    left = Expr::new(
+                        format!("({} | format({values}))", left.text),
+                        ValueType::Text,
+                    );
                     continue;
                 }
                 let right = self.unary()?;
@@ -402,7 +405,8 @@ impl Parser<'_> {
             "instances" => Ok(Expr::new("groups".to_owned(), ValueType::Groups)),
             "loop" if self.scope.is_in_loop => Ok(Expr::new("loop".to_owned(), ValueType::Loop)),
             _ => {
-                let mut available: Vec<_> = variables.map(|(available, _)| available.as_str()).collect();
+                let mut available: Vec<_> =
+                    variables.map(|(available, _)| available.as_str()).collect();
                 available.push("instances");
                 Err(format!(
                     "there is no {name} here, but {}; HAProxy's own ${{{name}}} is written <%text>${{{name}}}</%text>",
@@ -418,7 +422,9 @@ impl Parser<'_> {
             [argument] => Ok(Expr::new(format!("({} | {filter})", argument.text), kind)),
             _ => Err(format!("{name}() takes one value here")),
         };
-        let kind = arguments.first().map_or(ValueType::Other, |argument| argument.kind);
+        let kind = arguments
+            .first()
+            .map_or(ValueType::Other, |argument| argument.kind);
         match name {
             "len" => filtered("length", ValueType::Other),
             "str" | "unicode" => filtered("string", ValueType::Text),
@@ -477,7 +483,10 @@ fn comma_separated(exprs: &[Expr]) -> String {
 /// Translates the method call `base.name(arguments)`.
 fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
     let text = &base.text;
-    let is_mapping = matches!(base.kind, ValueType::Groups | ValueType::Tags | ValueType::Other);
+    let is_mapping = matches!(
+        base.kind,
+        ValueType::Groups | ValueType::Tags | ValueType::Other
+    );
     let expr = match (name, arguments) {
         ("get", [key]) if is_mapping => (
             format!("({text}[{0}] if {0} in {text} else none)", key.text),
@@ -494,8 +503,12 @@ fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
         ("items" | "iteritems", []) if base.kind == ValueType::Groups => {
             (format!("({text} | items)"), ValueType::Pairs)
         }
-        ("items" | "iteritems", []) if is_mapping => (format!("({text} | items)"), ValueType::Other),
-        ("keys" | "iterkeys", []) if base.kind == ValueType::Groups => (text.clone(), ValueType::Groups),
+        ("items" | "iteritems", []) if is_mapping => {
+            (format!("({text} | items)"), ValueType::Other)
+        }
+        ("keys" | "iterkeys", []) if base.kind == ValueType::Groups => {
+            (text.clone(), ValueType::Groups)
+        }
         ("keys" | "iterkeys", []) if is_mapping => (text.clone(), ValueType::Other),
         ("replace", [from, to]) => (
             format!("({text} | replace({}, {}))", from.text, to.text),

@@ -4,11 +4,11 @@
 //! result runs in the sandboxed template engine. Unsupported syntax is rejected with its line number and a suggested
 //! replacement. The translation preserves line numbers, so that the engine's errors point at the original line.
 
-mod expression;
 mod attributes;
+mod expression;
 mod lexer;
 
-use expression::{Expr, ValueType, Scope, VARIABLE_PREFIX};
+use expression::{Expr, Scope, VARIABLE_PREFIX, ValueType};
 use lexer::Token;
 
 /// An error in a Mako template, with its 1-based line number.
@@ -34,12 +34,16 @@ pub(super) fn is_mako(text: &str) -> bool {
                 .split(|c: char| !c.is_alphanumeric())
                 .next()
         });
-        keyword.flatten().is_some_and(|keyword| CONTROL_KEYWORDS.contains(&keyword))
+        keyword
+            .flatten()
+            .is_some_and(|keyword| CONTROL_KEYWORDS.contains(&keyword))
     };
     if text.lines().any(is_control) {
         return true;
     }
-    let is_native = ["{{", "{%", "{#"].iter().any(|delimiter| text.contains(delimiter));
+    let is_native = ["{{", "{%", "{#"]
+        .iter()
+        .any(|delimiter| text.contains(delimiter));
     let is_expression = |rest: &str| {
         // HAProxy's own forms are ${NAME}, ${NAME-default} and ${NAME[*]} (Configuration Manual, section 2.3).
         let inner = rest.split('}').next().unwrap_or_default();
@@ -72,7 +76,10 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
         None => Ok(translator.output),
         Some(open) => Err(TranslateError {
             line: open.line,
-            message: format!("`% {}` has no `% end{}` after it", open.keyword, open.keyword),
+            message: format!(
+                "`% {}` has no `% end{}` after it",
+                open.keyword, open.keyword
+            ),
         }),
     }
 }
@@ -118,7 +125,10 @@ impl<'a> Translator<'a> {
                 self.advance(2);
                 is_line_start = true;
             } else {
-                let until = DELIMITERS.iter().filter_map(|delimiter| rest.find(delimiter)).min();
+                let until = DELIMITERS
+                    .iter()
+                    .filter_map(|delimiter| rest.find(delimiter))
+                    .min();
                 let until = until.unwrap_or(rest.len());
                 let end = rest.find('\n').map_or(until, |end| until.min(end + 1));
                 self.emit_text(&rest[..end]);
@@ -179,7 +189,8 @@ impl<'a> Translator<'a> {
         // tag, to preserve line numbers.
         let newlines = logical_line.matches('\n').count();
         self.output.push_str(tag.trim_end_matches(" %}"));
-        self.output.push_str(&"\n".repeat(newlines.saturating_sub(1)));
+        self.output
+            .push_str(&"\n".repeat(newlines.saturating_sub(1)));
         self.output.push_str(" %}");
         self.output.push_str(&"\n".repeat(newlines.min(1)));
         self.advance(self.rest.len() - inner.len() + length);
@@ -416,10 +427,15 @@ impl<'a> Translator<'a> {
             )
         };
         let (tokens, _, _) = lexer::tokenize(statement, &[]).map_err(|_| unsupported())?;
-        let Some(([Token::Name(name), Token::Punct("=")], value)) = tokens.split_at_checked(2) else {
+        let Some(([Token::Name(name), Token::Punct("=")], value)) = tokens.split_at_checked(2)
+        else {
             return Err(unsupported());
         };
-        let enclosing_loop = self.blocks.iter().rev().find(|block| block.keyword == "for");
+        let enclosing_loop = self
+            .blocks
+            .iter()
+            .rev()
+            .find(|block| block.keyword == "for");
         let outer_variables = enclosing_loop.map_or(0, |block| block.outer_variables);
         if self.variables[..outer_variables]
             .iter()
@@ -431,7 +447,10 @@ impl<'a> Translator<'a> {
         }
         let expr = expression::parse(value, &self.scope())?;
         self.variables.push((name.clone(), expr.kind));
-        Ok(format!("{{%+ set {VARIABLE_PREFIX}{name} = {} +%}}", expr.text))
+        Ok(format!(
+            "{{%+ set {VARIABLE_PREFIX}{name} = {} +%}}",
+            expr.text
+        ))
     }
 }
 

@@ -84,7 +84,10 @@ impl FirewallChoice {
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let mut missing = self.candidates().iter().map(|candidate| {
             let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
-            candidate.programs().into_iter().find(|name| !is_installed(name))
+            candidate
+                .programs()
+                .into_iter()
+                .find(|name| !is_installed(name))
         });
         let first = missing.next()??;
         missing.all(|name| name.is_some()).then_some(first)
@@ -109,9 +112,7 @@ pub enum FirewallError {
         source: io::Error,
     },
     #[error("{program} timed out after {} s", COMMAND_TIMEOUT.as_secs())]
-    TimedOut {
-        program: &'static str,
-    },
+    TimedOut { program: &'static str },
     /// The program exited with an error.
     #[error("{program} {arguments} failed: {stderr}")]
     Failed {

@@ -191,8 +191,14 @@ impl Family {
 
     async fn run(self, arguments: &[&str]) -> Result<(), FirewallError> {
         // iptables-legacy waits for its lock; iptables-nft has none and ignores `-w`.
-        let all_arguments: Vec<_> = ["-w", LOCK_WAIT_SECS].iter().chain(arguments).copied().collect();
-        run_command(self.program, &all_arguments, "").await.map(|_| ())
+        let all_arguments: Vec<_> = ["-w", LOCK_WAIT_SECS]
+            .iter()
+            .chain(arguments)
+            .copied()
+            .collect();
+        run_command(self.program, &all_arguments, "")
+            .await
+            .map(|_| ())
     }
 }
 
@@ -217,7 +223,10 @@ mod tests {
         let specific_v4: SocketAddr = "192.0.2.1:81".parse().unwrap();
         assert_eq!(ipv4.destination(wildcard_v6), Some((None, 80)));
         assert_eq!(ipv6.destination(wildcard_v6), Some((None, 80)));
-        assert_eq!(ipv4.destination(specific_v4), Some((Some(specific_v4.ip()), 81)));
+        assert_eq!(
+            ipv4.destination(specific_v4),
+            Some((Some(specific_v4.ip()), 81))
+        );
         assert_eq!(ipv6.destination(specific_v4), None);
     }
 

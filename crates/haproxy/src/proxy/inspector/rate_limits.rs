@@ -19,7 +19,11 @@ impl Inspector {
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn client_rates(&self, rate: &SharedRateLimit, node_count: u32) -> Result<ClientRates, RuntimeError> {
+    pub async fn client_rates(
+        &self,
+        rate: &SharedRateLimit,
+        node_count: u32,
+    ) -> Result<ClientRates, RuntimeError> {
         // With this threshold, the fleet undercounts a client by at most a quarter of the limit.
         let threshold = rate.requests / 4 / node_count.max(1);
         match self.live_process() {

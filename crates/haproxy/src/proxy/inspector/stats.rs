@@ -36,7 +36,8 @@ impl Inspector {
         loop {
             let active_counters = match self.live_process() {
                 Some(current) => {
-                    let socket = RuntimeSocket::new(&current.socket).with_timeout(TRAFFIC_QUERY_TIMEOUT);
+                    let socket =
+                        RuntimeSocket::new(&current.socket).with_timeout(TRAFFIC_QUERY_TIMEOUT);
                     Some((current.process, socket.traffic().await))
                 }
                 None => None,
@@ -45,7 +46,10 @@ impl Inspector {
             // Use a separate task, because the old processes' counters would be lost if the caller were cancelled.
             let summed = tokio::spawn(async move {
                 let alive = || inspector.live_process().map(|current| current.process);
-                inspector.old_stats().total_traffic(active_counters, alive).await
+                inspector
+                    .old_stats()
+                    .total_traffic(active_counters, alive)
+                    .await
             });
             if let Ok(Some(traffic)) = summed.await {
                 return traffic;
@@ -92,7 +96,9 @@ impl Inspector {
         let Some(current) = self.live_process() else {
             return Ok(None);
         };
-        let rows = RuntimeSocket::new(&current.socket).raw_server_stat(id).await?;
+        let rows = RuntimeSocket::new(&current.socket)
+            .raw_server_stat(id)
+            .await?;
         let config = || {
             self.files()
                 .read_config()
@@ -170,7 +176,11 @@ impl Inspector {
     }
 
     /// Applies `extract` to `backend` as it was rendered for the active process.
-    fn with_applied_backend<T>(&self, backend: &str, extract: impl Fn(&RenderedBackend) -> T) -> Option<T> {
+    fn with_applied_backend<T>(
+        &self,
+        backend: &str,
+        extract: impl Fn(&RenderedBackend) -> T,
+    ) -> Option<T> {
         let active = self.current.borrow().as_ref()?.process;
         let applied = self.shared.last_applied.lock();
         let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;

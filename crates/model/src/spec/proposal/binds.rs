@@ -43,7 +43,8 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<(String, String)> {
                 // A frontend may bind its own port twice.
                 owner.is_none() || *owner != declared.frontend
             });
-        let (owner, bind) = others.find(|(_, bind)| bind.overlaps(declared.address, declared.port))?;
+        let (owner, bind) =
+            others.find(|(_, bind)| bind.overlaps(declared.address, declared.port))?;
         let frontend = owner.and_then(|owner| spec.frontends.get(owner));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
         Some(format!(
@@ -53,7 +54,8 @@ pub(super) fn port_conflicts(spec: &Spec) -> Vec<(String, String)> {
             bind.line
         ))
     };
-    let conflicts = declared_ports(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
+    let conflicts =
+        declared_ports(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
     conflicts.map(|(message, path)| (path, message)).collect()
 }
 
@@ -117,10 +119,15 @@ mod tests {
         let names_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");
         assert!(
-            diagnostics.iter().all(|diagnostic| names_raw_bind(&diagnostic.message)),
+            diagnostics
+                .iter()
+                .all(|diagnostic| names_raw_bind(&diagnostic.message)),
             "{diagnostics:?}"
         );
-        diagnostics.into_iter().map(|diagnostic| diagnostic.path).collect()
+        diagnostics
+            .into_iter()
+            .map(|diagnostic| diagnostic.path)
+            .collect()
     }
 
     #[test]

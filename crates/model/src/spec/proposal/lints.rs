@@ -50,7 +50,8 @@ fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
     }
     for (section_index, backend) in spec.backends.iter().enumerate() {
         let name = backend.cookie.as_ref().map(|cookie| cookie.name.as_str());
-        let is_session_cookie = |name: &&str| SESSION_COOKIES.contains(&name.to_ascii_lowercase().as_str());
+        let is_session_cookie =
+            |name: &&str| SESSION_COOKIES.contains(&name.to_ascii_lowercase().as_str());
         if let Some(name) = name.filter(is_session_cookie) {
             let message = format!(
                 "{name} is a common name for an application's session cookie. HAProxy would \
@@ -62,7 +63,8 @@ fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
     }
     mistakes.extend(port_conflicts(spec));
     mistakes.extend(elb_name_mistakes(spec));
-    let raw = verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
+    let raw =
+        verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
     mistakes.extend(raw.map(|(path, _)| {
         let message = "the line contains a line break, because YAML expands \\r\\n inside double quotes: use \
              single quotes or no quotes, so that HAProxy receives the backslashes";
@@ -195,7 +197,10 @@ fn elb_name_mistakes(spec: &Spec) -> Vec<(String, String)> {
                     "{name:?} is not a Classic Load Balancer security policy: use one of {}",
                     SECURITY_POLICIES.join(", ")
                 );
-                (format!("load_balancers[{balancer_index}].policies[{index}]"), message)
+                (
+                    format!("load_balancers[{balancer_index}].policies[{index}]"),
+                    message,
+                )
             }));
         }
     }
@@ -275,7 +280,11 @@ mod tests {
         let text = "version: 1\nload_balancers:\n- {name: MyShop}\n- name: myshop\n  policies: [{name: tls, type: SSLNegotiationPolicyType, \
                     attributes: [{name: Reference-Security-Policy, value: ELBSecurityPolicy-TLS-1.2-2017-01}]}]\n";
         let errors = propose(text, SpecPermission::Apply, None).unwrap_err();
-        let paths: Vec<_> = errors.0.iter().map(|diagnostic| diagnostic.path.as_str()).collect();
+        let paths: Vec<_> = errors
+            .0
+            .iter()
+            .map(|diagnostic| diagnostic.path.as_str())
+            .collect();
         assert_eq!(
             paths,
             ["load_balancers[1].name", "load_balancers[1].policies[0]"]

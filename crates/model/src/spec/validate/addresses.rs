@@ -52,10 +52,7 @@ impl Validator<'_> {
             }
         }
         if addresses.len() > MovingAddress::MAX_VIPS {
-            let message = format!(
-                "too many VIPs: use at most {}",
-                MovingAddress::MAX_VIPS
-            );
+            let message = format!("too many VIPs: use at most {}", MovingAddress::MAX_VIPS);
             self.error("addresses", message);
         }
     }
@@ -124,7 +121,10 @@ mod tests {
             ("{ip: 127.0.0.2}", "clients cannot reach"),
             ("{ip: 'fe80::1'}", "clients cannot reach"),
             ("{elastic_ip: 198.51.100.7}", "eipalloc-0123456789abcdef0"),
-            ("{elastic_ip: eipalloc-01234567, id: 4}", "applies only to VIPs"),
+            (
+                "{elastic_ip: eipalloc-01234567, id: 4}",
+                "applies only to VIPs",
+            ),
             (
                 "{elastic_ip: eipalloc-01234567}, {elastic_ip: eipalloc-01234567}",
                 "addresses[1].elastic_ip: duplicate of",

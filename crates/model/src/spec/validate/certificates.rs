@@ -29,7 +29,12 @@ impl Validator<'_> {
         }
     }
 
-    fn check_certificate_order(&mut self, path: &str, order: &CertificateOrder, zones: &BTreeSet<String>) {
+    fn check_certificate_order(
+        &mut self,
+        path: &str,
+        order: &CertificateOrder,
+        zones: &BTreeSet<String>,
+    ) {
         self.check_certificate_name(path, order);
         if order.names.is_empty() {
             let message = "the list is empty: add the names that the certificate should cover, such as www.example.com";
@@ -46,7 +51,10 @@ impl Validator<'_> {
             let path = format!("{path}.names[{index}]");
             self.check_subject_name(&path, order, name);
             if order.names[..index].contains(name) {
-                self.error(path, format!("{name:?} is listed twice: remove the duplicate"));
+                self.error(
+                    path,
+                    format!("{name:?} is listed twice: remove the duplicate"),
+                );
             }
         }
         let uses_dns_challenge = order.challenge() == Challenge::Dns;
@@ -55,14 +63,18 @@ impl Validator<'_> {
             ("provider", order.provider.is_some()),
         ] {
             if is_set && !uses_dns_challenge {
-                self.error(format!("{path}.{field}"), "this field requires `challenge: dns`");
+                self.error(
+                    format!("{path}.{field}"),
+                    "this field requires `challenge: dns`",
+                );
             }
         }
         let lacks_zone = |name: &String| {
             let parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
             !zones.contains(name) && !parents.into_iter().any(|parent| zones.contains(parent))
         };
-        if uses_dns_challenge && order.zone.is_none() && order.names.first().is_some_and(lacks_zone) {
+        if uses_dns_challenge && order.zone.is_none() && order.names.first().is_some_and(lacks_zone)
+        {
             let message = format!(
                 "no zone in `dns.records` contains {:?}: set `zone`, and also `provider` unless it is Route 53",
                 order.names[0]
@@ -77,7 +89,8 @@ impl Validator<'_> {
             self.check_word(&format!("{path}.profile"), profile);
         }
         if order.issuers.is_empty() {
-            let message = "the list is empty: add an ACME CA, or omit the field to use Let's Encrypt";
+            let message =
+                "the list is empty: add an ACME CA, or omit the field to use Let's Encrypt";
             self.error(format!("{path}.issuers"), message);
         }
         for (index, issuer) in order.issuers.iter().enumerate() {
@@ -100,8 +113,9 @@ impl Validator<'_> {
                 format!("{name:?} is reserved for hafleet's own keys: choose another name"),
             ),
             Err(_) if order.name.is_none() => {
-                let message =
-                    format!("{name:?} cannot be used as the certificate's name: set `name`, such as shop");
+                let message = format!(
+                    "{name:?} cannot be used as the certificate's name: set `name`, such as shop"
+                );
                 self.error(path, message);
             }
             Err(error) => self.error(format!("{path}.name"), error.to_string()),
@@ -136,13 +150,20 @@ impl Validator<'_> {
             );
             self.error(path, message);
         } else if name.chars().any(|c| c.is_ascii_uppercase()) {
-            let message = format!("the name must be lowercase: use {:?}", name.to_ascii_lowercase());
+            let message = format!(
+                "the name must be lowercase: use {:?}",
+                name.to_ascii_lowercase()
+            );
             self.error(path, message);
         } else if uses_lets_encrypt && !base_name.contains('.') {
-            let message = format!("{name:?} is not a public DNS name, so Let's Encrypt cannot validate it: use a fully qualified name");
+            let message = format!(
+                "{name:?} is not a public DNS name, so Let's Encrypt cannot validate it: use a fully qualified name"
+            );
             self.error(path, message);
         } else if name != base_name && !uses_dns_challenge {
-            let message = format!("the wildcard {name:?} can only be validated through DNS: use `challenge: dns`");
+            let message = format!(
+                "the wildcard {name:?} can only be validated through DNS: use `challenge: dns`"
+            );
             self.error(path, message);
         }
     }
@@ -173,8 +194,9 @@ impl Validator<'_> {
             let path = format!("{path}.contact");
             self.check_word(&path, contact);
             if !contact.starts_with("mailto:") {
-                let message =
-                    format!("{contact:?} is not a mailto URL: use one such as mailto:ops@example.com");
+                let message = format!(
+                    "{contact:?} is not a mailto URL: use one such as mailto:ops@example.com"
+                );
                 self.error(path, message);
             }
         }

@@ -34,7 +34,10 @@ haproxy_cfg: ''
 #[test]
 fn custom_acme_ca_is_accepted() {
     let custom = "{name: own, directory: 'https://[::1]:14000/dir', ca: ca.pem, contact: 'mailto:a@example.com'}";
-    assert_eq!(error_text(&format!("- {{names: [a], issuers: [{custom}]}}")), "");
+    assert_eq!(
+        error_text(&format!("- {{names: [a], issuers: [{custom}]}}")),
+        ""
+    );
 }
 
 #[test]
@@ -46,7 +49,10 @@ fn each_error_includes_remedy() {
             "certificates[0]: \"*.a.example\" cannot be used as the certificate's name",
         ),
         ("{name: ../a, names: [a.example]}", "certificates[0].name: "),
-        ("{name: '@acme', names: [a.example]}", "reserved for hafleet's own keys"),
+        (
+            "{name: '@acme', names: [a.example]}",
+            "reserved for hafleet's own keys",
+        ),
         (
             "{name: a, names: ['*.a.example'], challenge: http}",
             "use `challenge: dns`",
@@ -65,7 +71,10 @@ fn each_error_includes_remedy() {
             "{names: [a.example], zone: example}",
             "requires `challenge: dns`",
         ),
-        ("{names: [a.example], issuers: []}", "issuers: the list is empty"),
+        (
+            "{names: [a.example], issuers: []}",
+            "issuers: the list is empty",
+        ),
         (
             "{names: [a.example], issuers: [other]}",
             "`letsencrypt`, or a mapping",

@@ -9,7 +9,10 @@ impl Validator<'_> {
         if let Some(etcd) = &discovery.etcd {
             if etcd.endpoints.is_empty() {
                 let path = "discovery.etcd.endpoints";
-                self.error(path, "the list is empty: add the client URLs of the etcd members");
+                self.error(
+                    path,
+                    "the list is empty: add the client URLs of the etcd members",
+                );
             }
             for (index, endpoint) in etcd.endpoints.iter().enumerate() {
                 self.check_etcd_endpoint(&format!("discovery.etcd.endpoints[{index}]"), endpoint);
@@ -59,8 +62,9 @@ impl Validator<'_> {
                 self.error(path, message);
             }
             Some(frontend) if frontend.mode == Mode::Tcp => {
-                let message =
-                    format!("frontend {name:?} is in mode tcp, which does not support HTTP routes: use mode http");
+                let message = format!(
+                    "frontend {name:?} is in mode tcp, which does not support HTTP routes: use mode http"
+                );
                 self.error(path, message);
             }
             Some(_) => {}

@@ -13,7 +13,10 @@ fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
          - {{name: db, mode: tcp}}\n"
     );
     let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
-    let paths = diagnostics.into_iter().flatten().map(|diagnostic| diagnostic.path);
+    let paths = diagnostics
+        .into_iter()
+        .flatten()
+        .map(|diagnostic| diagnostic.path);
     paths.collect()
 }
 
@@ -108,6 +111,9 @@ fn each_error_is_reported_at_its_path() {
             "backends[0].sources[0].etcd.weight",
         ),
     ] {
-        assert_eq!(error_paths(&format!("{{{ETCD}, {settings}}}"), sources), [path]);
+        assert_eq!(
+            error_paths(&format!("{{{ETCD}, {settings}}}"), sources),
+            [path]
+        );
     }
 }

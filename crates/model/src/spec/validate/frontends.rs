@@ -20,7 +20,9 @@ impl Validator<'_> {
             self.check_bind(&path, bind);
             if bind.http3 {
                 let message = match () {
-                    () if frontend.mode == Mode::Tcp => "HTTP/3 is not supported in mode tcp: use mode http",
+                    () if frontend.mode == Mode::Tcp => {
+                        "HTTP/3 is not supported in mode tcp: use mode http"
+                    }
                     () if bind.tls.is_none() => "HTTP/3 requires TLS: set `tls`",
                     () if bind.accept_proxy => {
                         "the PROXY protocol does not support HTTP/3: remove `http3` or `accept_proxy`"
@@ -44,7 +46,8 @@ impl Validator<'_> {
             && frontend.raw.is_empty()
             && !self.has_service_routes(frontend)
         {
-            let message = "the frontend has no destination: set `default_backend`, `routes` or `redirects`";
+            let message =
+                "the frontend has no destination: set `default_backend`, `routes` or `redirects`";
             let services = match self.spec.discovery.services {
                 Some(_) => ", or refer to it in `discovery.services.frontend`",
                 None => "",
@@ -98,7 +101,8 @@ impl Validator<'_> {
                 ("client_header", tls.client_header.is_some()),
             ] {
                 if is_set {
-                    let message = "this field requires a CA for client certificates: set `client_ca`";
+                    let message =
+                        "this field requires a CA for client certificates: set `client_ca`";
                     self.error(format!("{path}.{field}"), message);
                 }
             }
@@ -189,7 +193,12 @@ impl Validator<'_> {
         self.check_backend_reference(&format!("{path}.backend"), frontend.mode, &route.backend);
     }
 
-    pub(super) fn check_host_and_path(&mut self, path: &str, host: Option<&str>, path_prefix: Option<&str>) {
+    pub(super) fn check_host_and_path(
+        &mut self,
+        path: &str,
+        host: Option<&str>,
+        path_prefix: Option<&str>,
+    ) {
         if let Some(host) = host {
             self.check_host(&format!("{path}.host"), host);
         }
@@ -215,8 +224,9 @@ impl Validator<'_> {
     pub(super) fn check_path(&mut self, path: &str, prefix: &str) {
         let is_path = prefix.starts_with('/') && prefix.chars().all(|c| c.is_ascii_graphic());
         if !is_path || prefix.contains(['?', '#']) {
-            let message =
-                format!("{prefix:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #");
+            let message = format!(
+                "{prefix:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #"
+            );
             self.error(path, message);
         }
     }
@@ -224,7 +234,8 @@ impl Validator<'_> {
     fn check_backend_reference(&mut self, path: &str, mode: Mode, name: &str) {
         let Some(backend_mode) = self.backends.get(name).copied() else {
             // Each suggestion takes a pass over all backends.
-            let candidates = (self.diagnostics.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
+            let candidates =
+                (self.diagnostics.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
             let hint = closest_match(name, candidates.into_iter().flatten().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
                 |suggestion| format!("did you mean {suggestion:?}?"),

@@ -16,10 +16,13 @@ pub fn validate_load_balancer(balancer: &LoadBalancer) -> Vec<Diagnostic> {
     let empty = Spec::default();
     let mut validator = Validator::new(&empty);
     validator.check_load_balancer("", balancer);
-    let diagnostics = validator.diagnostics.into_iter().map(|diagnostic| Diagnostic {
-        path: diagnostic.path.trim_start_matches('.').to_owned(),
-        ..diagnostic
-    });
+    let diagnostics = validator
+        .diagnostics
+        .into_iter()
+        .map(|diagnostic| Diagnostic {
+            path: diagnostic.path.trim_start_matches('.').to_owned(),
+            ..diagnostic
+        });
     diagnostics.collect()
 }
 
@@ -29,7 +32,10 @@ impl Validator<'_> {
         for (index, balancer) in self.spec.load_balancers.iter().enumerate() {
             let path = format!("load_balancers[{index}]");
             if !names.insert(&balancer.name) {
-                let message = format!("{:?} is already the name of another load balancer: choose a unique name", balancer.name);
+                let message = format!(
+                    "{:?} is already the name of another load balancer: choose a unique name",
+                    balancer.name
+                );
                 self.error(format!("{path}.name"), message);
             }
             self.check_load_balancer(&path, balancer);
@@ -139,7 +145,10 @@ impl Validator<'_> {
                 );
             }
             None if protocol.is_tls() => {
-                let message = format!("an {} listener requires a certificate: set `certificate`", protocol.as_str());
+                let message = format!(
+                    "an {} listener requires a certificate: set `certificate`",
+                    protocol.as_str()
+                );
                 self.error(format!("{path}.certificate"), message);
             }
             _ => {}
@@ -147,7 +156,12 @@ impl Validator<'_> {
         self.check_policy_references(&format!("{path}.policies"), policies, &listener.policies);
     }
 
-    fn check_policy_references(&mut self, path: &str, defined: &BTreeSet<&String>, names: &[String]) {
+    fn check_policy_references(
+        &mut self,
+        path: &str,
+        defined: &BTreeSet<&String>,
+        names: &[String],
+    ) {
         for (index, name) in names.iter().enumerate() {
             if !defined.contains(name) {
                 let message = format!("unknown policy {name:?}: define it under `policies`");

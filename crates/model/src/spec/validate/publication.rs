@@ -41,15 +41,18 @@ impl Validator<'_> {
             let path = format!("dns.records[{index}]");
             self.check_dns_record(&path, record);
             let aliases = record.aliases.iter().enumerate();
-            let names = aliases
-                .map(|(alias_index, alias)| (format!("{path}.aliases[{alias_index}].name"), &alias.name));
+            let names = aliases.map(|(alias_index, alias)| {
+                (format!("{path}.aliases[{alias_index}].name"), &alias.name)
+            });
             for (path, name) in [(format!("{path}.name"), &record.name)]
                 .into_iter()
                 .chain(names)
             {
                 let key = (zone_key(record), normalize(name));
                 if let Some(first) = paths.get(&key) {
-                    let message = format!("{name:?} is already published in this zone by {first}: remove one of them");
+                    let message = format!(
+                        "{name:?} is already published in this zone by {first}: remove one of them"
+                    );
                     self.error(path, message);
                 } else {
                     paths.insert(key, path);
@@ -63,7 +66,10 @@ impl Validator<'_> {
         self.check_name_in_zone(&format!("{path}.name"), record, &record.name);
         let ttl = record.ttl.duration();
         if ttl.subsec_nanos() != 0 || !(1..=MAX_TTL_SECS).contains(&ttl.as_secs()) {
-            let message = format!("{} is not a valid TTL: use whole seconds from 1s to 7d", record.ttl);
+            let message = format!(
+                "{} is not a valid TTL: use whole seconds from 1s to 7d",
+                record.ttl
+            );
             self.error(format!("{path}.ttl"), message);
         }
         let kinds: BTreeSet<_> = record.addresses.iter().collect();
@@ -101,13 +107,15 @@ impl Validator<'_> {
             self.error(format!("{path}.addresses"), message);
         }
         if self.spec.virtual_routers().next().is_none() {
-            let message = "the spec has no VIP to publish: add one to `addresses`, such as {ip: 192.0.2.10}";
+            let message =
+                "the spec has no VIP to publish: add one to `addresses`, such as {ip: 192.0.2.10}";
             self.error(format!("{path}.addresses"), message);
         }
     }
 
     fn check_zone(&mut self, path: &str, record: &PublishedName) {
-        if zone_name(record).is_some_and(|zone| !is_publishable_name(zone) || zone.starts_with('*')) {
+        if zone_name(record).is_some_and(|zone| !is_publishable_name(zone) || zone.starts_with('*'))
+        {
             let message = format!(
                 "{:?} is not a valid zone: use a zone name, or a Route 53 zone ID such as Z0123456789ABC",
                 record.zone
@@ -116,7 +124,10 @@ impl Validator<'_> {
         }
         if let DnsProvider::Rfc2136(server) = &record.provider {
             if server.server.port() == 0 {
-                self.error(path, "0 is not a valid port: name servers usually listen on 53");
+                self.error(
+                    path,
+                    "0 is not a valid port: name servers usually listen on 53",
+                );
             }
             if let Some(key) = server.key.as_ref().filter(|key| !is_publishable_name(key)) {
                 let message = format!("{key:?} is not a valid TSIG key name: use DNS name syntax");
@@ -141,7 +152,8 @@ impl Validator<'_> {
         } else if let Some(zone) =
             zone_name(record).filter(|zone| is_publishable_name(zone) && !is_in_zone(name, zone))
         {
-            let message = format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
+            let message =
+                format!("{name:?} is not in the zone {zone:?}: correct the name or `zone`");
             self.error(path, message);
         }
     }
@@ -173,9 +185,17 @@ impl Validator<'_> {
         }
     }
 
-    fn check_dns_health_check(&mut self, path: &str, record: &PublishedName, check: &DnsHealthCheck) {
+    fn check_dns_health_check(
+        &mut self,
+        path: &str,
+        record: &PublishedName,
+        check: &DnsHealthCheck,
+    ) {
         if record.provider != DnsProvider::Route53 {
-            self.error(path, "only Route 53 supports health checks: remove `health_check`");
+            self.error(
+                path,
+                "only Route 53 supports health checks: remove `health_check`",
+            );
         } else if record.routing == Routing::Simple {
             self.error(
                 path,
@@ -188,7 +208,9 @@ impl Validator<'_> {
             if !request_path.starts_with('/') || request_path.len() > MAX_PATH_LEN {
                 self.error(
                     path,
-                    format!("the path must start with / and have at most {MAX_PATH_LEN} characters"),
+                    format!(
+                        "the path must start with / and have at most {MAX_PATH_LEN} characters"
+                    ),
                 );
             } else {
                 self.check_word(&path, request_path);
@@ -217,7 +239,8 @@ impl Validator<'_> {
                 );
             }
             DnsAliasType::Cname
-                if zone_name(record).is_some_and(|zone| normalize(zone) == normalize(&alias.name)) =>
+                if zone_name(record)
+                    .is_some_and(|zone| normalize(zone) == normalize(&alias.name)) =>
             {
                 self.error(
                     format!("{path}.type"),

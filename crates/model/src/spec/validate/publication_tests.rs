@@ -59,8 +59,14 @@ fn each_rule_is_reported_at_its_path() {
             "name: 'a.*.example.com'",
             "name \"a.*.example.com\" is not a valid DNS name",
         ),
-        ("name: wildcard.example.com", "name \"wildcard\" is reserved"),
-        ("name: _hafleet.example.com", "name \"_hafleet\" is reserved"),
+        (
+            "name: wildcard.example.com",
+            "name \"wildcard\" is reserved",
+        ),
+        (
+            "name: _hafleet.example.com",
+            "name \"_hafleet\" is reserved",
+        ),
         ("ttl: 0s", "ttl 0ms is not a valid TTL"),
         ("ttl: 1500ms", "ttl 1500ms is not a valid TTL"),
         ("ttl: 8d", "ttl 8d is not a valid TTL"),
@@ -139,7 +145,10 @@ fn vips_cannot_be_combined_with_other_options() {
         "addresses: [moving, public]",
         "addresses: [moving], routing: weighted",
     ] {
-        assert!(error_text(record, address).contains("cannot be combined"), "{record}");
+        assert!(
+            error_text(record, address).contains("cannot be combined"),
+            "{record}"
+        );
     }
 }
 

@@ -22,7 +22,10 @@ impl Validator<'_> {
         for (index, access) in frontend.access.iter().enumerate() {
             self.check_access(&format!("{path}.access[{index}]"), frontend.mode, access);
         }
-        let limits = frontend.rate_limits.iter().take(RateLimit::MAX_PER_FRONTEND);
+        let limits = frontend
+            .rate_limits
+            .iter()
+            .take(RateLimit::MAX_PER_FRONTEND);
         for (index, limit) in limits.enumerate() {
             self.check_rate_limit(&format!("{path}.rate_limits[{index}]"), limit);
         }
@@ -46,7 +49,10 @@ impl Validator<'_> {
         if let Some(compression) = &frontend.compression {
             let path = format!("{path}.compression.types");
             if compression.types.is_empty() {
-                self.error(path.as_str(), "the list is empty: add content types, or omit the field to use the defaults");
+                self.error(
+                    path.as_str(),
+                    "the list is empty: add content types, or omit the field to use the defaults",
+                );
             }
             self.check_words(&path, &compression.types);
         }
@@ -182,8 +188,7 @@ impl Validator<'_> {
             );
         }
         if access.allow.as_ref().is_some_and(Vec::is_empty) {
-            let message =
-                "an empty list would deny all clients: add CIDRs, or omit the field to allow all clients";
+            let message = "an empty list would deny all clients: add CIDRs, or omit the field to allow all clients";
             self.error(format!("{path}.allow"), message);
         }
         for (field, file) in [
@@ -232,7 +237,8 @@ impl Validator<'_> {
     fn check_rate_limit(&mut self, path: &str, limit: &RateLimit) {
         self.check_host_and_path(path, limit.host.as_deref(), limit.path_prefix.as_deref());
         if limit.requests == 0 {
-            let message = "0 would reject every request: use 1 or more, or deny clients with `access`";
+            let message =
+                "0 would reject every request: use 1 or more, or deny clients with `access`";
             self.error(format!("{path}.requests"), message);
         }
         if limit.per.duration().as_secs() == 0 {
@@ -241,9 +247,14 @@ impl Validator<'_> {
         }
         match (limit.by, &limit.header) {
             (RateKey::Header, None) => {
-                self.error(format!("{path}.header"), "`by: header` requires a header name: set `header`");
+                self.error(
+                    format!("{path}.header"),
+                    "`by: header` requires a header name: set `header`",
+                );
             }
-            (RateKey::Header, Some(name)) => self.check_header_name(&format!("{path}.header"), name),
+            (RateKey::Header, Some(name)) => {
+                self.check_header_name(&format!("{path}.header"), name)
+            }
             (_, Some(_)) => {
                 let message = "`header` has no effect: remove it, or set `by: header`";
                 self.error(format!("{path}.header"), message);
@@ -294,8 +305,7 @@ impl Validator<'_> {
     fn check_cors(&mut self, path: &str, cors: &Cors) {
         let is_any = cors.origins.iter().any(|origin| origin == "*");
         if cors.origins.is_empty() {
-            let message =
-                "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
+            let message = "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
             self.error(format!("{path}.origins"), message);
         }
         if is_any && cors.credentials {

@@ -47,7 +47,11 @@ fn each_error_has_path_and_remedy() {
             "local7",
         ),
         ("access: [{path_prefix: /x}]", ".access[0]", "set `allow`"),
-        ("access: [{allow: []}]", ".access[0].allow", "deny all clients"),
+        (
+            "access: [{allow: []}]",
+            ".access[0].allow",
+            "deny all clients",
+        ),
         (
             "access: [{deny_file: x.lst}]",
             ".access[0].deny_file",

@@ -11,7 +11,9 @@ impl Validator<'_> {
         let last = rules.waves.len().saturating_sub(1);
         for (index, wave) in rules.waves.iter().enumerate() {
             let message = match wave {
-                Wave::Nodes(nodes) if nodes.is_empty() => "the wave is empty: list at least one load balancer",
+                Wave::Nodes(nodes) if nodes.is_empty() => {
+                    "the wave is empty: list at least one load balancer"
+                }
                 wave if index < last && *wave == Wave::ALL => {
                     "this wave already includes all load balancers: remove the waves after it"
                 }
@@ -64,7 +66,10 @@ mod tests {
             let error = result.err().map(|diagnostics| diagnostics.to_string());
             match expected {
                 "" => assert_eq!(error, None, "{rollout}"),
-                fragment => assert!(error.is_some_and(|error| error.contains(fragment)), "{rollout}"),
+                fragment => assert!(
+                    error.is_some_and(|error| error.contains(fragment)),
+                    "{rollout}"
+                ),
             }
         }
     }
@@ -74,9 +79,6 @@ mod tests {
         let text = "version: 1\nrollout: {waves: [2, [lb3], 25%, 100%], then: pause}\n";
         let rules = load(text).unwrap().spec.rollout.unwrap();
         let json = serde_json::to_string(&rules).unwrap();
-        assert_eq!(
-            serde_json::from_str::<RolloutRules>(&json).unwrap(),
-            rules
-        );
+        assert_eq!(serde_json::from_str::<RolloutRules>(&json).unwrap(), rules);
     }
 }

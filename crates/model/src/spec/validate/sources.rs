@@ -50,7 +50,8 @@ impl Validator<'_> {
             Source::File(file) => {
                 let path = format!("{path}.file");
                 if !file.path.starts_with('/') {
-                    let message = format!("{:?} is not an absolute path: start it with /", file.path);
+                    let message =
+                        format!("{:?} is not an absolute path: start it with /", file.path);
                     self.error(format!("{path}.path"), message);
                 }
                 self.check_port_and_weight(&path, file.port, file.weight);
@@ -100,7 +101,10 @@ impl Validator<'_> {
 
     fn check_dns_source(&mut self, path: &str, dns: &DnsSource) {
         if !is_dns_name(&dns.name) {
-            let message = format!("{:?} is not a valid DNS name: use one such as app.example.com", dns.name);
+            let message = format!(
+                "{:?} is not a valid DNS name: use one such as app.example.com",
+                dns.name
+            );
             self.error(format!("{path}.name"), message);
         }
         if dns.record != DnsRecord::Srv && dns.port.is_none() {
@@ -110,7 +114,12 @@ impl Validator<'_> {
         self.check_port_and_weight(path, dns.port, dns.weight);
     }
 
-    pub(super) fn check_port_and_weight(&mut self, path: &str, port: Option<u16>, weight: Option<u16>) {
+    pub(super) fn check_port_and_weight(
+        &mut self,
+        path: &str,
+        port: Option<u16>,
+        weight: Option<u16>,
+    ) {
         if let Some(port) = port {
             self.check_port(&format!("{path}.port"), port);
         }

@@ -6,7 +6,10 @@ fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
         "version: 1\ndiscovery: {discovery}\nbackends:\n- {{name: app, sources: {sources}}}\n"
     );
     let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
-    let paths = diagnostics.into_iter().flatten().map(|diagnostic| diagnostic.path);
+    let paths = diagnostics
+        .into_iter()
+        .flatten()
+        .map(|diagnostic| diagnostic.path);
     paths.collect()
 }
 

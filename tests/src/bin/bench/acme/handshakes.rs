@@ -11,7 +11,7 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection};
 
 use crate::measurement::Measurement;
-use crate::node::protocol::{HelperResponse, HelperRequest};
+use crate::node::protocol::{HelperRequest, HelperResponse};
 use crate::node::testbed::Testbed;
 
 const NAME: &str = "failed handshakes during certificate replacement";
@@ -38,7 +38,8 @@ fn count_failures(rounds: u32) -> Result<Measurement, String> {
     let stop = Arc::new(AtomicBool::new(false));
     let client_thread = {
         let stop = Arc::clone(&stop);
-        testbed.clients
+        testbed
+            .clients
             .spawn_thread(move || run_handshakes(target, &config, &stop))
     };
     let response = helper.call(&HelperRequest::Certificates {
@@ -51,7 +52,11 @@ fn count_failures(rounds: u32) -> Result<Measurement, String> {
         .map_err(|_| "the client thread panicked".to_owned())?;
     match response {
         HelperResponse::Replaced { times } if succeeded > 0 => {
-            let note = format!("of {} during {} replacements", succeeded + failures, times.len());
+            let note = format!(
+                "of {} during {} replacements",
+                succeeded + failures,
+                times.len()
+            );
             Ok(Measurement::exactly(NAME, f64::from(failures), "", 0.0).with_note(note))
         }
         HelperResponse::Failed { message } => Err(message),

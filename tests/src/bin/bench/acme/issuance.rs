@@ -50,7 +50,11 @@ impl Fixture {
         let secret = fleet.scratch().file("key", TSIG_SECRET);
         for number in fleet.node_numbers() {
             let key = format!("[dns_keys.fleet]\nsecret_file = {secret:?}");
-            fleet.node_mut(number).settings_mut().extra_sections.push(key);
+            fleet
+                .node_mut(number)
+                .settings_mut()
+                .extra_sections
+                .push(key);
             fleet.node(number).start_agent();
         }
         fleet.wait_formed();

@@ -1,7 +1,7 @@
 //! ACME certificates: the time until a new certificate is served, and the effect of renewals on clients.
 
-mod issuance;
 mod handshakes;
+mod issuance;
 
 use crate::measurement::Measurement;
 

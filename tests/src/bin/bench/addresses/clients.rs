@@ -39,7 +39,8 @@ impl Clients {
     pub(super) fn start(namespace: &Namespace, target: Target, rate: u32) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let requests = namespace.spawn_thread(move || runtime().block_on(send_requests(target, rate, &stopped)));
+        let requests = namespace
+            .spawn_thread(move || runtime().block_on(send_requests(target, rate, &stopped)));
         let stopped = Arc::clone(&stop);
         let address = target.ip().to_string();
         let arp_watcher = namespace.spawn_thread(move || {
@@ -88,7 +89,10 @@ async fn send_requests(target: Target, rate: u32, stopped: &AtomicBool) -> Vec<(
         ticks.tick().await;
         in_flight.spawn(async move {
             let started = Instant::now();
-            (started, http_get(target, "/", REQUEST_TIMEOUT).await.is_err())
+            (
+                started,
+                http_get(target, "/", REQUEST_TIMEOUT).await.is_err(),
+            )
         });
         while let Some(Ok(request)) = in_flight.try_join_next() {
             finished.push(request);

@@ -24,11 +24,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         Measurement::below(&format!("{label}, p99"), percentile_s(99), "s", limit).with_note(note)
     };
     vec![
-        measure_role(
-            "leader machine lost until its Elastic IP moves",
-            true,
-            4.5,
-        ),
+        measure_role("leader machine lost until its Elastic IP moves", true, 4.5),
         measure_role(
             "follower machine lost until its Elastic IP moves",
             false,
@@ -54,7 +50,10 @@ fn time_failover(elastic: &ElasticIpFleet, is_leader: bool) -> Duration {
     let run_on_others = |subcommand: &str| {
         for number in &others {
             let node = fleet.node(*number).id();
-            fleet.client().run(&["node", subcommand, node]).expect_code(0);
+            fleet
+                .client()
+                .run(&["node", subcommand, node])
+                .expect_code(0);
         }
     };
     run_on_others("drain");

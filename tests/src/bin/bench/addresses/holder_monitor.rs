@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::{VIP, Fixture};
+use super::{Fixture, VIP};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct HolderStats {
@@ -31,7 +31,11 @@ impl HolderMonitor {
             Arc::new(AtomicUsize::new(0)),
         );
         let stats = Arc::new(Mutex::new(HolderStats::default()));
-        let (stopped, ignored_node, shared_stats) = (Arc::clone(&stop), Arc::clone(&partitioned), Arc::clone(&stats));
+        let (stopped, ignored_node, shared_stats) = (
+            Arc::clone(&stop),
+            Arc::clone(&partitioned),
+            Arc::clone(&stats),
+        );
         let thread = std::thread::spawn(move || {
             let (mut overlap_start, mut last_holder) = (None::<Instant>, None);
             while !stopped.load(Ordering::Relaxed) {
@@ -46,7 +50,8 @@ impl HolderMonitor {
                     overlap_start = None;
                 }
                 if let [holder] = holders.as_slice() {
-                    stats.moves += u32::from(last_holder.is_some_and(|last_holder| last_holder != *holder));
+                    stats.moves +=
+                        u32::from(last_holder.is_some_and(|last_holder| last_holder != *holder));
                     last_holder = Some(*holder);
                 }
                 drop(stats);
@@ -63,11 +68,15 @@ impl HolderMonitor {
 
     /// Sets the node that is partitioned from the others, and therefore ignored as a holder.
     pub(super) fn set_partitioned(&self, node: Option<usize>) {
-        self.partitioned.store(node.unwrap_or_default(), Ordering::Relaxed);
+        self.partitioned
+            .store(node.unwrap_or_default(), Ordering::Relaxed);
     }
 
     pub(super) fn longest_overlap(&self) -> Duration {
-        self.stats.lock().expect("the lock is not poisoned").longest_overlap
+        self.stats
+            .lock()
+            .expect("the lock is not poisoned")
+            .longest_overlap
     }
 
     pub(super) fn stop(self) -> HolderStats {

@@ -9,13 +9,13 @@ use std::process::Child;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use hafleet_tests::vip::FREE_ADDRESSES;
+use hafleet_tests::cpu::CpuHog;
 use hafleet_tests::request::http_get_from;
 use hafleet_tests::spec::TRAFFIC_PORT;
-use hafleet_tests::cpu::CpuHog;
-use hafleet_tests::{Fleet, wait_for, repeat_for};
+use hafleet_tests::vip::FREE_ADDRESSES;
+use hafleet_tests::{Fleet, repeat_for, wait_for};
 
-use crate::measurement::{Measurement, percentile_ms, progress, log_results};
+use crate::measurement::{Measurement, log_results, percentile_ms, progress};
 use clients::Clients;
 use holder_monitor::HolderMonitor;
 
@@ -75,12 +75,14 @@ impl Fixture {
 
     /// Waits until exactly one node holds the first VIP, and returns that node.
     fn holder(&self) -> usize {
-        wait_for("exactly one node holds the VIP", FAILOVER_TIMEOUT, || {
-            match self.fleet.holders_of(VIP).as_slice() {
+        wait_for(
+            "exactly one node holds the VIP",
+            FAILOVER_TIMEOUT,
+            || match self.fleet.holders_of(VIP).as_slice() {
                 [holder] => Ok(*holder),
                 other => Err(format!("the holders are {other:?}")),
-            }
-        })
+            },
+        )
     }
 
     /// Waits until each VIP has had the same single holder for 3 s.
@@ -120,8 +122,12 @@ impl Fixture {
             self.fleet.unplug(holder);
             let started = Instant::now();
             wait_for("the VIP responds on another node", FAILOVER_TIMEOUT, || {
-                http_get_from(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), PROBE_TIMEOUT)
-                    .map_err(|fault| fault.to_string())
+                http_get_from(
+                    self.fleet.outside(),
+                    (VIP, TRAFFIC_PORT).into(),
+                    PROBE_TIMEOUT,
+                )
+                .map_err(|fault| fault.to_string())
             });
             times.push(started.elapsed());
             progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
@@ -142,8 +148,7 @@ impl Fixture {
         for round in 1..=rounds {
             let holder = self.holder();
             let id = self.fleet.node(holder).id();
-            let clients =
-                Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 1_000);
+            let clients = Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 1_000);
             repeat_for(Instant::now(), Duration::from_secs(1), || ());
             self.fleet
                 .client()
@@ -203,7 +208,9 @@ impl Fixture {
                     .holders_of(VIP)
                     .into_iter()
                     .filter(|node| *node != holder);
-                (others.count() > 0).then_some(()).ok_or("no other node holds it")
+                (others.count() > 0)
+                    .then_some(())
+                    .ok_or("no other node holds it")
             });
             self.fleet.plug(holder);
             monitor.set_partitioned(None);
@@ -224,7 +231,10 @@ impl Fixture {
 
     /// Gracefully stops and restarts `hafleet agent vrrp` on node `number`.
     fn restart_vrrp(&self, number: usize) {
-        let mut vrrp_processes = self.vrrp_processes.lock().expect("the lock is not poisoned");
+        let mut vrrp_processes = self
+            .vrrp_processes
+            .lock()
+            .expect("the lock is not poisoned");
         let child = &mut vrrp_processes[number - 1];
         let process = hafleet_tests::process::Process::find(child.id());
         process

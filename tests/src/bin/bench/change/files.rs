@@ -8,7 +8,7 @@ use hafleet_api::v1::{self, spec_edit::Action};
 use hafleet_tests::Fleet;
 use hafleet_tests::request::KeepAliveConnection;
 
-use super::{ApiClient, CHANGE_TIMEOUT, newest_socket, add_server_latency, spec};
+use super::{ApiClient, CHANGE_TIMEOUT, add_server_latency, newest_socket, spec};
 use crate::measurement::{Measurement, percentile_ms, progress};
 
 /// The initial size of the map to which lines are added.
@@ -28,7 +28,11 @@ pub(super) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
     if name.contains(part) {
         eprintln!("small changes: {name}");
         let fleet = Fleet::builder().nodes(1).start();
-        ApiClient::new(&fleet).apply_with_map(&fleet, spec_with_map(&fleet, 1_000), build_map(LARGE_MAP_ENTRIES));
+        ApiClient::new(&fleet).apply_with_map(
+            &fleet,
+            spec_with_map(&fleet, 1_000),
+            build_map(LARGE_MAP_ENTRIES),
+        );
         results.push(add_server_latency(&fleet, name, scale(100), 12.0));
     }
     results
@@ -122,12 +126,17 @@ fn add_line_latency(name: &str, rounds: u32) -> Measurement {
 fn wait_for_entry(fleet: &Fleet, path: &str, started: Instant) {
     for number in fleet.node_numbers() {
         let probe = || {
-            let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(number).traffic_address()).ok()?;
+            let mut connection =
+                KeepAliveConnection::open(fleet.outside(), fleet.node(number).traffic_address())
+                    .ok()?;
             let response = connection.get(path).ok()?;
             (response.header("x-known")? == "known").then_some(())
         };
         while probe().is_none() {
-            assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for the map entry {path}");
+            assert!(
+                started.elapsed() < CHANGE_TIMEOUT,
+                "timed out waiting for the map entry {path}"
+            );
         }
     }
 }

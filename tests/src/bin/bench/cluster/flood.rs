@@ -39,7 +39,9 @@ pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
     let slowest = percentile_ms(&times, 100) / 1e3;
     vec![
         Measurement::without_limit("invalid connections to the peer port", actual_rate, "/s")
-            .with_note(format!("target {CONNECTIONS_PER_SECOND}, with 1 core for the flood")),
+            .with_note(format!(
+                "target {CONNECTIONS_PER_SECOND}, with 1 core for the flood"
+            )),
         Measurement::below("apply during a connection flood, max", slowest, "s", 2.0)
             .with_note(format!("{applies} applies")),
     ]

@@ -12,7 +12,7 @@ use hafleet_model::NodeId;
 use hafleet_tests::process::Process;
 use tokio::runtime::Builder;
 
-use crate::measurement::{Measurement, percentile_ms, progress, log_results};
+use crate::measurement::{Measurement, log_results, percentile_ms, progress};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 /// The largest fleet that this machine's cores can run at the default gossip interval.
@@ -80,14 +80,19 @@ async fn measure_all(
     let mut fleet = MemoryFleet::start(size, timing).await;
     fleet.wait_until_converged(WAIT_TIMEOUT).await;
     let convergence = started.elapsed().as_secs_f64();
-    let convergence = Measurement::without_limit(&row_name(size, "startup convergence"), convergence, "s");
+    let convergence =
+        Measurement::without_limit(&row_name(size, "startup convergence"), convergence, "s");
     results.extend(log_results(vec![convergence.with_note(format!(
         "all nodes know each other and agree on the leader; gossip every {interval:?}"
     ))]));
     tokio::time::sleep(SETTLE_TIME).await;
     results.extend(log_results(idle_cost(&fleet, size, rounds.idle_s).await));
-    results.extend(log_results(write_latency(&fleet, size, rounds.writes, limits).await));
-    results.extend(log_results(failure_detection(&mut fleet, size, rounds.failures, limits).await));
+    results.extend(log_results(
+        write_latency(&fleet, size, rounds.writes, limits).await,
+    ));
+    results.extend(log_results(
+        failure_detection(&mut fleet, size, rounds.failures, limits).await,
+    ));
 }
 
 /// Measures the traffic, CPU usage and memory per idle node.
@@ -130,9 +135,17 @@ async fn write_latency(
         let body = format!("# revision {round} of {size} nodes\n");
         let written = match fleet.write(leader, &body).await {
             Ok(written) => written,
-            Err(reason) => return vec![Measurement::missing(&row_name(size, "stored by all"), "s", &reason)],
+            Err(reason) => {
+                return vec![Measurement::missing(
+                    &row_name(size, "stored by all"),
+                    "s",
+                    &reason,
+                )];
+            }
         };
-        fleet.wait_until_stored(written.header.stamp, WAIT_TIMEOUT).await;
+        fleet
+            .wait_until_stored(written.header.stamp, WAIT_TIMEOUT)
+            .await;
         times.push(started.elapsed());
         progress(
             "stored by all",
@@ -159,16 +172,31 @@ async fn failure_detection(
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
         let victim = choose_victim(size, leader, round);
         killed.push(time_detection(fleet, victim, MemoryFleet::kill).await);
-        progress("killed process detected by all", round, rounds, &format_last(&killed));
+        progress(
+            "killed process detected by all",
+            round,
+            rounds,
+            &format_last(&killed),
+        );
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
         let victim = self::choose_victim(size, leader, round);
         lost.push(time_detection(fleet, victim, MemoryFleet::lose_machine).await);
-        progress("lost machine detected by all", round, rounds, &format_last(&lost));
+        progress(
+            "lost machine detected by all",
+            round,
+            rounds,
+            &format_last(&lost),
+        );
     }
     let killed_name = row_name(size, "killed process detected by all");
     let lost_name = row_name(size, "lost machine detected by all");
-    let mut results = percentile_results(&killed_name, &killed, limits.map(|limits| limits.killed_s));
-    results.extend(percentile_results(&lost_name, &lost, limits.map(|limits| limits.lost_s)));
+    let mut results =
+        percentile_results(&killed_name, &killed, limits.map(|limits| limits.killed_s));
+    results.extend(percentile_results(
+        &lost_name,
+        &lost,
+        limits.map(|limits| limits.lost_s),
+    ));
     results
 }
 
@@ -206,7 +234,11 @@ fn format_last(times: &[Duration]) -> String {
 }
 
 /// Returns the p50 and p99 of `times`. The limit, if any, applies to the p99.
-pub(super) fn percentile_results(name: &str, times: &[Duration], limit_s: Option<f64>) -> Vec<Measurement> {
+pub(super) fn percentile_results(
+    name: &str,
+    times: &[Duration],
+    limit_s: Option<f64>,
+) -> Vec<Measurement> {
     let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
     let (p50, p99) = (format!("{name}, p50"), format!("{name}, p99"));
     let max = format!("max {:.2} s", percentile_s(100));
@@ -215,7 +247,8 @@ pub(super) fn percentile_results(name: &str, times: &[Duration], limit_s: Option
         None => Measurement::without_limit(&p99, percentile_s(99), "s"),
     };
     vec![
-        Measurement::without_limit(&p50, percentile_s(50), "s").with_note(format!("{} rounds", times.len())),
+        Measurement::without_limit(&p50, percentile_s(50), "s")
+            .with_note(format!("{} rounds", times.len())),
         p99.with_note(max),
     ]
 }

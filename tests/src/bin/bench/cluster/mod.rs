@@ -11,10 +11,11 @@ use in_process::{Limits, Rounds};
 
 /// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
-    let run_if_selected = |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(part) {
-        true => run_part(name, measure),
-        false => Vec::new(),
-    };
+    let run_if_selected =
+        |name: &str, measure: &dyn Fn(&mut Vec<Measurement>)| match name.contains(part) {
+            true => run_part(name, measure),
+            false => Vec::new(),
+        };
     let scaled_rounds = |writes, failures, idle_s| Rounds {
         writes: scale(writes),
         failures: scale(failures),

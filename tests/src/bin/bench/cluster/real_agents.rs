@@ -7,7 +7,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
 use super::in_process::{Limits, percentile_results};
-use crate::measurement::{Measurement, progress, log_results};
+use crate::measurement::{Measurement, log_results, progress};
 
 /// Measures `writes` writes, and `failures` failures of each kind.
 ///
@@ -15,7 +15,9 @@ use crate::measurement::{Measurement, progress, log_results};
 /// If the fleet does not reach an expected state in time.
 pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
     let (fleet, _) = Fleet::start_serving();
-    let summarize = |label: &str, durations: &[Duration], limit| log_results(percentile_results(label, durations, Some(limit)));
+    let summarize = |label: &str, durations: &[Duration], limit| {
+        log_results(percentile_results(label, durations, Some(limit)))
+    };
     match time_applies(&fleet, writes) {
         Ok(durations) => {
             let label = "3 agents: apply, stored by all";

@@ -34,17 +34,28 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let host = fleet.follower();
     let docker = Docker::start(fleet.node(host).namespace())?;
     let part = format!("[docker]\nendpoint = {:?}", docker.endpoint());
-    fleet.node_mut(host).settings_mut().extra_sections.push(part);
+    fleet
+        .node_mut(host)
+        .settings_mut()
+        .extra_sections
+        .push(part);
     fleet.restart_agent(host);
     fleet.wait_formed();
     let gateway = fleet.node(host).address().to_string();
-    for number in fleet.node_numbers().into_iter().filter(|number| *number != host) {
+    for number in fleet
+        .node_numbers()
+        .into_iter()
+        .filter(|number| *number != host)
+    {
         let mut ip = Command::new("ip");
         ip.args(["route", "add", CONTAINER_SUBNET, "via", &gateway]);
         fleet.node(number).namespace().output(&mut ip);
     }
     // Each round removes one of two servers. The high `max_shrink` lets that pass without confirmation.
-    fleet.apply(1, &spec_with_source("docker: { port: 80 }", &["max_shrink: 90"]));
+    fleet.apply(
+        1,
+        &spec_with_source("docker: { port: 80 }", &["max_shrink: 90"]),
+    );
     let mut times = Vec::new();
     for round in 0..=rounds {
         let name = format!("c{round}");
@@ -57,7 +68,12 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
             let time = time.unwrap_or_default();
             times.push(time);
             let detail = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("container start until served by all nodes", round, rounds, &detail);
+            progress(
+                "container start until served by all nodes",
+                round,
+                rounds,
+                &detail,
+            );
             docker.remove(&name);
         }
         sleep_for(ROUND_DELAY);

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_tests::aws::{MockAws, FaultProxy};
+use hafleet_tests::aws::{FaultProxy, MockAws};
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
@@ -21,7 +21,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "EC2 change until served by all nodes, excluding the poll interval";
     match run_rounds(rounds) {
         Ok(timings) => {
-            let durations_of = |time: fn(&ChangeTiming) -> Duration| timings.iter().map(time).collect::<Vec<_>>();
+            let durations_of =
+                |time: fn(&ChangeTiming) -> Duration| timings.iter().map(time).collect::<Vec<_>>();
             let response_times = durations_of(|timing| timing.ec2_response);
             let total = percentile_ms(&durations_of(|timing| timing.since_change), 50);
             let [p50, p99] = [50, 99].map(|percent| percentile_ms(&response_times, percent));
@@ -29,7 +30,12 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
                 "includes moto's response time: p50 {p50:.0}, p99 {p99:.0} ms; with the wait for \
                  the poll (1 s): p50 {total:.0} ms"
             );
-            percentile_results(name, &durations_of(|timing| timing.since_poll), 500.0, &note)
+            percentile_results(
+                name,
+                &durations_of(|timing| timing.since_poll),
+                500.0,
+                &note,
+            )
         }
         Err(reason) => vec![Measurement::missing(name, "ms", &reason)],
     }
@@ -60,7 +66,9 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
         servers.push(server);
         if let Some(previous_id) = previous_id {
             wait_for_poll(cloud.proxy());
-            fleet.outside().run(|| cloud.set_tag(&previous_id, "weight", "0"));
+            fleet
+                .outside()
+                .run(|| cloud.set_tag(&previous_id, "weight", "0"));
             wait_for_poll(cloud.proxy());
         }
         let poller = ServerPoller::start(&fleet, &name);
@@ -81,7 +89,12 @@ fn run_rounds(rounds: u32) -> Result<Vec<ChangeTiming>, String> {
                 since_change: served.at - changed,
             });
             let detail = format!("{:.0} ms", since_poll.as_secs_f64() * 1e3);
-            progress("instance launch until served by all nodes", round, rounds, &detail);
+            progress(
+                "instance launch until served by all nodes",
+                round,
+                rounds,
+                &detail,
+            );
         }
     }
     Ok(timings)
@@ -98,6 +111,8 @@ fn wait_for_poll(proxy: &FaultProxy) {
     let before = polls(proxy).len();
     wait_for("EC2 is polled", FLEET_TIMEOUT, || {
         let now = polls(proxy).len();
-        (now > before).then_some(()).ok_or("no new poll has completed")
+        (now > before)
+            .then_some(())
+            .ok_or("no new poll has completed")
     });
 }

@@ -8,7 +8,7 @@ use hafleet_tests::Fleet;
 use super::mock_ec2;
 use crate::measurement::Measurement;
 use crate::neighbours;
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const INSTANCES: usize = 20;
 const SMALL_FLEET: u8 = 3;

@@ -9,7 +9,7 @@ use hafleet_tests::{Fleet, wait_for};
 
 use super::mock_ec2;
 use crate::measurement::{Measurement, percentile_ms};
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const INSTANCES: usize = 5000;
 /// The number of API calls per poll.
@@ -24,7 +24,11 @@ const IDLE_WINDOW: Duration = Duration::from_secs(10);
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     match measure_cost(seconds) {
         Ok(costs) => costs.to_measurements(),
-        Err(reason) => vec![Measurement::missing(&row_name("CPU time per poll"), "ms", &reason)],
+        Err(reason) => vec![Measurement::missing(
+            &row_name("CPU time per poll"),
+            "ms",
+            &reason,
+        )],
     }
 }
 
@@ -49,13 +53,11 @@ impl PollingCost {
         let transferred = megabytes(self.bytes_per_poll as u64);
         let response_ms = percentile_ms(&self.response_times, 50);
         vec![
-            Measurement::below(&row_name("CPU time per poll"), ms, "ms", 200.0).with_note(
-                format!(
-                    "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
+            Measurement::below(&row_name("CPU time per poll"), ms, "ms", 200.0).with_note(format!(
+                "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
                      response time per page {response_ms:.0} ms",
-                    self.polls
-                ),
-            ),
+                self.polls
+            )),
             Measurement::below(
                 &row_name("leader's resident memory"),
                 megabytes(self.leader_memory),
@@ -82,7 +84,9 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     sleep_for(IDLE_WINDOW);
     let idle_per_second = (agent.cpu_time() - before).div_f64(IDLE_WINDOW.as_secs_f64());
     fleet.apply(1, &mock_ec2::spec());
-    wait_for("all nodes have all instances", DISCOVERY_TIMEOUT, || check_all_applied(&fleet));
+    wait_for("all nodes have all instances", DISCOVERY_TIMEOUT, || {
+        check_all_applied(&fleet)
+    });
     sleep_for(SETTLE_TIME);
 
     let (pages_before, before) = (mock_ec2::polls(&proxy).len(), agent.cpu_time());
@@ -91,16 +95,25 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     let cpu_time = agent.cpu_time() - before;
     let pages = mock_ec2::polls(&proxy).split_off(pages_before);
     if pages.len() < PAGES || fleet.leader() != leader {
-        return Err(format!("too few pages ({}), or the leader changed", pages.len()));
+        return Err(format!(
+            "too few pages ({}), or the leader changed",
+            pages.len()
+        ));
     }
     let idle_time = idle_per_second.mul_f64(window.as_secs_f64());
     let polls = to_f64(pages.len() as u64) / to_f64(PAGES as u64);
-    let followers = fleet.node_numbers().into_iter().filter(|node| *node != leader);
+    let followers = fleet
+        .node_numbers()
+        .into_iter()
+        .filter(|node| *node != leader);
     let followers = followers.map(|node| fleet.node(node).agent_process().resident_bytes());
     Ok(PollingCost {
         polls: pages.len() / PAGES,
         cpu_per_poll: cpu_time.saturating_sub(idle_time).div_f64(polls),
-        response_times: pages.into_iter().map(|(_, response_time)| response_time).collect(),
+        response_times: pages
+            .into_iter()
+            .map(|(_, response_time)| response_time)
+            .collect(),
         bytes_per_poll: instances.total_bytes(),
         leader_memory: agent.resident_bytes(),
         max_follower_memory: followers.max().unwrap_or_default(),

@@ -18,7 +18,12 @@ const ROUND_DELAY: Duration = Duration::from_secs(1);
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let name = "etcd write until served by all nodes";
     match run_rounds(rounds) {
-        Ok(times) => percentile_results(name, &times, 1000.0, "includes connecting and writing to etcd"),
+        Ok(times) => percentile_results(
+            name,
+            &times,
+            1000.0,
+            "includes connecting and writing to etcd",
+        ),
         Err(reason) => vec![Measurement::missing(name, "ms", &reason)],
     }
 }
@@ -51,7 +56,12 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
         if round > 0 {
             times.push(time);
             let detail = format!("{:.0} ms", time.as_secs_f64() * 1e3);
-            progress("etcd write until served by all nodes", round, rounds, &detail);
+            progress(
+                "etcd write until served by all nodes",
+                round,
+                rounds,
+                &detail,
+            );
         }
     }
     Ok(times)

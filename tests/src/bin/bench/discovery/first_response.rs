@@ -11,8 +11,8 @@ use hafleet_tests::request::http_get;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::measurement::{Measurement, percentile_ms};
 use crate::apply_latency::targets;
+use crate::measurement::{Measurement, percentile_ms};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
@@ -59,7 +59,10 @@ impl ServerPoller {
     /// # Errors
     /// If a node did not do so within [`FLEET_TIMEOUT`].
     pub(super) fn wait(self) -> Result<FirstResponse, String> {
-        let latest = self.thread.join().map_err(|_| "the polling thread panicked")?;
+        let latest = self
+            .thread
+            .join()
+            .map_err(|_| "the polling thread panicked")?;
         latest.ok_or_else(|| format!("{} was not served within {FLEET_TIMEOUT:?}", self.name))
     }
 }
@@ -88,7 +91,12 @@ pub(super) fn start_server(fleet: &Fleet, port: u16) -> (BackendServer, String) 
 }
 
 /// Returns the p50 and p99 of `times`. The limit applies to the p99.
-pub(super) fn percentile_results(name: &str, times: &[Duration], limit_ms: f64, note: &str) -> Vec<Measurement> {
+pub(super) fn percentile_results(
+    name: &str,
+    times: &[Duration],
+    limit_ms: f64,
+    note: &str,
+) -> Vec<Measurement> {
     let [p50, p99, max] = [50, 99, 100].map(|percent| percentile_ms(times, percent));
     let rounds = times.len();
     vec![

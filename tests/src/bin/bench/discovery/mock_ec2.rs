@@ -4,7 +4,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_tests::Fleet;
-use hafleet_tests::aws::{RecordedCall, MockAws, FaultProxy, ACCESS_KEY_ID, BulkInstanceServer, REGION};
+use hafleet_tests::aws::{
+    ACCESS_KEY_ID, BulkInstanceServer, FaultProxy, MockAws, REGION, RecordedCall,
+};
 use hafleet_tests::server_list::spec_with_source;
 
 /// The range from which moto assigns private addresses to instances.
@@ -41,7 +43,14 @@ pub(super) fn start_cloud(fleet: &Fleet) -> MockAws {
         command
     };
     let local_route = [
-        "route", "add", "local", INSTANCE_CIDR, "dev", "lo", "table", "main",
+        "route",
+        "add",
+        "local",
+        INSTANCE_CIDR,
+        "dev",
+        "lo",
+        "table",
+        "main",
     ];
     fleet.outside().output(&mut ip(&local_route));
     let outside = fleet.outside_address().to_string();
@@ -54,7 +63,10 @@ pub(super) fn start_cloud(fleet: &Fleet) -> MockAws {
 }
 
 /// Starts a mock EC2 behind a proxy in the outside namespace. It lists `count` copies of one moto instance.
-pub(super) fn start_with_instances(fleet: &Fleet, count: usize) -> (BulkInstanceServer, FaultProxy) {
+pub(super) fn start_with_instances(
+    fleet: &Fleet,
+    count: usize,
+) -> (BulkInstanceServer, FaultProxy) {
     let template = {
         let cloud = MockAws::start();
         let group = cloud.add_security_group("web");
@@ -85,6 +97,9 @@ pub(super) fn polls(proxy: &FaultProxy) -> Vec<(RecordedCall, Duration)> {
     let calls = proxy.calls().into_iter();
     calls
         .filter(|call| call.action == POLL_ACTION)
-        .filter_map(|call| call.response_time.map(|response_time| (call, response_time)))
+        .filter_map(|call| {
+            call.response_time
+                .map(|response_time| (call, response_time))
+        })
         .collect()
 }

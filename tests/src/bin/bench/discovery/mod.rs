@@ -3,13 +3,13 @@
 //! Real agents and HAProxies discover servers in a real etcd, a real Docker engine, and moto as a mock EC2. Latency is
 //! measured as a client sees it: until the new server responds on a new connection.
 
-mod first_response;
-mod ec2_calls;
-mod mock_ec2;
 mod docker;
 mod ec2;
-mod etcd;
+mod ec2_calls;
 mod ec2_scale;
+mod etcd;
+mod first_response;
+mod mock_ec2;
 
 use crate::measurement::Measurement;
 

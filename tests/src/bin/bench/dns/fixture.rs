@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::dns_fleet::{DNS_NAME, DnsFleet as Inner, Route53Fixture, ZONE};
+use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
 
@@ -22,7 +22,8 @@ impl DnsFixture {
     pub(crate) fn start() -> Self {
         let inner = Inner::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
             let binary = haproxy_link(&settings.home);
-            symlink(HAPROXY_BINARY, &binary).expect("the symlink is created in the node's directory");
+            symlink(HAPROXY_BINARY, &binary)
+                .expect("the symlink is created in the node's directory");
             settings.haproxy_lines.push(format!("binary = {binary:?}"));
         });
         let record = format!("{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}");
@@ -39,15 +40,22 @@ impl DnsFixture {
         let numbers = self.inner.fleet.node_numbers().into_iter();
         let mut expected: Vec<_> = numbers.map(|number| self.address(number)).collect();
         expected.sort_unstable();
-        wait_for("all nodes are published by their leader", FLEET_TIMEOUT, || {
-            let leader = self.inner.fleet.node(self.inner.fleet.leader()).id();
-            let (published, last_batch) = (self.addresses(), self.inner.recorder().last_applied());
-            let writer = last_batch.as_ref().and_then(|batch| batch.writer());
-            match published == expected && writer.is_some_and(|(_, id)| id == leader) {
-                true => Ok(()),
-                false => Err(format!("{published:?} published by {writer:?}; the leader is {leader}")),
-            }
-        });
+        wait_for(
+            "all nodes are published by their leader",
+            FLEET_TIMEOUT,
+            || {
+                let leader = self.inner.fleet.node(self.inner.fleet.leader()).id();
+                let (published, last_batch) =
+                    (self.addresses(), self.inner.recorder().last_applied());
+                let writer = last_batch.as_ref().and_then(|batch| batch.writer());
+                match published == expected && writer.is_some_and(|(_, id)| id == leader) {
+                    true => Ok(()),
+                    false => Err(format!(
+                        "{published:?} published by {writer:?}; the leader is {leader}"
+                    )),
+                }
+            },
+        );
     }
 
     /// Returns the published addresses, sorted.
@@ -66,9 +74,11 @@ impl DnsFixture {
         let lost = self.address(lost);
         wait_for("the lost node is removed from DNS", FLEET_TIMEOUT, || {
             let batches = self.inner.recorder().batches().into_iter();
-            let mut new_batches = batches.filter(|batch| batch.is_applied && batch.responded_at >= since);
+            let mut new_batches =
+                batches.filter(|batch| batch.is_applied && batch.responded_at >= since);
             let omits_lost = |addresses: Vec<IpAddr>| !addresses.contains(&lost);
-            let removal = new_batches.find(|batch| batch.addresses(DNS_NAME).is_some_and(omits_lost));
+            let removal =
+                new_batches.find(|batch| batch.addresses(DNS_NAME).is_some_and(omits_lost));
             let removal = removal.map(|batch| batch.responded_at);
             removal.ok_or_else(|| format!("{:?} are published", self.addresses()))
         })

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::fixture::DnsFixture;
 use crate::measurement::Measurement;
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 /// The delay between publishing the records and counting.
 const SETTLE_TIME: Duration = Duration::from_secs(10);

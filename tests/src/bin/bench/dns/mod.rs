@@ -4,10 +4,10 @@
 //! Real agents and HAProxies publish one name in moto, patched to apply batches as atomically and strictly as Route 53.
 //! A proxy in front of moto records when each batch is accepted.
 
-pub(crate) mod node_loss;
-mod idle;
-mod plan;
 pub(crate) mod fixture;
+mod idle;
+pub(crate) mod node_loss;
+mod plan;
 
 use crate::measurement::Measurement;
 

@@ -22,7 +22,11 @@ pub(crate) fn machine_loss(followers: u32, leaders: u32) -> Vec<Measurement> {
         time_machine_loss(&fixture, fixture.inner.fleet.leader())
     });
     [
-        percentile_results("follower machine lost until DNS update", &follower_times, 2.5),
+        percentile_results(
+            "follower machine lost until DNS update",
+            &follower_times,
+            2.5,
+        ),
         percentile_results("leader machine lost until DNS update", &leader_times, 4.5),
     ]
     .concat()
@@ -105,7 +109,8 @@ fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measure
     let rounds = format!("{} rounds", times.len());
     let max = format!("max {:.2} s", percentile_s(100));
     vec![
-        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s").with_note(rounds),
+        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
+            .with_note(rounds),
         Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
     ]
 }

@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use std::time::Instant;
 
 use hafleet_dns::RecordSet;
+use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_dns::fence::Ownership;
 use hafleet_dns::plan::{self, NameChanges};
 use hafleet_dns::service::{NodeObservation, ProbeResult, select_nodes};
-use hafleet_dns::desired::{HealthCheckIds, desired_records};
 use hafleet_model::spec::{self, NodeAddress, PublishedName};
 use hafleet_model::{FleetName, NodeId, Term};
 
@@ -38,11 +38,18 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
             .flatten()
             .map(|name| name.changes.len())
             .sum();
-        assert_eq!(changes, NAMES * 3, "each name loses one record set and replaces its ownership record");
+        assert_eq!(
+            changes,
+            NAMES * 3,
+            "each name loses one record set and replaces its ownership record"
+        );
         elapsed
     };
     let durations: Vec<_> = (0..rounds).map(|_| run_round()).collect();
-    let max = format!("{rounds} rounds, max {:.2} ms", percentile_ms(&durations, 100));
+    let max = format!(
+        "{rounds} rounds, max {:.2} ms",
+        percentile_ms(&durations, 100)
+    );
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
     vec![Measurement::below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(max)]
 }
@@ -54,8 +61,8 @@ fn plan_batches(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     zone: &[RecordSet],
 ) -> Vec<Vec<NameChanges>> {
-    let highest =
-        plan::highest_ownership(|record| record.fleet == owner.fleet, zone).expect("the fleet owns names");
+    let highest = plan::highest_ownership(|record| record.fleet == owner.fleet, zone)
+        .expect("the fleet owns names");
     let before = nodes.keys().cloned().collect();
     let mut changes = Vec::new();
     for name in names {
@@ -82,7 +89,8 @@ fn names() -> Vec<PublishedName> {
     let mut text = "version: 1\ndns:\n  records:\n".to_owned();
     for number in 0..NAMES {
         let record = "zone: example.com, routing: multivalue, addresses: [private]";
-        writeln!(text, "    - {{name: n{number}.example.com, {record}}}").expect("writing to a String cannot fail");
+        writeln!(text, "    - {{name: n{number}.example.com, {record}}}")
+            .expect("writing to a String cannot fail");
     }
     let loaded = spec::load(&text).expect("the spec is valid");
     loaded.spec.dns.records

@@ -21,8 +21,16 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let successor_killed = time_kills(&fleet, rounds, 2);
     let added_latencies = time_graceful_stops(&fleet, rounds);
     [
-        percentile_results("leader killed until the next acknowledged apply", &leader_killed, 1.2),
-        percentile_results("the same with its successor also killed", &successor_killed, 1.2),
+        percentile_results(
+            "leader killed until the next acknowledged apply",
+            &leader_killed,
+            1.2,
+        ),
+        percentile_results(
+            "the same with its successor also killed",
+            &successor_killed,
+            1.2,
+        ),
         percentile_results(
             "added apply latency during a graceful leader stop",
             &added_latencies,
@@ -37,7 +45,10 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> {
     let round = |number: u32| {
         let leader = fleet.leader();
-        let successors = fleet.all_except(&[leader]).into_iter().take(victim_count - 1);
+        let successors = fleet
+            .all_except(&[leader])
+            .into_iter()
+            .take(victim_count - 1);
         let victims: Vec<_> = [leader].into_iter().chain(successors).collect();
         let survivors = fleet.all_except(&victims);
         let spec = fleet.spec(&format!("killed-{victim_count}-{number}"));
@@ -53,7 +64,9 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
         let elapsed = started.elapsed();
         let label = format!("{victim_count} killed, including the leader");
         progress(&label, number, rounds, &format!("{elapsed:.1?}"));
-        victims.iter().for_each(|victim| fleet.restart_agent(*victim));
+        victims
+            .iter()
+            .for_each(|victim| fleet.restart_agent(*victim));
         fleet.wait_formed();
         fleet.wait_converged(&revision);
         elapsed
@@ -70,7 +83,8 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
         let apply = |name: String| {
             let started = Instant::now();
             let spec = fleet.spec(&format!("stopped-{number}-{name}"));
-            let revision = committed_revision(&fleet.client_as("ada", &survivors).apply(&spec, &[]));
+            let revision =
+                committed_revision(&fleet.client_as("ada", &survivors).apply(&spec, &[]));
             (started.elapsed(), revision)
         };
         let mut baseline: Vec<_> = (0..5)
@@ -87,7 +101,12 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
         let added_latency = slowest
             .unwrap_or_default()
             .saturating_sub(baseline[baseline.len() / 2]);
-        progress("leader stopped", number, rounds, &format!("{added_latency:.1?}"));
+        progress(
+            "leader stopped",
+            number,
+            rounds,
+            &format!("{added_latency:.1?}"),
+        );
         fleet.restart_agent(leader);
         fleet.wait_formed();
         if let Some((_, revision)) = during.last() {
@@ -103,7 +122,8 @@ fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measure
     let rounds = format!("{} rounds", times.len());
     let max = format!("max {:.2} s", percentile_s(100));
     vec![
-        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s").with_note(rounds),
+        Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
+            .with_note(rounds),
         Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
     ]
 }

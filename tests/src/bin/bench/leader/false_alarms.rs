@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_tests::delay::LinkConditions;
-use hafleet_tests::fault::delay_all_links;
-use hafleet_tests::dns_fleet::DNS_NAME;
 use hafleet_tests::cpu::{CpuHog, CpuThrottle};
+use hafleet_tests::delay::LinkConditions;
+use hafleet_tests::dns_fleet::DNS_NAME;
+use hafleet_tests::fault::delay_all_links;
 
 use crate::dns::fixture::DnsFixture;
 use crate::measurement::{Measurement, progress};
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 /// The CPU limit of a throttled agent, as a percentage of one core.
 const CPU_LIMIT_PERCENT: u32 = 5;
@@ -41,7 +41,8 @@ struct MonitoredFleet {
 /// periodically suspended. Each combination is harsher than either fault alone.
 pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
-    let [mut busy, mut throttled, mut distant, mut paused] = [(); 4].map(|()| MonitoredFleet::start());
+    let [mut busy, mut throttled, mut distant, mut paused] =
+        [(); 4].map(|()| MonitoredFleet::start());
     let links = delay_all_links(&distant.fixture.inner.fleet, WAN_LINK);
     let throttle_method = {
         let agents = throttled.fixture.inner.fleet.node_numbers().into_iter();
@@ -49,7 +50,11 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
             agents.map(|number| throttled.fixture.inner.fleet.node(number).agent_process());
         let limit = CpuThrottle::limit(agents.collect(), CPU_LIMIT_PERCENT);
         let _busy = CpuHog::on_all_cpus();
-        poll_fleets([&mut busy, &mut throttled, &mut distant], &mut paused, duration);
+        poll_fleets(
+            [&mut busy, &mut throttled, &mut distant],
+            &mut paused,
+            duration,
+        );
         limit.mechanism()
     };
     drop(links);
@@ -60,7 +65,11 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let cpu_limit = format!("and each agent limited to {CPU_LIMIT_PERCENT}% of a core");
     [
         busy.to_measurements("all cores busy", duration, "three agents"),
-        throttled.to_measurements(&format!("all cores busy {cpu_limit}"), duration, throttle_method),
+        throttled.to_measurements(
+            &format!("all cores busy {cpu_limit}"),
+            duration,
+            throttle_method,
+        ),
         distant.to_measurements(
             "all cores busy, 150 ms round trips and 2% packet loss",
             duration,
@@ -76,7 +85,11 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
 }
 
 /// Polls the fleets for `duration`, and periodically suspends an agent of `paused`.
-fn poll_fleets(mut fleets: [&mut MonitoredFleet; 3], paused: &mut MonitoredFleet, duration: Duration) {
+fn poll_fleets(
+    mut fleets: [&mut MonitoredFleet; 3],
+    paused: &mut MonitoredFleet,
+    duration: Duration,
+) {
     let started = Instant::now();
     let mut pauses = 0;
     while started.elapsed() < duration {
@@ -94,8 +107,16 @@ fn poll_fleets(mut fleets: [&mut MonitoredFleet; 3], paused: &mut MonitoredFleet
         let changes: usize = fleets.iter().map(|fleet| fleet.leader_changes()).sum();
         let changes = changes + paused.leader_changes();
         let detail = format!("{changes} leader changes");
-        let (done, total) = (started.elapsed().min(duration).as_secs(), duration.as_secs());
-        progress("seconds of stress", saturating_u32(done), saturating_u32(total), &detail);
+        let (done, total) = (
+            started.elapsed().min(duration).as_secs(),
+            duration.as_secs(),
+        );
+        progress(
+            "seconds of stress",
+            saturating_u32(done),
+            saturating_u32(total),
+            &detail,
+        );
         sleep_for(POLL_INTERVAL);
     }
 }
@@ -120,7 +141,8 @@ impl MonitoredFleet {
     /// Returns the number of applied batches that set the published addresses.
     fn applied_batches(&self) -> usize {
         let batches = self.fixture.inner.recorder().batches().into_iter();
-        let address_batches = batches.filter(|batch| batch.is_applied && batch.addresses(DNS_NAME).is_some());
+        let address_batches =
+            batches.filter(|batch| batch.is_applied && batch.addresses(DNS_NAME).is_some());
         address_batches.count()
     }
 
@@ -141,7 +163,12 @@ impl MonitoredFleet {
         self.leaders.len().saturating_sub(1)
     }
 
-    fn to_measurements(&self, label: &str, duration: Duration, conditions: &str) -> Vec<Measurement> {
+    fn to_measurements(
+        &self,
+        label: &str,
+        duration: Duration,
+        conditions: &str,
+    ) -> Vec<Measurement> {
         let row_name = |name: &str| format!("{label}, {} s: {name}", duration.as_secs());
         let as_f64 = |value: usize| to_f64(value as u64);
         if self.responses == 0 {
@@ -149,7 +176,10 @@ impl MonitoredFleet {
             return vec![Measurement::missing(&name, "changes", "no agent responded")];
         }
         let batches = self.applied_batches() - self.initial_batches;
-        let leaders = format!("{} status responses, {conditions}: {:?}", self.responses, self.leaders);
+        let leaders = format!(
+            "{} status responses, {conditions}: {:?}",
+            self.responses, self.leaders
+        );
         vec![
             Measurement::exactly(
                 &row_name("leader changes"),

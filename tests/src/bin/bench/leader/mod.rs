@@ -1,8 +1,8 @@
 //! Leader failover: the time until a new leader accepts writes and updates DNS, and a check that slow leaders are not
 //! replaced.
 
-mod false_alarms;
 mod failover;
+mod false_alarms;
 
 use crate::dns::node_loss;
 use crate::measurement::{Measurement, log_results};

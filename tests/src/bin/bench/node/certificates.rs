@@ -1,6 +1,6 @@
 //! How the time to replace a certificate depends on the number of certificates on the bind.
 
-use super::protocol::{HelperResponse, HelperRequest};
+use super::protocol::{HelperRequest, HelperResponse};
 use super::testbed::Testbed;
 use crate::measurement::{Measurement, percentile_ms};
 

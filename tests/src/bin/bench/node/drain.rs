@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 use super::protocol::HelperRequest;
-use super::testbed::{Testbed, TRAFFIC_PORT};
+use super::testbed::{TRAFFIC_PORT, Testbed};
 use crate::measurement::Measurement;
 use crate::reloads::to_f64;
 
@@ -28,7 +28,8 @@ const LEAVING: ([u8; 4], u16) = ([127, 0, 0, 1], 9002);
 const STAYING: ([u8; 4], u16) = ([127, 0, 0, 1], 9003);
 
 pub(crate) fn measure() -> Vec<Measurement> {
-    let name = format!("requests lost while draining and removing a server with {IN_FLIGHT} in flight");
+    let name =
+        format!("requests lost while draining and removing a server with {IN_FLIGHT} in flight");
     match drain_and_remove() {
         Ok((lost, note)) => {
             vec![Measurement::exactly(&name, to_f64(lost), "requests", 0.0).with_note(note)]
@@ -42,7 +43,8 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     eprintln!("draining a server with {IN_FLIGHT} requests in flight");
     raise_file_limit();
     let testbed = Testbed::new();
-    let _leaving = BackendServer::start_with_delay(&testbed.node, LEAVING.into(), "leaving", SERVER_DELAY);
+    let _leaving =
+        BackendServer::start_with_delay(&testbed.node, LEAVING.into(), "leaving", SERVER_DELAY);
     let _staying = BackendServer::start(&testbed.node, STAYING.into(), "staying");
     let mut helper = testbed.start_helper()?;
     let initial_spec = spec(&[
@@ -57,7 +59,9 @@ fn drain_and_remove() -> Result<(u64, String), String> {
     helper.apply(&HelperRequest::Apply { spec: initial_spec })?;
 
     let target = Testbed::targets()[0];
-    let in_flight = testbed.clients.spawn_thread(move || send_concurrently(target, IN_FLIGHT));
+    let in_flight = testbed
+        .clients
+        .spawn_thread(move || send_concurrently(target, IN_FLIGHT));
     let socket = RuntimeSocket::new(testbed.home().join("run/haproxy-1.sock"));
     wait_until_in_flight(&socket)?;
     let drain = helper.apply(&HelperRequest::Drain {
@@ -65,15 +69,22 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         backend: "app".into(),
         server: "leaving".into(),
     })?;
-    let during_drain = testbed.clients.run(|| send_concurrently(target, LATER_REQUESTS));
+    let during_drain = testbed
+        .clients
+        .run(|| send_concurrently(target, LATER_REQUESTS));
     let removed = helper.apply(&HelperRequest::Apply { spec: final_spec })?;
-    let after_removal = testbed.clients.run(|| send_concurrently(target, LATER_REQUESTS));
+    let after_removal = testbed
+        .clients
+        .run(|| send_concurrently(target, LATER_REQUESTS));
     let finished_early = in_flight.is_finished();
     let in_flight = in_flight.join().map_err(|_| "the clients panicked")?;
 
     let lost = |responses: &[Result<HttpResponse, RequestError>], server: &str| {
-        let is_success =
-            |response: &&Result<HttpResponse, RequestError>| response.as_ref().is_ok_and(|response| response.body == server);
+        let is_success = |response: &&Result<HttpResponse, RequestError>| {
+            response
+                .as_ref()
+                .is_ok_and(|response| response.body == server)
+        };
         responses.len() - responses.iter().filter(is_success).count()
     };
     let losses = [
@@ -136,7 +147,9 @@ fn wait_until_in_flight(socket: &RuntimeSocket) -> Result<(), String> {
             }
         };
         let outcome = tokio::time::timeout(SERVER_DELAY, poll).await;
-        outcome.unwrap_or_else(|_| Err("timed out waiting for the requests to reach the server".to_owned()))
+        outcome.unwrap_or_else(|_| {
+            Err("timed out waiting for the requests to reach the server".to_owned())
+        })
     })
 }
 

@@ -19,7 +19,7 @@ use hafleet_model::{Revision, Spec, Term};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::request::http_get;
 
-use super::protocol::{HelperResponse, HelperRequest};
+use super::protocol::{HelperRequest, HelperResponse};
 use super::testbed::node_context;
 
 /// How long to wait for the expected HTTP response after an apply.
@@ -99,7 +99,12 @@ impl State {
     async fn open(&mut self, home: &Path) -> Result<HelperResponse> {
         let node = node_context(home);
         std::fs::create_dir_all(&node.certificate_dir)?;
-        let settings = Settings::new(node, home, home.join("run"), Sandbox::with_executable(hafleet_binary()));
+        let settings = Settings::new(
+            node,
+            home,
+            home.join("run"),
+            Sandbox::with_executable(hafleet_binary()),
+        );
         self.proxy = Some(Proxy::open(settings).await?);
         Ok(HelperResponse::Opened)
     }
@@ -127,7 +132,12 @@ impl State {
     }
 
     /// Applies `spec`, and measures the time from before planning until `address` returns `body`.
-    async fn apply_and_wait(&mut self, spec: &str, address: SocketAddr, body: String) -> Result<HelperResponse> {
+    async fn apply_and_wait(
+        &mut self,
+        spec: &str,
+        address: SocketAddr,
+        body: String,
+    ) -> Result<HelperResponse> {
         let rendered = self.render(spec)?;
         let started = Instant::now();
         let poller = tokio::spawn(async move {
@@ -141,7 +151,9 @@ impl State {
             None
         });
         let mut response = self.apply(&rendered).await?;
-        let latency = poller.await?.ok_or("timed out waiting for the expected response")?;
+        let latency = poller
+            .await?
+            .ok_or("timed out waiting for the expected response")?;
         if let HelperResponse::Done { served, .. } = &mut response {
             *served = Some(latency);
         }
@@ -150,7 +162,9 @@ impl State {
 
     /// Measures the time from storing a new certificate until HAProxy has loaded it, `rounds` times.
     async fn replace_certificates(&mut self, count: u32, rounds: u32) -> Result<HelperResponse> {
-        let mut certificates = (0..count).map(generate_certificate).collect::<Result<Vec<_>>>()?;
+        let mut certificates = (0..count)
+            .map(generate_certificate)
+            .collect::<Result<Vec<_>>>()?;
         let names: Vec<_> = (0..count).map(|number| format!("c{number}.pem")).collect();
         let spec = format!(
             "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{}]}}}}], default_backend: app}}\n\
@@ -207,7 +221,11 @@ impl State {
 /// Generates a new self-signed certificate.
 fn generate_certificate(number: u32) -> Result<FleetCertificate> {
     let generated = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
-    let pem = format!("{}{}", generated.cert.pem(), generated.signing_key.serialize_pem());
+    let pem = format!(
+        "{}{}",
+        generated.cert.pem(),
+        generated.signing_key.serialize_pem()
+    );
     let bundle = Bundle::read([pem.as_str()])?;
     Ok(FleetCertificate {
         name: CertificateName::new(format!("c{number}.pem"))?,
@@ -217,7 +235,9 @@ fn generate_certificate(number: u32) -> Result<FleetCertificate> {
 }
 
 fn parse_spec(spec: &str) -> Result<Spec> {
-    Ok(load(spec).map_err(|diagnostics| diagnostics.to_string())?.spec)
+    Ok(load(spec)
+        .map_err(|diagnostics| diagnostics.to_string())?
+        .spec)
 }
 
 /// Formats an error and its sources on one line.

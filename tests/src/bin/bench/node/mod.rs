@@ -3,10 +3,10 @@
 //! Most parts drive `hafleet_haproxy::Proxy` as the agent does, from a helper process inside the load balancer's
 //! namespace, so that only one HAProxy is measured. Alternatives are compared within a single run.
 
-pub(crate) mod protocol;
 mod certificates;
 mod drain;
 mod helper;
+pub(crate) mod protocol;
 mod servers;
 mod services;
 pub(crate) mod testbed;

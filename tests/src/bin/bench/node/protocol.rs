@@ -57,9 +57,13 @@ pub(crate) enum HelperResponse {
         times: Vec<(Duration, Duration)>,
     },
     /// The certificate replacement time of each round.
-    Replaced { times: Vec<Duration> },
+    Replaced {
+        times: Vec<Duration>,
+    },
     Stopped,
-    Failed { message: String },
+    Failed {
+        message: String,
+    },
 }
 
 /// The outcome and timing of a successful apply.

@@ -8,8 +8,8 @@ use hafleet_model::report::ApplyMethod;
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::{Fleet, spec};
 
-use super::protocol::{HelperResponse, ApplyOutcome, HelperRequest, Helper};
-use super::testbed::{Testbed, TRAFFIC_PORT};
+use super::protocol::{ApplyOutcome, Helper, HelperRequest, HelperResponse};
+use super::testbed::{TRAFFIC_PORT, Testbed};
 use crate::measurement::{Measurement, percentile_ms, progress};
 use crate::reloads::sleep_for;
 
@@ -73,12 +73,8 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         result.with_note(format!(
             "p99 {p99:.1} ms; the whole apply {apply:.1} ms; {rounds} rounds{reload_note}"
         )),
-        Measurement::without_limit(
-            "the same with a reload, p50",
-            reload,
-            "ms",
-        )
-        .with_note(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
+        Measurement::without_limit("the same with a reload, p50", reload, "ms")
+            .with_note(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
         Measurement::at_least("speedup over the reload", reload / p50, "times", 10.0),
     ])
 }
@@ -147,7 +143,9 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
         .expect("writing to a String cannot fail");
         text
     };
-    helper.apply(&HelperRequest::Apply { spec: spec_with_weight(100) })?;
+    helper.apply(&HelperRequest::Apply {
+        spec: spec_with_weight(100),
+    })?;
     let planned = helper.call(&HelperRequest::Plan {
         spec: spec_with_weight(50),
         rounds,
@@ -156,7 +154,9 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
         return Err(format!("{planned:?}"));
     };
     if change != ApplyMethod::Runtime {
-        return Err(format!("expected a runtime change for a weight, got {change:?}"));
+        return Err(format!(
+            "expected a runtime change for a weight, got {change:?}"
+        ));
     }
     let (renders, plans): (Vec<_>, Vec<_>) = times.iter().copied().unzip();
     let totals: Vec<_> = times.iter().map(|(render, plan)| *render + *plan).collect();

@@ -53,12 +53,8 @@ pub(crate) fn measure() -> Vec<Measurement> {
     let window_secs = started.elapsed().as_secs_f64();
     let mut cpu_percents = [0.0; 2];
     for ((cpu_percent, process), before) in cpu_percents.iter_mut().zip(&processes).zip(before) {
-        *cpu_percent = process
-            .cpu_time()
-            .saturating_sub(before)
-            .as_secs_f64()
-            / window_secs
-            * 100.0;
+        *cpu_percent =
+            process.cpu_time().saturating_sub(before).as_secs_f64() / window_secs * 100.0;
     }
     let [agent, haproxy] = cpu_percents;
     let accepted = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);

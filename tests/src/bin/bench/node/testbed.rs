@@ -11,7 +11,7 @@ use hafleet_tests::backend::BackendServer;
 use hafleet_tests::network::Network;
 use hafleet_tests::scratch::ScratchDir;
 
-use super::protocol::{HelperResponse, HelperRequest, Helper};
+use super::protocol::{Helper, HelperRequest, HelperResponse};
 
 /// The port on which HAProxy listens, on all addresses.
 pub(crate) const TRAFFIC_PORT: u16 = 8080;

@@ -50,7 +50,9 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
     let server = backends.first().expect("a server");
     fleet.apply_and_wait(1, &spec(server, *servers));
     wait_for("all servers are up on all nodes", STARTUP_TIMEOUT, || {
-        let finished = fleet.client_for(1).run(&["check", "rolling-restart", "app"]);
+        let finished = fleet
+            .client_for(1)
+            .run(&["check", "rolling-restart", "app"]);
         if finished.code == Some(0) {
             Ok(())
         } else {
@@ -68,10 +70,12 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
         .expect_code(0);
     let kilobytes = Duration::from_micros(output.stdout.len() as u64).as_secs_f64() * 1e3;
     vec![
-        Measurement::below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms).with_note(format!(
-            "{rounds} rounds, the whole command; median {:.0} ms",
-            percentile_ms(&times, 50)
-        )),
+        Measurement::below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms).with_note(
+            format!(
+                "{rounds} rounds, the whole command; median {:.0} ms",
+                percentile_ms(&times, 50)
+            ),
+        ),
         Measurement::below(&name("JSON response size"), kilobytes, "kB", 20.0),
     ]
 }

@@ -27,7 +27,8 @@ fn build_page() -> String {
                 "status" => text.push_str("UP"),
                 "type" => text.push('2'),
                 "addr" => {
-                    write!(text, "10.0.{}.{}:8080", row / 250, row % 250).expect("writing to a String cannot fail");
+                    write!(text, "10.0.{}.{}:8080", row / 250, row % 250)
+                        .expect("writing to a String cannot fail");
                 }
                 name if column.is_number && name.len() < 8 => {
                     write!(text, "{}", row * 7).expect("writing to a String cannot fail");

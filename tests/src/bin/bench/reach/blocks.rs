@@ -10,7 +10,7 @@ use hafleet_tests::request::{RequestError, http_get_from};
 use hafleet_tests::{Fleet, wait_for};
 
 use crate::measurement::{Measurement, percentile_ms, progress};
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const ENTRIES: u32 = 100_000;
 const LIST_FILE: &str = "blocklist.txt";
@@ -42,7 +42,10 @@ fn start_fleet(nodes: u8) -> Fleet {
     let spec = fleet
         .spec("first")
         .replace("default_backend: app", &with_deny_list);
-    fleet.apply_and_wait(1, &format!("{spec}\nfiles: {{{LIST_FILE}: \"192.0.2.1\"}}\n"));
+    fleet.apply_and_wait(
+        1,
+        &format!("{spec}\nfiles: {{{LIST_FILE}: \"192.0.2.1\"}}\n"),
+    );
     put_list(&fleet, 0);
     fleet
 }
@@ -65,12 +68,16 @@ fn block_latency(rounds: u32) -> Measurement {
     };
     let wait_for_status = |expected: Result<(), RequestError>| {
         for number in &fleet.node_numbers() {
-            wait_for("the node returns the expected status to the attacker", BLOCK_TIMEOUT, || {
-                let actual = status(number);
-                (actual == expected)
-                    .then_some(())
-                    .ok_or_else(|| format!("{actual:?}"))
-            });
+            wait_for(
+                "the node returns the expected status to the attacker",
+                BLOCK_TIMEOUT,
+                || {
+                    let actual = status(number);
+                    (actual == expected)
+                        .then_some(())
+                        .ok_or_else(|| format!("{actual:?}"))
+                },
+            );
         }
     };
     let mut times = Vec::new();
@@ -119,6 +126,7 @@ fn added_latency() -> Measurement {
     let quiet = tail_latency(&|_| {});
     let replaced = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));
     let name = "added request latency while replacing a list of 100,000, p99.9";
-    Measurement::below(name, replaced - quiet, "ms", 20.0)
-        .with_note(format!("{replaced:.0} ms with replacements, {quiet:.0} ms without"))
+    Measurement::below(name, replaced - quiet, "ms", 20.0).with_note(format!(
+        "{replaced:.0} ms with replacements, {quiet:.0} ms without"
+    ))
 }

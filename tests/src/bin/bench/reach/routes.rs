@@ -56,7 +56,8 @@ fn spec(marker: &str) -> String {
         "version: 1\nfrontends:\n  - name: web\n    raw: [http-response set-header x-marker {marker}]\n    binds:\n      \
          - {{address: node, port: 8080}}\n      - {{address: node, port: 8443, tls: {{certificates: [www.pem]}}}}\n    routes:\n"
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+    let mut line =
+        |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for number in 0..COUNT {
         line(format!(
             "      - {{host: s{number}.test, backend: b{number}}}"

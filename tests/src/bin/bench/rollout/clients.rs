@@ -60,7 +60,11 @@ impl Clients {
             Arc::clone(&losses),
             Arc::clone(&stop),
         );
-        let thread = Some(fleet.outside().spawn_thread(move || runtime().block_on(run)));
+        let thread = Some(
+            fleet
+                .outside()
+                .spawn_thread(move || runtime().block_on(run)),
+        );
         Self {
             losses,
             stop,
@@ -115,13 +119,17 @@ async fn run(
                 } = request;
                 let text =
                     format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-                let received =
-                    match timeout(TIMEOUT, fetch_status_line((address, port).into(), trust, &text)).await {
-                        Ok(Some(line)) if line.contains(status) => return,
-                        Ok(Some(line)) => line,
-                        Ok(None) => "no response".to_owned(),
-                        Err(_) => "timeout".to_owned(),
-                    };
+                let received = match timeout(
+                    TIMEOUT,
+                    fetch_status_line((address, port).into(), trust, &text),
+                )
+                .await
+                {
+                    Ok(Some(line)) if line.contains(status) => return,
+                    Ok(Some(line)) => line,
+                    Ok(None) => "no response".to_owned(),
+                    Err(_) => "timeout".to_owned(),
+                };
                 *locked(&losses).entry((number, received)).or_default() += 1;
             });
         }
@@ -129,7 +137,11 @@ async fn run(
 }
 
 /// Sends `request`, and returns the status line, or `None` if the response is incomplete.
-async fn fetch_status_line(address: SocketAddr, trust: Option<ExternalTrust>, request: &str) -> Option<String> {
+async fn fetch_status_line(
+    address: SocketAddr,
+    trust: Option<ExternalTrust>,
+    request: &str,
+) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     match trust {
         Some(trust) => exchange(trust.connect(stream, NAME).await.ok()?, request).await,

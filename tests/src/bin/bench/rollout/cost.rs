@@ -19,7 +19,9 @@ const ROWS: [(usize, Option<f64>); 2] = [(20, Some(1.0)), (500, None)];
 pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let mut results = Vec::new();
     for (rows, limit) in ROWS {
-        eprintln!("measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}");
+        eprintln!(
+            "measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}"
+        );
         fleet.apply_and_wait(1, &spec(rows, "before"));
         let leader = fleet.leader();
         let canary = fleet.all_except(&[leader])[0];
@@ -34,7 +36,8 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             sleep_for(MEASUREMENT_WINDOW);
             let after = processes.each_ref().map(Process::cpu_time);
             let utilization = |index: usize| {
-                (after[index].as_secs_f64() - before[index].as_secs_f64()) / MEASUREMENT_WINDOW.as_secs_f64()
+                (after[index].as_secs_f64() - before[index].as_secs_f64())
+                    / MEASUREMENT_WINDOW.as_secs_f64()
             };
             [0, 1, 2].map(|index| utilization(index) * 100.0)
         };
@@ -58,7 +61,8 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
                 Some(limit) => Measurement::below(&name, added, unit, limit),
                 None => Measurement::without_limit(&name, added, unit),
             };
-            results.push(result.with_note(format!("{:.1} without a canary", without_canary[index])));
+            results
+                .push(result.with_note(format!("{:.1} without a canary", without_canary[index])));
         }
     }
     results

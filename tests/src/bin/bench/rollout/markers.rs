@@ -33,7 +33,10 @@ impl MarkerRecorder {
             let poll = async move {
                 while !stop.load(Ordering::Relaxed) {
                     let response = http_get(address, "/", Duration::from_secs(1)).await.ok();
-                    if let Some(marker) = response.as_ref().and_then(|response| response.header(MARKER)) {
+                    if let Some(marker) = response
+                        .as_ref()
+                        .and_then(|response| response.header(MARKER))
+                    {
                         let mut changes = locked(&shared);
                         if changes.last().is_none_or(|(_, last)| last != marker) {
                             changes.push((Instant::now(), marker.to_owned()));
@@ -44,7 +47,9 @@ impl MarkerRecorder {
             };
             (
                 changes,
-                fleet.outside().spawn_thread(move || runtime().block_on(poll)),
+                fleet
+                    .outside()
+                    .spawn_thread(move || runtime().block_on(poll)),
             )
         };
         let nodes = fleet.node_numbers().into_iter().map(spawn_poller).collect();
@@ -54,7 +59,9 @@ impl MarkerRecorder {
     /// Returns when node `number` first ran the spec with `marker`, and when it next ran another one.
     pub(super) fn first_run(&self, number: usize, marker: &str) -> Option<(Instant, Instant)> {
         let changes = locked(&self.nodes[number - 1].0);
-        let index = changes.iter().position(|(_, recorded)| recorded == marker)?;
+        let index = changes
+            .iter()
+            .position(|(_, recorded)| recorded == marker)?;
         let end = changes
             .get(index + 1)
             .map_or_else(Instant::now, |(at, _)| *at);

@@ -13,8 +13,8 @@ mod waves;
 
 use std::time::Duration;
 
-use crate::measurement::{Measurement, percentile_ms, log_results};
-use crate::reloads::{to_f64, sleep_for};
+use crate::measurement::{Measurement, log_results, percentile_ms};
+use crate::reloads::{sleep_for, to_f64};
 use changes::{BAD, GOOD, Impact};
 use clients::Clients;
 use markers::MarkerRecorder;
@@ -37,10 +37,13 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             is_selected("bad").then(|| scope.spawn(|| measure_bad_changes(bad_runs))),
             // Twenty changes are few already, so a quick run keeps them all.
             is_selected("good").then(|| scope.spawn(|| measure_good_changes(good_runs.max(10)))),
-            is_selected("replay").then(|| scope.spawn(|| replay::measure(recording_length, replays))),
+            is_selected("replay")
+                .then(|| scope.spawn(|| replay::measure(recording_length, replays))),
         ];
         let parts = parts.into_iter().flatten();
-        Vec::from_iter(parts.flat_map(|part| log_results(part.join().expect("the benchmark thread does not panic"))))
+        Vec::from_iter(parts.flat_map(|part| {
+            log_results(part.join().expect("the benchmark thread does not panic"))
+        }))
     });
     if is_selected("waves") || is_selected("cost") {
         let shop = Shop::start(10, "");
@@ -70,7 +73,8 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
     };
     std::thread::scope(|scope| {
         let threads = [0, 1].map(|index| scope.spawn(move || run(index)));
-        let results = threads.map(|thread| thread.join().expect("the benchmark thread does not panic"));
+        let results =
+            threads.map(|thread| thread.join().expect("the benchmark thread does not panic"));
         results.into_iter().flatten().collect()
     })
 }

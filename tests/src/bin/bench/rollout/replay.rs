@@ -9,7 +9,7 @@ use hafleet_model::spec::{self, RolloutRules};
 use hafleet_model::{NodeId, Revision, Term};
 use hafleet_query::Statistics;
 use hafleet_rollout::{
-    CanaryAction, Assessment, Canary, Monitor, Observation, AnalysisRules, Sample, Scope, combine,
+    AnalysisRules, Assessment, Canary, CanaryAction, Monitor, Observation, Sample, Scope, combine,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -65,7 +65,10 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
         eprintln!("a replay failed: {failure}");
     }
     let percent = |count: usize| 100.0 * count as f64 / f64::from(replays);
-    let retried = outcomes.iter().filter(|outcome| outcome.was_retried).count();
+    let retried = outcomes
+        .iter()
+        .filter(|outcome| outcome.was_retried)
+        .count();
     let basis = format!("of {replays}, over {} s of counters", replay.samples.len());
     vec![
         Measurement::below(

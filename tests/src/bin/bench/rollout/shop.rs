@@ -107,7 +107,8 @@ frontends:
     routes:
 "
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+    let mut line =
+        |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for service in 0..SERVICES {
         line(format!(
             "      - {{host: s{service}.test, backend: s{service}}}"
@@ -164,7 +165,10 @@ impl Shop {
             TestCertificate::generate(directory, name, "ec:prime256v1")
         };
         let (shop_certificate, other_certificate) = (certificate(NAME), certificate("other.test"));
-        for (name, certificate) in [("shop.pem", &shop_certificate), ("other.pem", &other_certificate)] {
+        for (name, certificate) in [
+            ("shop.pem", &shop_certificate),
+            ("other.pem", &other_certificate),
+        ] {
             let files = ["cert.pem", "chain.pem", "key.pem"].map(|file| certificate.path(file));
             let arguments = ["certificate", "put", name, &files[0], &files[1], &files[2]];
             fleet.client().run(&arguments).expect_code(0);
@@ -173,7 +177,8 @@ impl Shop {
         fleet.apply_and_wait(1, &(spec(&fleet, "old") + rollout));
         Self {
             _application: application,
-            trust: ExternalTrust::load(Some(shop_certificate.path("chain.pem").as_ref())).expect("the test CA loads"),
+            trust: ExternalTrust::load(Some(shop_certificate.path("chain.pem").as_ref()))
+                .expect("the test CA loads"),
             fleet,
         }
     }

@@ -8,7 +8,7 @@ use hafleet_tests::Fleet;
 use super::markers::MarkerRecorder;
 use super::shop::spec;
 use crate::measurement::Measurement;
-use crate::reloads::{to_f64, sleep_for};
+use crate::reloads::{sleep_for, to_f64};
 
 const SETTLE_SECS: u32 = 30;
 /// The waves are one node, 25% and 100%.
@@ -27,14 +27,17 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     let markers = MarkerRecorder::start(fleet);
     sleep_for(Duration::from_secs(10));
     let (start, override_writes) = (Instant::now(), overrides_sequence(fleet));
-    let applied = fleet.client().apply(&spec_with_waves("after"), &["--wait", "5m"]);
+    let applied = fleet
+        .client()
+        .apply(&spec_with_waves("after"), &["--wait", "5m"]);
     applied.expect_code(0);
     let override_writes = overrides_sequence(fleet) - override_writes;
     let first_runs = fleet
         .node_numbers()
         .into_iter()
         .map(|number| markers.first_run(number, "after"));
-    let last_node_secs = first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
+    let last_node_secs =
+        first_runs.map(|run| run.map_or(f64::INFINITY, |(first, _)| (first - start).as_secs_f64()));
     let last_node_secs = last_node_secs.fold(0.0, f64::max);
     // Remove the rollout rules, so that later benchmarks apply to all nodes directly.
     let direct_apply = fleet
@@ -49,7 +52,12 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             "s",
             limit,
         ),
-        Measurement::below("override writes per rollout", to_f64(override_writes), "", write_limit),
+        Measurement::below(
+            "override writes per rollout",
+            to_f64(override_writes),
+            "",
+            write_limit,
+        ),
     ]
 }
 

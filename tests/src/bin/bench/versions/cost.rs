@@ -18,7 +18,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         let measure_with = |fleet: FleetBuilder| {
             let fleet = fleet.nodes(1).start();
             fleet.apply_and_wait(1, &spec(&fleet, servers, 0));
-            let time = add_server_latency(&fleet, &format!("{servers} servers"), rounds, time_limit);
+            let time =
+                add_server_latency(&fleet, &format!("{servers} servers"), rounds, time_limit);
             let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
             let name = format!("{servers} servers: agent memory after adding {rounds}");
             [time, Measurement::below(&name, memory, "MB", memory_limit)]
@@ -26,9 +27,15 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         let current = measure_with(Fleet::builder());
         let baseline = env::var_os("BASELINE").map(|program| {
             let fleet = Fleet::builder();
-            let measured = measure_with(fleet.settings(move |settings| settings.binary = (&program).into()));
-            measured
-                .map(|result| Measurement::without_limit(&format!("{} with BASELINE", result.name), result.value, result.unit))
+            let measured =
+                measure_with(fleet.settings(move |settings| settings.binary = (&program).into()));
+            measured.map(|result| {
+                Measurement::without_limit(
+                    &format!("{} with BASELINE", result.name),
+                    result.value,
+                    result.unit,
+                )
+            })
         });
         results.extend(current.into_iter().chain(baseline.into_iter().flatten()));
     }

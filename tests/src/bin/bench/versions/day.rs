@@ -23,7 +23,8 @@ pub(super) fn measure(program: &Path) -> Vec<Measurement> {
     let unnecessary = unnecessary.map(|(_, reloads)| reloads).sum();
     let name = format!("a day's {CHANGES_PER_DAY} changes, HAProxy 3.4: unnecessary reloads");
     let mut results = vec![
-        Measurement::exactly(&name, to_f64(unnecessary), "reloads", 0.0).with_note(format!("all reloads: {current:?}")),
+        Measurement::exactly(&name, to_f64(unnecessary), "reloads", 0.0)
+            .with_note(format!("all reloads: {current:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {
         let binary = format!("binary = {program:?}");
@@ -33,7 +34,11 @@ pub(super) fn measure(program: &Path) -> Vec<Measurement> {
         });
         let baseline_reloads = count_reloads(&fleet.start());
         let total = baseline_reloads.values().sum();
-        let result = Measurement::without_limit("the same with BASELINE: all reloads", to_f64(total), "reloads");
+        let result = Measurement::without_limit(
+            "the same with BASELINE: all reloads",
+            to_f64(total),
+            "reloads",
+        );
         results.push(result.with_note(format!("{baseline_reloads:?}")));
     }
     results

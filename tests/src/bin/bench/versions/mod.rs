@@ -23,7 +23,11 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
     let Ok(program) = PathBuf::from(HAPROXY_BINARY).canonicalize() else {
         let reason = "HAProxy 3.4 is missing; run `make haproxy-versions`";
-        return vec![Measurement::missing("add a service with HAProxy 3.4", "ms", reason)];
+        return vec![Measurement::missing(
+            "add a service with HAProxy 3.4",
+            "ms",
+            reason,
+        )];
     };
     let parts: [(&str, &dyn Fn() -> Vec<Measurement>); 4] = [
         ("services", &|| services::measure(&program, &scale)),
@@ -32,7 +36,9 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         ("cost", &|| cost::measure(scale(200))),
     ];
     let selected = parts.into_iter().filter(|(name, _)| name.contains(part));
-    selected.flat_map(|(_, measure)| log_results(measure())).collect()
+    selected
+        .flat_map(|(_, measure)| log_results(measure()))
+        .collect()
 }
 
 /// Starts a single-node fleet that runs the HAProxy binary at `program`.
@@ -54,11 +60,15 @@ fn growth_time() -> Measurement {
     let started = Instant::now();
     api.apply(text);
     let has_last_server = || {
-        let response = runtime().block_on(RuntimeSocket::new(newest_socket(&run_dir)).query(&command));
+        let response =
+            runtime().block_on(RuntimeSocket::new(newest_socket(&run_dir)).query(&command));
         response.is_ok_and(|response| response.contains("initial"))
     };
     while !has_last_server() {
-        assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for the servers");
+        assert!(
+            started.elapsed() < CHANGE_TIMEOUT,
+            "timed out waiting for the servers"
+        );
         sleep_for(Duration::from_millis(5));
     }
     let name = "grow from 10,000 to 60,000 servers in one apply";

@@ -11,7 +11,7 @@ use hafleet_tests::request::KeepAliveConnection;
 use super::CHANGE_TIMEOUT;
 use crate::change::{self, ApiClient};
 use crate::measurement::{Measurement, percentile_ms, progress};
-use crate::reloads::{ReloadCounter, to_f64, sleep_for};
+use crate::reloads::{ReloadCounter, sleep_for, to_f64};
 
 /// Requests per second while services are added.
 const RATE: u32 = 1_500;
@@ -56,7 +56,8 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n- name: web\n  binds: [{address: node, port: 8080}]\n  default_backend: app\n  routes:\n",
     );
-    let mut line = |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
+    let mut line =
+        |line: String| writeln!(text, "{line}").expect("writing to a String cannot fail");
     for number in 0..backends {
         line(format!("  - {{host: b{number}.test, backend: b{number}}}"));
     }
@@ -91,18 +92,27 @@ fn spec(fleet: &Fleet, backends: u32, new: Range<u32>) -> String {
 }
 
 /// Applies a spec with the `new` services, and returns the time until the last one responds.
-fn time_first_response(fleet: &Fleet, api: &mut ApiClient, backends: u32, new: Range<u32>) -> Duration {
+fn time_first_response(
+    fleet: &Fleet,
+    api: &mut ApiClient,
+    backends: u32,
+    new: Range<u32>,
+) -> Duration {
     let path = format!("/new{}/", new.end - 1);
     let text = spec(fleet, backends, new);
     let started = Instant::now();
     api.apply(text);
     let probe = || {
-        let mut connection = KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
+        let mut connection =
+            KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
         let response = connection.get(&path).ok()?;
         response.header("x-from").is_none().then_some(())
     };
     while probe().is_none() {
-        assert!(started.elapsed() < CHANGE_TIMEOUT, "timed out waiting for a response at {path}");
+        assert!(
+            started.elapsed() < CHANGE_TIMEOUT,
+            "timed out waiting for a response at {path}"
+        );
         change::sleep_briefly();
     }
     started.elapsed()
@@ -158,7 +168,8 @@ fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measureme
         })
         .collect();
     added.sort_by(f64::total_cmp);
-    let name = format!("added request latency at one new service per second, {backends} backends, p99.9");
+    let name =
+        format!("added request latency at one new service per second, {backends} backends, p99.9");
     let note = format!("median of {added:.1?} ms");
     Measurement::below(&name, added[added.len() / 2], "ms", 5.0).with_note(note)
 }
