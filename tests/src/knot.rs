@@ -244,7 +244,7 @@ fn write_config(directory: &Path, address: SocketAddr) {
         "server:\n  rundir: {path}\n  listen: {ip}@{port}\n  udp-workers: 1\n  tcp-workers: 1\n  background-workers: 1\n\
          database:\n  storage: {path}\n\
          key:\n  - id: fleet\n    algorithm: hmac-sha256\n    secret: {TSIG_SECRET}\n\
-         \x20 - id: updater\n    algorithm: hmac-sha256\n    secret: {SECRET}\n\
+         \x20 - id: updater\n    algorithm: hmac-sha256\n    secret: {TSIG_SECRET}\n\
          acl:\n  - id: fleet\n    key: fleet\n    action: [transfer, update]\n\
          \x20 - id: updater\n    key: updater\n    action: [update]\n\
          template:\n  - id: default\n    storage: {path}\n    zonefile-sync: -1\n    journal-content: all\n\

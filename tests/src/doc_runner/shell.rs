@@ -58,7 +58,7 @@ impl Shell {
             .env("USER", "root")
             .env("LANG", "C.UTF-8")
             .env("TERM", "xterm")
-            .env("PS1", format!("{PROMPT_DELIMITER}$?{PROMPT}"))
+            .env("PS1", format!("{PROMPT_DELIMITER}$?{PROMPT_DELIMITER}"))
             .env("PS2", CONTINUATION_PROMPT.to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -82,7 +82,7 @@ impl Shell {
             consumed: 0,
         };
         shell.wait_for_prompt("the shell shows its prompt", |_| None);
-        let setup = format!("stty -echo columns 250; mkdir -p {WORKING_DIR} && cd {HERE}");
+        let setup = format!("stty -echo columns 250; mkdir -p {WORKING_DIR} && cd {WORKING_DIR}");
         shell.enter("the shell enters its working directory", &setup, |_| None);
         shell
     }

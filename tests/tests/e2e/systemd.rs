@@ -39,7 +39,7 @@ fn install_files(fleet: &Fleet, directory: &Path) {
     for (file, line) in [
         (
             "passwd",
-            format!("hafleet:x:{UID}:{USER}::/var/lib/hafleet:/usr/sbin/nologin\n"),
+            format!("hafleet:x:{UID}:{UID}::/var/lib/hafleet:/usr/sbin/nologin\n"),
         ),
         ("group", format!("hafleet:x:{UID}:\n")),
     ] {

@@ -399,7 +399,7 @@ enum JoinError {
     )]
     AddressNotGranted(IpAddr),
     #[error(
-        "too many invalid tokens from {0} (the limit is {WRONG_PER_MINUTE} per minute); wait a few \
+        "too many invalid tokens from {0} (the limit is {MAX_INVALID_PER_MINUTE} per minute); wait a few \
          seconds and retry with a valid token"
     )]
     RateLimited(IpAddr),

@@ -18,7 +18,7 @@ pub enum HandlerError {
     LaterTerm(Term),
     #[error("revision not found on this node")]
     NotFound,
-    #[error("{}", AdoptError::NotVetted)]
+    #[error("{}", AdoptError::RevocationCheckPending)]
     RevocationCheckPending,
     /// This node's view may be outdated after a stall.
     #[error("this agent stalled and is refreshing its view of the fleet")]

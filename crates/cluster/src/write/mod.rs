@@ -116,7 +116,7 @@ pub enum WriteError {
     #[error(
         "no quorum: only {live} of {known} known nodes are live, and more than half are required \
          (missing: {}): wait for them, or force the write",
-        absent_node::list(.missing)
+        absent_node::format_list(.missing)
     )]
     NoQuorum {
         /// The number of nodes that are live or that responded.

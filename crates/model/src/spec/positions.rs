@@ -85,7 +85,7 @@ impl Node {
                 for (index, item) in items.iter().enumerate() {
                     let path = format!("{path}[{index}]");
                     positions.values.insert(path.clone(), position_of(item));
-                    item.value.find(&path, positions);
+                    item.value.collect_positions(&path, positions);
                 }
             }
             Self::Mapping(entries) => {
@@ -100,7 +100,7 @@ impl Node {
                     };
                     positions.values.insert(path.clone(), position);
                     positions.keys.insert(path.clone(), position_of(key));
-                    entry.value.find(&path, positions);
+                    entry.value.collect_positions(&path, positions);
                 }
             }
         }

@@ -99,7 +99,7 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         ));
     }
     let note = format!(
-        "{} in flight, {} of {LATER_REQUESTS} during the drain, {} of {AFTER} after the removal; drain {:.0} \
+        "{} in flight, {} of {LATER_REQUESTS} during the drain, {} of {LATER_REQUESTS} after the removal; drain {:.0} \
          ms, removal {:.0} ms",
         losses[0],
         losses[1],
