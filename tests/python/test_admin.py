@@ -129,7 +129,7 @@ class Admin(unittest.TestCase):
         self.apply(os.environ["OTHER_SPEC"] + waves)
         error = self.expect_error(self.apply, os.environ["SPEC"] + waves)
         self.assertEqual(error.code(), grpc.StatusCode.FAILED_PRECONDITION)
-        self.assertIn("this fleet changes in waves", error.details())
+        self.assertIn("this fleet rolls out changes in waves", error.details())
         self.apply(os.environ["OTHER_SPEC"])
 
     def test_7_grpc_health_check_is_served(self):

@@ -69,7 +69,7 @@ def access_control():
         browser.get(f"{base}/spec?url=http%3A%2F%2Fa.test%3A8080%2F")
         wait_for(lambda: "backend app" in text("route"))
     wait_for(lambda: "s old" in text("seen"))
-    wait_for(lambda: "hafleet dashboard does not answer" in text("away"))
+    wait_for(lambda: "hafleet dashboard is not responding" in text("away"))
 
 
 def admin_workflow():
@@ -94,7 +94,7 @@ def admin_workflow():
         browser.get(f"{base}/spec")
         before = editor_text()
         set_editor_text(before.replace("default_backend: app", "default_backend: ap"))
-        wait_for(lambda: 'there is no backend "ap"' in text("findings"))
+        wait_for(lambda: 'unknown backend "ap"' in text("findings"))
         wait_for(lambda: not browser.find_element(By.CSS_SELECTOR, "#apply button").is_enabled())
         # Suggestions appear for the cursor position and can be inserted with the keyboard.
         field = browser.find_element(By.NAME, "spec")

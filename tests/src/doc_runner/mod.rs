@@ -264,7 +264,7 @@ impl DocRunner {
             if output.ends_with("[y/N] ") {
                 return Some("y".to_owned());
             }
-            let is_token_prompt = output.ends_with(": ") && output.contains("The token that");
+            let is_token_prompt = output.ends_with(": ") && output.contains("Join token (from");
             is_token_prompt.then(|| token.clone())
         });
         if let LineResult::Exited(_, output) = &reply
@@ -295,7 +295,7 @@ impl DocRunner {
     /// Waits until `hafleet status` on lb1 reports no problems.
     #[track_caller]
     pub fn wait_healthy(&self) {
-        self.wait_status("lb1", "all is well");
+        self.wait_status("lb1", ": healthy (as seen by lb1)");
     }
 
     /// Waits until the output of `hafleet status` on `host` contains `fragment`.

@@ -68,7 +68,8 @@ impl Fault for ReadOnlyDisk {
         fleet.restart_agent(self.node);
         let log = node.wait_agent_exit();
         assert!(
-            log.contains("Read-only file system") && log.contains("let the agent's user write"),
+            log.contains("Read-only file system")
+                && log.contains("make it writable by the agent's user"),
             "the agent should log that it cannot write:\n{log}"
         );
     }
@@ -132,7 +133,11 @@ impl Fault for BrokenDisk {
             }
         });
         let data_dir = node.settings().data_dir().display().to_string();
-        for fragment in [data_dir.as_str(), "Read-only file system", "mend it"] {
+        for fragment in [
+            data_dir.as_str(),
+            "Read-only file system",
+            "repair the file system",
+        ] {
             assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
         let leader = fleet.leader();

@@ -73,7 +73,7 @@ fn subcommands(help: &str) -> Vec<String> {
     names
 }
 
-/// Fills the `PatternUsage:` line with example values, once without and once with the optional arguments.
+/// Fills the `Usage:` line with example values, once without and once with the optional arguments.
 fn usage_examples(path: &[String], help: &str) -> [String; 2] {
     let usage = help.lines().find_map(|line| line.strip_prefix("Usage: "));
     let tokens = usage.unwrap_or_default().split(' ').skip(1 + path.len());

@@ -217,7 +217,10 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
                 .as_ref()
                 .map(Clients::take_losses)
                 .unwrap_or_default();
-            let was_retried = applied.stderr.contains("until a retry");
+            // Older binaries print the second text.
+            let was_retried = ["pending a retry", "until a retry"]
+                .iter()
+                .any(|text| applied.stderr.contains(text));
             let log_lines = applied.stderr.lines().filter(|line| line.contains("retry"));
             let log_lines = Vec::from_iter(log_lines.chain(applied.stderr.lines().last()));
             eprintln!(
