@@ -63,21 +63,23 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
     }
 }
 
-/// Formats the status text. The CLI's `systemd` module matches "in fleet" and "no leader".
+/// Formats the status text. The CLI's `systemd` module, also in 0.3.0, takes the prefix "in fleet" to mean that the node
+/// has joined, so the text starts differently while there is no leader.
 fn status_text(view: &View, fleet: &str) -> String {
     let Some(own) = view.local_member() else {
         return format!("in fleet {fleet}");
-    };
-    let leader = match &view.leadership.leader {
-        Some(leader) if *leader == own.report.id => "this node is the leader".to_owned(),
-        Some(leader) => format!("the leader is {leader}"),
-        None => "no leader".to_owned(),
     };
     let running = match own.report.apply.running() {
         Some(revision) => format!("HAProxy runs spec {revision}"),
         None => "HAProxy is not running the fleet's spec".to_owned(),
     };
-    format!("in fleet {fleet} as {}; {leader}; {running}", own.report.id)
+    let id = &own.report.id;
+    let leader = match &view.leadership.leader {
+        Some(leader) if leader == id => "this node is the leader".to_owned(),
+        Some(leader) => format!("the leader is {leader}"),
+        None => return format!("no leader in fleet {fleet}; this node is {id}; {running}"),
+    };
+    format!("in fleet {fleet} as {id}; {leader}; {running}")
 }
 
 /// Reports that the agent is shutting down.
