@@ -39,7 +39,7 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     assert!(
         hold_reason(&lists)
             .unwrap()
-            .contains("has 3 networks, and had 40")
+            .contains("shrank from 40 networks to 3")
     );
 
     let lists = ListsCache::new(home.path(), LockoutGuard::default);

@@ -446,7 +446,7 @@ fn every_source_skips_only_the_servers_at_agent_ports() {
         assert_eq!(evaluation.rejected.len(), 2);
         let skipped = evaluation.skipped.values().flatten();
         let skipped: Vec<_> = skipped
-            .filter(|item| item.reason.contains("a port of the agent of lb1"))
+            .filter(|item| item.reason.contains("is an agent port of lb1"))
             .collect();
         assert_eq!(skipped.len(), 2, "{evaluation:?}");
     }

@@ -150,7 +150,7 @@ impl Standalone {
                 if self.last_error.as_ref() != Some(&error) {
                     tracing::error!(
                         error,
-                        "failed to restore all or part of HAProxy's last configuration"
+                        "cannot start HAProxy with all or part of its last configuration"
                     );
                     self.last_error = Some(error);
                 }

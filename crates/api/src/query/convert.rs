@@ -242,7 +242,7 @@ mod tests {
             at_a_time: 1,
             min_up_millionths: 1_000_001,
         };
-        assert!(error_for(Some(Check::RollingRestart(check))).contains("is not a share"));
+        assert!(error_for(Some(Check::RollingRestart(check))).contains("is not a percentage"));
         let terms = v1::QuestionTerms {
             max_age: Some(pbjson_types::Duration {
                 seconds: -1,

@@ -199,7 +199,7 @@ pub(crate) fn ineligibility(member: &Member) -> Option<Failure> {
     let id = &report.id;
     let invalid = |problem: String| Some(Failure::invalid("node_ids", problem));
     match &report.own_configuration {
-        _ if report.is_witness => invalid(format!("{id} is a witness, which has no HAProxy")),
+        _ if report.is_witness => invalid(format!("{id} is a witness and does not run HAProxy")),
         _ if !member.liveness.is_live() => invalid(format!("{id} is unreachable")),
         _ if !report.knows_rollouts => Some(Failure::Outdated(id.to_string())),
         Some(local_config) if report.tries.is_none() => Some(Failure::HasOwnConfiguration {

@@ -70,7 +70,7 @@ async fn forward_to_peer<A: Admin>(
     if !request.node_id.is_empty() {
         return Err(Failure::invalid(
             "node_id",
-            format!("{} is a witness, which has no HAProxy", fleet.node),
+            format!("{} is a witness and does not run HAProxy", fleet.node),
         )
         .into());
     }

@@ -144,7 +144,7 @@ pub enum WriteError {
     #[error("{0} attached files exceed the limit of {MAX_TEXTS}")]
     TooManyTexts(usize),
     /// This leader's term was superseded while the write was being prepared.
-    #[error("another node became the leader: try again")]
+    #[error("another node has become the leader: try again")]
     Superseded,
     #[error(transparent)]
     Store(#[from] StoreError),

@@ -159,7 +159,7 @@ fn node_with_local_config_needs_no_spec() {
     let without_config = standing(&state(vec![node.clone()]), "lb2", ProbeResult::Succeeded);
     assert_eq!(
         without_config,
-        service::PublicationState::OutOfService("it has applied no spec yet")
+        service::PublicationState::OutOfService("no spec applied yet")
     );
     Arc::make_mut(&mut node.report).own_configuration =
         Some(hafleet_model::report::LocalConfiguration {

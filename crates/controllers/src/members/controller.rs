@@ -105,7 +105,7 @@ impl MembersController {
                 reason: "more nodes may need to be readmitted or removed",
             },
             Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
-                Outcome::Idle("another node became the leader")
+                Outcome::Idle("another node has become the leader")
             }
             Err(UpdateError::Write(WriteError::NoQuorum { .. })) => {
                 Outcome::Idle("removing a node requires a quorum")

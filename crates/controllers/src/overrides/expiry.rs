@@ -106,7 +106,7 @@ impl LeaderTask for ExpiryController {
                 Outcome::Done
             }
             Err(UpdateError::Write(WriteError::NotLeader { .. } | WriteError::Superseded)) => {
-                Outcome::Idle("another node became the leader")
+                Outcome::Idle("another node has become the leader")
             }
             Err(error) => Outcome::Failed(with_causes(&error)),
         }

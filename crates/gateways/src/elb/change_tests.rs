@@ -221,17 +221,13 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         (
             "127.0.0.11",
             "6666",
-            "127.0.0.11:6666 leads to a port of the agent of lb1: give",
+            "127.0.0.11:6666 is an agent port of lb1: use",
         ),
-        (
-            "web1",
-            "6666",
-            "127.0.0.21:6666 leads to a port of the agent of lb1",
-        ),
+        ("web1", "6666", "127.0.0.21:6666 is an agent port of lb1"),
         (
             "here.example.com",
             "6666",
-            "127.0.0.1:6666 leads to a port of the agent of lb1",
+            "127.0.0.1:6666 is an agent port of lb1",
         ),
         (
             "127.0.0.5",

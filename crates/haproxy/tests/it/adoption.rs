@@ -83,7 +83,7 @@ fn haproxy_is_found_without_valid_applied_state() {
             let applied = apply(&mut proxy, &spec(a, 10), sequence).await;
             assert_eq!(
                 (applied.change, applied.plan.reason.as_str()),
-                (ApplyMethod::Reload, "what HAProxy runs is not known")
+                (ApplyMethod::Reload, "the running configuration is unknown")
             );
             wait_until("the old process exits", async || !is_running(pid)).await;
             pid = applied.pid;

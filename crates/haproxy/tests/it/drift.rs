@@ -49,15 +49,15 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
             ("set maxconn global 50", "maxconn was lowered to 50"),
             (
                 "set server app/a check-port 9",
-                "check of app/a was sent to port 9",
+                "check port of app/a was changed to 9",
             ),
             (
                 "set server other/b check-port 9",
-                "check of other/b was sent to port 9",
+                "check port of other/b was changed to 9",
             ),
             (
                 "set server other/b check-addr 127.0.0.9",
-                "check of other/b was sent to 127.0.0.9",
+                "check address of other/b was changed to 127.0.0.9",
             ),
         ];
         let running = socket(&home, 1);

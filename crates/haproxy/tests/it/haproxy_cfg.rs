@@ -88,7 +88,7 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
             let applied = apply(&mut proxy, &text, 1).await;
             assert_eq!(applied.change, ApplyMethod::Nothing, "{applied:?}");
             let reason = &applied.plan.reason;
-            assert!(reason.contains("refuses what was changed in"), "{reason}");
+            assert!(reason.contains("rejected the changes to"), "{reason}");
         }
         write_backdated(&script, "site = 3\n");
         let applied = apply(&mut proxy, &text, 1).await;

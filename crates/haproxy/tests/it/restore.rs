@@ -357,7 +357,11 @@ fn haproxy_drops_root_without_losing_features() {
         apply(&mut proxy, &root, 200).await;
         let user = proxy.inspector().process_user().unwrap();
         assert_eq!(user.uid, 0);
-        assert!(user.root_reason.unwrap().contains("configuration says so"));
+        assert!(
+            user.root_reason
+                .unwrap()
+                .contains("configuration specifies root")
+        );
         let written = home.path().join("written");
         let lua = home.path().join("x.lua");
         let text = format!(

@@ -31,7 +31,7 @@ pub fn canary_warnings(
             warnings.extend(restrictions.map(|(field, description)| {
                 let name = &frontend.name;
                 let message = format!(
-                    "{name} {description}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}`"
+                    "{name} {description}. More rejected requests can fail a rollout; if they are intended, use `hafleet apply --accept {name}` without --canary or --nodes"
                 );
                 Diagnostic::new(format!("{path}.{field}"), message)
             }));

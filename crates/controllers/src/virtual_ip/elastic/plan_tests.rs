@@ -95,17 +95,20 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
     let snapshot = snapshot_with(&[Some("lb1"), Some("lb2"), None], 3);
     let expected =
         |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
-    let free = expected("c", "lb3", "no node had it");
+    let free = expected("c", "lb3", "previously unassigned");
     assert_eq!(
         moves(&snapshot, &all_in_service()),
         std::slice::from_ref(&free)
     );
     for (standing, reason) in [
         (PublicationState::Draining, "lb1 is drained"),
-        (PublicationState::OutOfService("silent"), "lb1 is silent"),
+        (
+            PublicationState::OutOfService("silent"),
+            "lb1 is unreachable",
+        ),
         (
             PublicationState::OutOfService("down"),
-            "HAProxy of lb1 does not serve",
+            "HAProxy on lb1 is not serving",
         ),
     ] {
         let mut nodes = all_in_service();
@@ -126,7 +129,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
     ]);
     assert_eq!(
         moves(&snapshot, &nodes),
-        [expected("c", "lb2", "no node had it")]
+        [expected("c", "lb2", "previously unassigned")]
     );
 }
 

@@ -330,7 +330,7 @@ async fn token_has_role_of_its_user() {
         .await;
     let error = response["error"].as_str().unwrap();
     assert!(
-        status == StatusCode::FORBIDDEN && error.contains("the role admin"),
+        status == StatusCode::FORBIDDEN && error.contains("the admin role"),
         "{response}"
     );
     let get_backends =
