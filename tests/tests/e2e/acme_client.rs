@@ -151,7 +151,7 @@ fn ca_failures_are_classified_with_their_retry_time() {
             (
                 "page",
                 AcmeErrorKind::Unreachable,
-                "no issuer's directory",
+                "is not an ACME directory",
                 false,
             ),
             ("limited", AcmeErrorKind::Rejected, RATE_LIMIT_DETAIL, true),

@@ -77,7 +77,7 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     };
     let before = processes();
     let leader = fleet.leader();
-    fleet.node(leader).wait_logged("a certificate is ordered");
+    fleet.node(leader).wait_logged("ordering a certificate");
     fleet.kill_agent(leader);
     fleet.node(leader).start_agent();
     let first = wait_until_issued(&fleet, "");
@@ -160,7 +160,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
         fleet.apply_and_wait(1, &spec(&fleet, &pebble));
         wait_until_issued(&fleet, "")
     };
-    put("shop").expect_failure(2, &["renews shop by itself"]);
+    put("shop").expect_failure(2, &["renews shop automatically"]);
 
     let issuers = || {
         let args = ["certificate", "issuer", "list", "--output", "json"];
@@ -273,11 +273,11 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     let file = fleet.scratch().file("spec.yaml", &spec(&[&limited]));
     let planned = fleet.client().run(&["plan", file.to_str().unwrap()]).stdout;
     assert!(
-        planned.contains("which no node says to be its own"),
+        planned.contains("which is not a known address of any node"),
         "{planned}"
     );
     fleet.apply_and_wait(1, &spec(&[&limited]));
-    wait_for_problem("no HAProxy of this fleet");
+    wait_for_problem("not an HAProxy of this fleet");
 
     let addresses = fleet.node_numbers().into_iter();
     let addresses = addresses.map(|number| format!("A {}", fleet.node(number).address()));
@@ -288,7 +288,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     );
     knot.set_records("@", &["CAA 0 issue \"other.test\""]);
     renew();
-    wait_for_problem("the CAA records of example.com do not let this issuer");
+    wait_for_problem("the CAA records of example.com do not permit this CA");
     assert_eq!(orders(), [0, 0], "no order should have been placed yet");
 
     knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
@@ -394,10 +394,7 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
             let log = fleet.node(leader).log_tail(usize::MAX);
             log.matches(message).count()
         };
-        let messages = [
-            "a certificate is ordered",
-            "the fleet has a new certificate",
-        ];
+        let messages = ["ordering a certificate", "stored a new certificate"];
         let [ordered, stored] = messages.map(count_logged);
         match previous_sha256.is_empty() {
             true => drop(fleet.apply(1, &spec)),

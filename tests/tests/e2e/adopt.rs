@@ -22,8 +22,8 @@ const SOCKET: &str = "/run/haproxy/admin.sock";
 fn init_fleet(machine: &SiteMachine) {
     let output = machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     output.expect_output(&[
-        "lb1 of fleet shop",
-        "haproxy.service serves here",
+        "node lb1 in fleet shop",
+        "haproxy.service is already running here",
         "hafleet adopt",
     ]);
     assert_eq!(
@@ -47,14 +47,14 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
         return;
     };
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
-    rejected.expect_output(&["no node of a fleet yet", "hafleet init --join"]);
+    rejected.expect_output(&["not part of a fleet yet", "hafleet init --join"]);
     let issue = "cd /root && hafleet pki issue --person eve --out eve";
     let missing = machine.run("sh", &["-c", issue]).expect_code(2);
     missing.expect_output(&["./pki", "/etc/hafleet/authority", "--authority"]);
     // The service would run a binary from a world-writable directory as root.
     let init_from_tmp = "cp /usr/local/bin/hafleet /tmp && /tmp/hafleet init --fleet shop";
     let rejected = machine.run("sh", &["-c", init_from_tmp]).expect_code(2);
-    rejected.expect_output(&["others than root can write /tmp", "/usr/local/bin/hafleet"]);
+    rejected.expect_output(&["/tmp is writable by other users", "/usr/local/bin/hafleet"]);
     init_fleet(&machine);
     machine.run("sh", &["-c", issue]).expect_code(0);
 
@@ -65,7 +65,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
     rejected.expect_output(&[
         "Nothing was changed",
-        "saved after HAProxy last read it",
+        "modified after HAProxy last loaded it",
         "systemctl reload haproxy.service",
     ]);
     machine.systemd.write(CONFIG, &text);
@@ -90,14 +90,14 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let rejected = machine.hafleet(&["adopt", "--dry-run", "--pid", impostor.text.trim()]);
     rejected
         .expect_code(3)
-        .expect_output(&["was not run", "others than root can write /tmp"]);
+        .expect_output(&["was skipped", "/tmp is writable by users other than root"]);
     let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
     dry_run.expect_output(&[
-        "was not run: its program is /tmp/haproxy",
-        "haproxy.service serves on port 80: HAProxy 2.",
+        "was skipped: its executable is /tmp/haproxy",
+        "haproxy.service is running on port 80: HAProxy 2.",
         "stats socket /var/lib/haproxy/haproxy-1.sock",
         "option idle-close-on-response",
-        "Server site/site2 is in maintenance, and stays so.",
+        "Server site/site2 is in maintenance; this state is preserved.",
         "Nothing was changed",
     ]);
     assert_eq!(machine.read(CONFIG), text);
@@ -106,7 +106,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
     adopted.expect_output(&[
-        "HAProxy serves as before on port 80; 2 of 2 servers are as they were.",
+        "HAProxy is still running on port 80; 2 of 2 servers kept their state.",
         "hafleet adopt --undo",
     ]);
     load.stop_expecting_no_errors();
@@ -130,26 +130,26 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     machine
         .hafleet(&["adopt"])
         .expect_code(3)
-        .expect_output(&["was taken over on", "--undo"]);
+        .expect_output(&["was already adopted on", "--undo"]);
 
     // The adopted configuration becomes the fleet's spec and accepts ordinary commands.
     let merged = machine
         .hafleet(&["adopt", "--merge", "--yes"])
         .expect_code(0);
-    merged.expect_output(&["their spec now", "None was reloaded"]);
+    merged.expect_output(&["is now the fleet's spec", "No reload was needed"]);
     assert_eq!(machine.haproxy_pid(SOCKET), process);
     let ready = machine.hafleet(&["server", "ready", "site/site1"]);
     ready
         .expect_code(0)
-        .expect_output(&["is back in service already"]);
+        .expect_output(&["is back in service; no change was needed"]);
 
     let load = site.start_load(&[&machine], 300);
     let undone = machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);
     undone.expect_output(&[
-        "comes back",
-        "with your own file",
+        "will be restored from the backup",
+        "with its original configuration",
         "hafleet node remove lb1",
     ]);
     load.stop_expecting_no_errors();
@@ -202,7 +202,7 @@ fn red_hat_config_files_are_merged_under_load() {
     eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
     adopted.expect_output(&[
         "haproxy.cfg and /etc/haproxy/conf.d/shop.cfg",
-        "2 of 2 servers are as they were.",
+        "2 of 2 servers kept their state.",
     ]);
     load.stop_expecting_no_errors();
     assert!(machine.read(CONFIG).contains("backend site"));
@@ -220,7 +220,7 @@ fn red_hat_config_files_are_merged_under_load() {
         .write("/root/spec.yaml", &spec.replace("50000", "40000"));
     let load = site.start_load(&[&machine], 300);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect_output(&["runs on"]);
+    applied.expect_code(0).expect_output(&["is applied on"]);
     load.stop_expecting_no_errors();
     let owner = machine.run("stat", &["-c", "%U:%G %a", CONFIG]);
     assert_eq!(owner.text.trim(), "root:haproxy 640");
@@ -280,7 +280,7 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
     }
     assert_eq!(machine.read(DROP_IN).matches("CAP_SETUID").count(), 1);
     restart();
-    apply().expect_code(0).expect_output(&["runs on"]);
+    apply().expect_code(0).expect_output(&["is applied on"]);
 }
 
 /// Imitates the official HAProxy image: PID 1, an unprivileged user from the start, private mounts, a read-only
@@ -322,9 +322,9 @@ fn containerized_haproxy_is_adopted_under_load() {
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     eprintln!("{}took {:?}", adopted.text, adopted.elapsed);
     adopted.expect_output(&[
-        "A container serves on port 80",
+        "A container is running on port 80",
         "/etc/proxy/haproxy.cfg",
-        "serves as before on port 80",
+        "HAProxy is still running on port 80",
     ]);
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
@@ -332,7 +332,7 @@ fn containerized_haproxy_is_adopted_under_load() {
     let import = "hafleet spec import /etc/proxy/haproxy.cfg.before-hafleet > /root/spec.yaml";
     machine.run("sh", &["-c", import]).expect_code(0);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect_output(&["runs on"]);
+    applied.expect_code(0).expect_output(&["is applied on"]);
     load.stop_expecting_no_errors();
 
     // The agent finds HAProxy again after the container runtime restarts it.
@@ -370,7 +370,7 @@ fn witness_joins_with_one_command() {
         token.trim()
     );
     let joined = witness.run("sh", &["-c", &join]).expect_code(0);
-    joined.expect_output(&["lb2, a witness, of fleet shop", "hafleet node list"]);
+    joined.expect_output(&["node lb2 (witness) in fleet shop", "hafleet node list"]);
     let nodes = first.hafleet(&["nodes"]).expect_code(0);
     nodes.expect_output(&["live, witness"]);
     let pgrep = witness.run("pgrep", &["-x", "haproxy"]);

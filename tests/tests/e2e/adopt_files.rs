@@ -78,11 +78,11 @@ fn referenced_files_are_adopted_with_the_config() {
     let load = site.start_load(&[lb1, lb2, lb3], 200);
     let merged = lb1.hafleet(&["adopt", "--merge", "--yes"]).expect_code(0);
     merged.expect_output(&[
-        "503.http, blocked.lst, hello.lua, who-lb3.map and who.map come with the spec",
-        "/etc/haproxy/who.map is not the same on all nodes, and each keeps what it has",
+        "503.http, blocked.lst, hello.lua, who-lb3.map and who.map are copied into the spec",
+        "/etc/haproxy/who.map differs between nodes, and each node keeps its own version",
         "    - /who most\n    + /who other",
-        "/etc/haproxy/secret.lst stays a file of each node: on lb1, not everybody may read it",
-        "but for 1 place",
+        "/etc/haproxy/secret.lst is not copied into the spec: on lb1, it is not world-readable",
+        "with 1 difference",
     ]);
     for (machine, expected) in [
         (lb1, "most hello"),
@@ -127,6 +127,6 @@ fn referenced_files_are_adopted_with_the_config() {
         "cd /root && hafleet spec import /etc/haproxy/haproxy.cfg.before-hafleet > shop.yaml";
     lb1.run("sh", &["-c", import]).expect_code(0);
     let applied = lb1.hafleet(&["apply", "/root/shop.yaml", "--wait", "30s"]);
-    applied.expect_code(0).expect_output(&["runs on"]);
+    applied.expect_code(0).expect_output(&["is applied on"]);
     wait_for_who_response(lb2, "nobody hello");
 }

@@ -43,7 +43,7 @@ fn merge_and_change_spec(machine: &SiteMachine) {
     assert_ne!(spec, changed);
     machine.systemd.write("/root/spec.yaml", &changed);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect_output(&["runs on"]);
+    applied.expect_code(0).expect_output(&["is applied on"]);
 }
 
 #[test]
@@ -73,8 +73,8 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     // The state is read from the master socket of Debian's unit.
     let response = machine.runtime_command(MASTER_SOCKET, "@1 set server site/site2 state maint");
     assert_eq!(response.trim(), "");
-    let stays_in_maint = "Server site/site2 is in maintenance, and stays so.";
-    let as_before = "HAProxy serves as before on port 80; 2 of 2 servers are as they were.";
+    let stays_in_maint = "Server site/site2 is in maintenance; this state is preserved.";
+    let as_before = "HAProxy is still running on port 80; 2 of 2 servers kept their state.";
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     adopted.expect_output(&[stays_in_maint, as_before]);
     assert_eq!(site2_state(&machine), "MAINT");
@@ -100,7 +100,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         site.wait_served(&machine);
         machine.run("bash", &["-c", maint_command]).expect_code(0);
         let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
-        adopted.expect_output(&[stays_in_maint, "HAProxy serves as before"]);
+        adopted.expect_output(&[stays_in_maint, "HAProxy is still running"]);
         assert_eq!(site2_state(&machine), "MAINT", "{config}");
         if maint_command == maint_via_tcp {
             machine
@@ -114,7 +114,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     let ready = machine.hafleet(&["server", "ready", "site/site2", "--wait"]);
     ready
         .expect_code(0)
-        .expect_output(&["site/site2 is back in service;"]);
+        .expect_output(&["site/site2 is back in service; stored by"]);
     wait_until("the server is up", WAIT_TIMEOUT, || {
         site2_state(&machine) == "UP"
     });
@@ -130,7 +130,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     let undone = machine.hafleet(&["adopt", "--undo", "--yes"]);
     undone
         .expect_code(0)
-        .expect_output(&["Out of service now: site/site2."]);
+        .expect_output(&["Drained or in maintenance: site/site2."]);
 
     // If no socket responds, the dry run warns that server states are unknown.
     let unix_socket = "\tstats socket /run/haproxy/admin.sock level admin\n";
@@ -141,7 +141,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
     site.wait_served(&machine);
     machine.run("rm", &["/run/haproxy/admin.sock"]);
     let dry_run = machine.hafleet(&["adopt", "--dry-run"]).expect_code(0);
-    dry_run.expect_output(&["does not say in which state its servers are"]);
+    dry_run.expect_output(&["Server states are unknown"]);
 }
 
 #[test]
@@ -172,7 +172,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
     let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     adopted
-        .expect_output(&["HAProxy serves as before on port 80; 2 of 2 servers are as they were."]);
+        .expect_output(&["HAProxy is still running on port 80; 2 of 2 servers kept their state."]);
     load.stop_expecting_no_errors();
 
     // A manually started agent finds HAProxy in the desired state, and does not reload it.
@@ -188,7 +188,7 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
     let rejected = machine.hafleet(&["adopt", "--undo", "--yes"]);
     rejected
         .expect_code(3)
-        .expect_output(&["agent runs here: stop it first"]);
+        .expect_output(&["agent is running; stop and disable it first"]);
     let stop_agent = format!(
         "kill {0} && while kill -0 {0} 2>/dev/null; do sleep 0.1; done",
         agent.text.trim()
@@ -239,9 +239,9 @@ fn symlinked_config_with_relative_paths_stays_a_symlink() {
     machine.hafleet(&["init", "--fleet", "shop"]).expect_code(0);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     adopted.expect_output(&[
-        "/etc/haproxy/haproxy.cfg is a link, and stays one",
-        "Puppet writes /home/ada/lb/haproxy.cfg, as its first lines say",
-        "HAProxy serves as before",
+        "/etc/haproxy/haproxy.cfg is a symlink and will be preserved",
+        "Puppet manages /home/ada/lb/haproxy.cfg, according to its header",
+        "HAProxy is still running",
     ]);
     assert!(is_link());
     wait_up(&machine);
@@ -317,15 +317,15 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
     let remedy = "chown haproxy /var/lib/haproxy";
     let rejected = machine.hafleet(&["adopt", "--yes"]).expect_code(3);
     rejected.expect_output(&[
-        "it runs as haproxy, and /var/lib/haproxy belongs to root",
+        "HAProxy runs as haproxy, but /var/lib/haproxy belongs to root",
         remedy,
     ]);
     machine.run("sh", &["-c", remedy]).expect_code(0);
     let load = site.start_load(&[&machine], 300);
     let adopted = machine.hafleet(&["adopt", "--yes"]).expect_code(0);
     adopted.expect_output(&[
-        "HAProxy reads each *.cfg in /etc/haproxy/conf.d",
-        "HAProxy serves as before on port 80",
+        "HAProxy loads every *.cfg in /etc/haproxy/conf.d",
+        "HAProxy is still running on port 80",
     ]);
     wait_up(&machine);
     merge_and_change_spec(&machine);
@@ -334,7 +334,7 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
     let import = "cat /etc/haproxy/conf.d/*.before-hafleet > /root/own.cfg && hafleet spec import /root/own.cfg > /root/spec.yaml";
     machine.run("sh", &["-c", import]).expect_code(0);
     let applied = machine.hafleet(&["apply", "/root/spec.yaml", "--wait", "20s"]);
-    applied.expect_code(0).expect_output(&["runs on"]);
+    applied.expect_code(0).expect_output(&["is applied on"]);
     machine
         .hafleet(&["adopt", "--undo", "--yes"])
         .expect_code(0);

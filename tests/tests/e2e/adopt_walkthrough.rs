@@ -49,7 +49,7 @@ impl Transcript {
         if !input.is_empty() {
             displayed = displayed
                 .replace(input, "")
-                .replace("on lb1: ", "on lb1: …\n");
+                .replace("on lb1): ", "on lb1): …\n");
         }
         let command = format!("{}# {line}", machine.name);
         self.text
@@ -62,12 +62,7 @@ impl Transcript {
 
 /// Removes the progress lines from a command's output.
 fn without_progress(text: &str) -> String {
-    const PROGRESS_MARKERS: [&str; 4] = [
-        "looks for its fleet",
-        "waiting for",
-        "run it",
-        "watching the health",
-    ];
+    const PROGRESS_MARKERS: [&str; 2] = ["waiting for", "watching the health"];
     let lines = text.split(['\r', '\n']);
     let lines = lines.map(|line| line.trim_start_matches("\u{1b}[2K").trim_end());
     let final_lines = lines.filter(|line| {
@@ -136,8 +131,8 @@ fn three_serving_load_balancers_become_a_fleet() {
     }
     let merged = transcript.run(lb1, "hafleet adopt --merge", 0);
     merged.expect_output(&[
-        "lb1, lb2 and lb3 have one configuration, but for 1 place",
-        "None was reloaded",
+        "lb1, lb2 and lb3 have the same configuration, with 1 difference",
+        "No reload was needed",
     ]);
     transcript.run(lb1, "hafleet adopt --settle 1=lb1", 0);
 
@@ -155,7 +150,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     transcript.run(lb1, tls, 0);
     transcript
         .run(lb1, "hafleet apply shop.yaml --wait 30s", 0)
-        .expect_output(&["runs on 3 nodes"]);
+        .expect_output(&["is applied on 3 nodes"]);
     join(&mut transcript, lb1, &lb4);
     site.wait_served(&lb4);
 
@@ -199,7 +194,7 @@ fn three_serving_load_balancers_become_a_fleet() {
         WAIT_TIMEOUT,
         || {
             let status = lb1.hafleet(&["status"]);
-            match status.text.contains("4 of 4 live") && !status.text.contains("is down") {
+            match status.text.contains("4 of 4 live") && !status.text.contains(" DOWN on ") {
                 true => Ok(()),
                 false => Err(status.text),
             }

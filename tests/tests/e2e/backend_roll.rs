@@ -248,7 +248,7 @@ fn rolls_all_servers_without_failed_requests() {
 #[ignore = "needs root"]
 fn stops_at_the_first_failure_and_resumes() {
     let fixture = RollFixture::serving();
-    let fixed_marker = fixture.state_dir.join("mended");
+    let fixed_marker = fixture.state_dir.join("fixed");
     let script = format!(
         "test $HAFLEET_SERVER != s8102 || test -e {} || exit 7",
         fixed_marker.display()
@@ -267,7 +267,7 @@ fn stops_at_the_first_failure_and_resumes() {
     let finished = fixture.roll(&args).expect_failure(
         1,
         &[
-            "s8102: the command ended with exit status: 7",
+            "s8102: the command failed with exit status: 7",
             "1 of 4 servers are done, 2 untouched",
             "still out of service: s8102",
             "hafleet server ready app/s8102",
@@ -320,7 +320,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
         .roll(&[&large_batch[..], &command].concat())
         .expect_code(3);
     rejected.expect_stderr(&[
-        "not safe to take 2 out of service",
+        "not safe to take 2 more out of service",
         "4 of 4 up, 2 during a restart, 4 needed",
     ]);
     assert!(fixture.overrides().is_empty() && fixture.recorded_servers("ran").is_empty());
@@ -339,7 +339,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
     assert!(
         finished
             .stdout
-            .contains("s8104: left alone: taken out by ada (admin): disks"),
+            .contains("s8104: skipped: taken out of service by ada (admin): disks"),
         "{finished}"
     );
     assert_eq!(fixture.recorded_servers("ran"), ["s8101", "s8102", "s8103"]);
@@ -348,18 +348,18 @@ fn unsafe_roll_is_rejected_before_any_change() {
     // If a node does not respond, the roll cannot verify that it is safe.
     fixture.fleet.kill_agent(3);
     let rejected = fixture.roll(&args).expect_code(3);
-    rejected.expect_stderr(&["did not answer: n3"]);
+    rejected.expect_stderr(&["did not respond: n3"]);
     assert_eq!(fixture.recorded_servers("ran").len(), 3);
 
     for (args, message) in [
         (
             &["ap", "--", "true"][..],
-            "there is no backend \"ap\"; did you mean app?",
+            "unknown backend \"ap\"; did you mean app?",
         ),
         (&["app"], "no command"),
         (
             &["app", "--server", "s1", "--", "true"],
-            "backend app has no server s1; there are s8101",
+            "backend app has no server s1; its servers are s8101",
         ),
     ] {
         let rejected = fixture.run(&[&["--allow-missing", "1"], args].concat());
@@ -405,7 +405,7 @@ fn server_that_stays_down_is_left_out_of_service() {
     });
     let finished = finished.expect_code(1);
     finished.expect_stderr(&[
-        "s8101: its checks do not pass on n1, n2, n3",
+        "s8101: health checks are failing on n1, n2, n3",
         "0 of 4 servers are done, 3 untouched",
         "still out of service: s8101",
     ]);
@@ -420,13 +420,7 @@ fn interrupt_finishes_the_current_server() {
     let once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
     let options = ["--at-a-time", "1", "--min-up", "50%"];
     let finished = fixture.roll(&[&options[..], &["--", "sh", "-c", &once]].concat());
-    finished.expect_failure(
-        1,
-        &[
-            "stopped, as was asked",
-            "1 of 4 servers are done, 3 untouched",
-        ],
-    );
+    finished.expect_failure(1, &["interrupted", "1 of 4 servers are done, 3 untouched"]);
     assert_eq!(fixture.recorded_servers("ran"), ["s8101"]);
     assert!(fixture.overrides().is_empty());
 
@@ -439,7 +433,7 @@ fn interrupt_finishes_the_current_server() {
     finished.expect_failure(
         1,
         &[
-            "s8102: the command was ended, as was asked",
+            "s8102: the command was terminated by an interrupt",
             "still out of service: s8102",
         ],
     );
@@ -610,7 +604,7 @@ fn server_replaced_by_its_command_counts_as_done() {
     assert!(
         finished
             .stdout
-            .contains("s8101: done, and no server of this backend any more"),
+            .contains("s8101: done, and no longer in this backend"),
         "{finished}"
     );
     assert!(fixture.overrides().is_empty());

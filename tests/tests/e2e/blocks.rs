@@ -64,7 +64,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let blocked = blocked.expect_code(0);
     eprintln!("blocked after {:?}", blocked.elapsed);
     assert_blocked(&fleet, &attacker, &running);
-    let warning = format!("not on {}", fleet.node(stopped).id());
+    let warning = format!("not applied on {}", fleet.node(stopped).id());
     assert!(blocked.stderr.contains(&warning), "{blocked}");
     fleet.assert_serves(running[0], "first");
 
@@ -101,7 +101,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         "{table}"
     );
     let status = fleet.client().run(&["status"]).expect_code(0).stdout;
-    assert!(status.contains("1 network"), "{status}");
+    assert!(status.contains("1 CIDR"), "{status}");
     let audit = fleet.client().run(&["audit"]).expect_code(0).stdout;
     assert!(
         audit.contains("BlockNetworks") && audit.contains(ATTACKER),
@@ -111,7 +111,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let outside = fleet.outside_address().to_string();
     let node = fleet.node(2).address().to_string();
     for (network, reason) in [
-        (outside.as_str(), "you come from"),
+        (outside.as_str(), "you are connecting from"),
         (&node, "load balancer n2"),
         ("0.0.0.0/0", "wider"),
     ] {
@@ -159,10 +159,10 @@ fn broken_feed_keeps_the_previous_deny_list() {
 
     let is_reported = || {
         let status = fleet.client().run(&["status"]).expect_code(0).stdout;
-        status.contains("stays as it was: feed.txt")
+        status.contains("keeping the previous list: feed.txt")
     };
-    put("<h1>Busy</h1>\n", &[]).expect_failure(2, &["has no networks", "--allow-shorter"]);
-    put(&networks(10).collect::<String>(), &[]).expect_failure(2, &["had 21"]);
+    put("<h1>Busy</h1>\n", &[]).expect_failure(2, &["networks to none", "--allow-shorter"]);
+    put(&networks(10).collect::<String>(), &[]).expect_failure(2, &["shrank from 21 networks"]);
     assert_blocked(&fleet, &attacker, &[1]);
     wait_for("the problem is reported", FLEET_TIMEOUT, || {
         is_reported().then_some(()).ok_or("")
@@ -287,7 +287,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     fleet.apply_and_wait(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_for(2).run(&["block", network]);
     let blocked = block(ATTACKER).expect_code(i32::from(lacks_blocks));
-    let warning = "not on n1: its agent is of an earlier version";
+    let warning = "not applied on n1: the agent is too old to enforce the blocklist";
     assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");
     assert_blocked(&fleet, &attacker, enforcing_nodes);
 

@@ -87,13 +87,13 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         "www.pem",
         &bundle.display().to_string(),
     ];
-    let prompt = "www.pem is no more for one.example.com, and is used by web";
+    let prompt = "www.pem will no longer cover one.example.com, but is used by web";
     assert_eq!(
         Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),
         Some(3)
     );
     let args = ["certificate", "remove", "www.pem", "--force"];
-    let prompt = "www.pem and its key are deleted for good, and used by web";
+    let prompt = "www.pem and its private key will be permanently deleted; it is used by web";
     assert_eq!(
         Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),
         Some(3)
@@ -213,13 +213,16 @@ fn invalid_uploads_are_rejected_and_keys_are_never_printed() {
     );
     let run = |files: &[&str]| client.run(&[&["certificate", "put", "www.pem"], files].concat());
     let mismatch = run(&[&cert, &other.path("key.pem")]);
-    mismatch.expect_failure(2, &["belongs to none", "CN=one.example.com"]);
+    mismatch.expect_failure(
+        2,
+        &["matches none of the certificates", "CN=one.example.com"],
+    );
     let wrong_chain = run(&[&cert, &key, &other.path("chain.pem")]);
-    wrong_chain.expect_failure(2, &["not of the certificate's chain"]);
+    wrong_chain.expect_failure(2, &["not part of the chain"]);
     let missing = run(&[&cert, &chain]);
     missing.expect_failure(2, &["no private key"]);
     let invalid_name = client.run(&["certificate", "put", "a/b", &cert, &key]);
-    invalid_name.expect_failure(2, &["not a name of a certificate"]);
+    invalid_name.expect_failure(2, &["not a valid certificate name"]);
     let expired = certificate.issue_expired();
     let expired_upload = run(&[&expired, &chain, &key]).expect_code(2);
     expired_upload.expect_stderr(&["expired at", "--allow-expired"]);

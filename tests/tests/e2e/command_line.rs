@@ -274,7 +274,7 @@ fn import_accepts_utf16_and_crlf() {
     assert_eq!(spec["backends"][0]["servers"][0]["address"], "192.0.2.1");
     client
         .run(&["spec", "import", &file])
-        .expect_failure(2, &["is a spec already"]);
+        .expect_failure(2, &["is already a spec"]);
 }
 
 #[test]
@@ -308,10 +308,10 @@ fn import_includes_referenced_files() {
     };
     let (spec, imported) = import(&[]);
     imported.expect_stderr(&[
-        "haproxy.cfg:2: gone.lua stays a file of each node: it is not there",
-        "haproxy.cfg:3: lists stays a file of each node: it is a directory",
-        "haproxy.cfg:6: frontend web: `bind :443` stays a line: /etc/ssl/shop.pem is not in",
-        "haproxy.cfg:10: key.pem stays a file of each node: it has a private key",
+        "haproxy.cfg:2: gone.lua was not imported and must exist on each node: it does not exist",
+        "haproxy.cfg:3: lists was not imported and must exist on each node: it is a directory",
+        "haproxy.cfg:6: frontend web: `bind :443` is kept as a raw line: /etc/ssl/shop.pem is not in",
+        "haproxy.cfg:10: key.pem was not imported and must exist on each node: the file contains a private key",
     ]);
     let files = &spec["files"];
     assert_eq!(files["blocked.lst"], "192.0.2.1\n");

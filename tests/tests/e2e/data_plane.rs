@@ -157,7 +157,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
             response.node_id == *id && reload.pid != 0 && reload.pid != before,
             "{response:?}"
         );
-        assert_eq!(reload.reason, "it was asked for");
+        assert_eq!(reload.reason, "reload requested");
     }
     assert_eq!(reloaded.len(), ids.len());
     connection
@@ -239,7 +239,7 @@ fn apply_rejects_a_port_in_use_on_any_node() {
     let second = fleet.spec_on_ports("second", &[8080, 9090]);
     let client = fleet.client_for(1);
     let rejected = client.apply(&second, &["--wait", "60s"]).expect_code(2);
-    rejected.expect_stderr(&["n2", "9090", "free it"]);
+    rejected.expect_stderr(&["n2", "9090", "free this one"]);
     assert_eq!(fleet.spec_revision(1), first);
 
     drop(listener);
@@ -279,7 +279,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
-        message.contains("refuses it: ") && message.contains("pause")
+        message.contains("rejects the spec: ") && message.contains("pause")
     });
     assert_eq!(
         matching.count(),
@@ -295,7 +295,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
     fleet.suspend_agent(3);
     let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
     committed_revision(&applied);
-    applied.expect_stderr(&["n3", "has not checked it"]);
+    applied.expect_stderr(&["n3", "did not validate the spec"]);
     fleet.resume_agent(3);
     fleet.wait_served("second");
 }

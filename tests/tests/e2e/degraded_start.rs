@@ -54,7 +54,7 @@ fn wait_degraded(fleet: &Fleet, reason: &str) {
         || {
             let log = node.log_tail(usize::MAX);
             let recorded = fs::read_to_string(&path).unwrap_or_default();
-            match log.contains("cannot take part in its fleet") && recorded.contains(reason) {
+            match log.contains("cannot join its fleet") && recorded.contains(reason) {
                 true => Ok(()),
                 false => Err(format!("{recorded}: {log}")),
             }
@@ -79,7 +79,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     let contents = fs::read(&store).expect("a store");
     fs::write(&store, vec![b'?'; contents.len()]).expect("a store");
     boot(&fleet, "first");
-    wait_degraded(&fleet, "damaged or not hafleet's");
+    wait_degraded(&fleet, "damaged or not a hafleet store");
     // The degraded agent still supervises HAProxy.
     fleet.node(NODE).haproxy().kill();
     fleet.wait_served_by(&[NODE], "first");
@@ -262,7 +262,9 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     fs::write(&store, "?").expect("a store");
     boot(&fleet, "first");
     assert_eq!(presented_name(), None);
-    fleet.node(NODE).wait_logged("HAProxy serves without it");
+    fleet
+        .node(NODE)
+        .wait_logged("HAProxy is running without this resource");
     fs::remove_file(&store).expect("the damaged store is removed");
     fs::rename(&moved, &certificate).expect("a certificate");
     fleet.wait_formed();

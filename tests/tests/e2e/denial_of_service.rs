@@ -255,7 +255,7 @@ fn apply_stays_fast_during_a_connection_flood() {
     }
     fleet
         .node(invariants.leader)
-        .wait_logged("connections are turned away");
+        .wait_logged("rejecting connections that exceed a limit");
 }
 
 #[test]
@@ -300,6 +300,8 @@ fn configured_limits_are_enforced() {
     });
     let rejected = rejected.expect("thirty calls exceed the limit of one per second");
     rejected.expect_stderr(&["limits.requests_per_second"]);
-    fleet.node(1).wait_logged("connections are turned away");
-    fleet.node(1).wait_logged("calls are refused");
+    fleet
+        .node(1)
+        .wait_logged("rejecting connections that exceed a limit");
+    fleet.node(1).wait_logged("rejecting requests");
 }

@@ -112,7 +112,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     let opt_in_spec = default_spec.replace(".json }", ".json, loopback: true }");
     let is_rejected = |sources: &v1::ListSourcesResponse| {
         let mut skipped = sources.sources.iter().flat_map(|source| &source.left_out);
-        skipped.any(|item| item.what == "s8102" && item.why.contains("write `loopback: true`"))
+        skipped.any(|item| item.what == "s8102" && item.why.contains("set `loopback: true`"))
     };
     fleet.apply(1, &default_spec);
     fleet.wait_sources(1, "the server is rejected with a remedy", is_rejected);
@@ -127,7 +127,7 @@ fn loopback_server_needs_opt_in_unless_already_present() {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
             let output = fleet.client().run(command);
             let is_reported =
-                output.stdout.contains("on loopback") && output.stdout.contains("s8102");
+                output.stdout.contains("has a loopback address") && output.stdout.contains("s8102");
             is_reported.then_some(()).ok_or(output.to_string())
         });
     }
@@ -187,7 +187,7 @@ fn failing_source_removes_no_servers() {
     assert!(source.failing_since.is_some(), "{sources:#?}");
     assert_eq!((source.found, app_backend(&sources).servers), (4, 4));
     let table = fleet.client().run(&["sources"]).expect_code(0);
-    for expected in ["file /", "fails since", "app", "as its sources say"] {
+    for expected in ["file /", "now failing", "app", "in sync"] {
         assert!(
             table.stdout.contains(expected),
             "{expected:?} is not in {table}"
@@ -233,7 +233,7 @@ fn mass_removal_is_held_until_approved() {
     }
     assert_eq!(fleet.endpoints_revision(follower), before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
-    for expected in ["holds back 3", "hafleet source approve app"] {
+    for expected in ["removal of 3 pending", "hafleet source approve app"] {
         assert!(
             table.stdout.contains(expected),
             "{expected:?} is not in {table}"
@@ -253,7 +253,7 @@ fn mass_removal_is_held_until_approved() {
 
     fleet.ca().issue_user("olaf", "operator");
     let olaf = fleet.client_as("olaf", &[follower]);
-    let prompt = "clients lose 3 of 4 servers of app: s8102, s8103, s8104";
+    let prompt = "clients will lose 3 of the 4 servers of app: s8102, s8103, s8104";
     assert_eq!(
         Terminal::run_with_confirmation(&olaf, &confirm, prompt, "n\n"),
         Some(3)
@@ -271,7 +271,7 @@ fn mass_removal_is_held_until_approved() {
     list.write([]);
     wait_for_held(4);
     terminal.press("y\n");
-    terminal.wait_for_text("4 servers of app would go now, and not these");
+    terminal.wait_for_text("the held removals have changed: 4 servers of app would now be removed");
     assert_eq!(terminal.wait_exit().code(), Some(2));
     list.write(addresses(&servers[..1]));
     wait_for_held(3);
@@ -279,7 +279,10 @@ fn mass_removal_is_held_until_approved() {
     assert!(confirmed.stdout.contains("s8102"), "{confirmed}");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
     let again = olaf.run(&confirm).expect_code(0);
-    assert!(again.stdout.contains("nothing"), "{again}");
+    assert!(
+        again.stdout.contains("app has no pending removals"),
+        "{again}"
+    );
 }
 
 #[test]
@@ -378,7 +381,7 @@ fn switching_to_a_new_source_is_hitless() {
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
     let applied = applied.expect_code(1);
-    applied.expect_stderr(&["app has no server up", "It has no servers"]);
+    applied.expect_stderr(&["app has no server up", "The backend has no servers"]);
 }
 
 #[test]

@@ -14,9 +14,9 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
     if !disk::supports_loop_devices() {
         return;
     }
-    let trial = FaultRunner::new(Fleet::builder().breakable_disks().start());
-    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
-    trial.assert_survives([
+    let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
+    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    runner.assert_survives([
         boxed(BrokenDisk::new(leader)),
         boxed(BrokenDisk::new(follower).with_restart()),
     ]);
@@ -29,10 +29,10 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
     if !disk::supports_loop_devices() {
         return;
     }
-    let trial = FaultRunner::new(Fleet::builder().breakable_disks().start());
-    let fleet = trial.fleet();
+    let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
+    let fleet = runner.fleet();
     let data = |number: usize| fleet.node(number).settings().data_dir();
-    let verdict = trial.run_scenario("all disks break down", [], || {
+    let verdict = runner.run_scenario("all disks fail", [], || {
         fleet
             .node_numbers()
             .into_iter()
@@ -69,13 +69,13 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
 
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
-    rejected.expect_stderr(&[&path, "Read-only file system", "mend it"]);
+    rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
     // A drain needs no HAProxy validation, so it reaches the store. The second attempt finds the store closed.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
         let rejected = fleet.client().run(&drain);
         assert_ne!(rejected.code, Some(0), "{rejected}");
-        rejected.expect_stderr(&[&path, "Read-only file system", "mend it"]);
+        rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
     }
     fleet.assert_serves(1, "first");
     assert_eq!(fleet.spec_revision(1), revision);
@@ -85,7 +85,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let log = fleet.node(1).log_tail(usize::MAX);
     let error_count = log
         .lines()
-        .filter(|line| line.contains("could not be written down"))
+        .filter(|line| line.contains("failed to persist"))
         .count();
     assert!(error_count <= 6, "{error_count} errors were logged:\n{log}");
 

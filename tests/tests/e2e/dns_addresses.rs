@@ -188,7 +188,7 @@ fn dynamic_updates_track_the_nodes_in_service() {
     assert!(last.term > second.term, "{last} after {second}");
     assert_ne!(last.leader, second.leader);
     let table = fleet.client_for(follower).run(&["dns"]).expect_code(0);
-    assert!(table.stdout.contains("as wanted"), "{table}");
+    assert!(table.stdout.contains("up to date"), "{table}");
 }
 
 #[test]

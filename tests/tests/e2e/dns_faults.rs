@@ -145,7 +145,7 @@ fn new_leader_publishes_changes_after_a_route53_outage() {
     published.service.route53.start_outage();
     published.kill_node(leader);
     let new_leader = fleet.leader_among(&others);
-    published.wait_held_back(new_leader, "does not answer");
+    published.wait_held_back(new_leader, "is unreachable");
     assert_eq!(published.owner().0, term, "nothing could be written");
 
     published.service.route53.clear_fault();
@@ -180,7 +180,7 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
         }
     });
     winner.wait_published(&winner.fleet.node_numbers());
-    let expected = "belongs to the fleet";
+    let expected = "belongs to another fleet";
     loser.wait_held_back(loser.fleet.leader(), expected);
 
     // The losing fleet's next leader has a higher term than the owner, and is still blocked.
@@ -232,7 +232,7 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     apply(["multivalue"; 2]);
     wait_sets(&address, 40, DNS_TIMEOUT);
     apply(["weighted", "multivalue, health_check: {port: 80}"]);
-    for expected in ["does not take it", "without a health check"] {
+    for expected in ["the provider rejected the change", "without a health check"] {
         published.wait_held_back(fleet.leader(), expected);
     }
     let died_at = Instant::now();

@@ -31,7 +31,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     let new_leader = fleet.leader();
     assert_ne!(new_leader, 1);
     published.wait_owner(&[new_leader], 0);
-    published.wait_unfit(1, "refuses");
+    published.wait_unfit(1, "denied access");
     let table = fleet.client().run(&["nodes"]).expect_code(0);
     assert!(table.stdout.contains("unfit to lead"), "{table}");
 
@@ -39,7 +39,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     fleet.kill_agent(2);
     fleet.kill_agent(3);
     assert_eq!(fleet.leader_among(&[1]), 1);
-    published.wait_held_back(1, "refuses");
+    published.wait_held_back(1, "denied access");
     published.recorder().assert_fenced();
 }
 
@@ -80,7 +80,7 @@ fn term_is_learned_from_the_ownership_record() {
         format!("{rest},authority=0123456789abcdef\"")
     });
     published.run_node_command("drain", follower, &fleet.node_numbers());
-    published.wait_held_back(leader, "which is another one");
+    published.wait_held_back(leader, "belongs to another fleet");
     published.wait_published(&fleet.node_numbers());
 }
 
@@ -100,7 +100,7 @@ fn leader_yields_if_only_it_cannot_reach_route53() {
     published.set_mode(leader, ForwardingMode::Disconnect);
     published.run_node_command("drain", others[0], &others);
     published.wait_owner(&others, term);
-    published.wait_unfit(leader, "does not answer");
+    published.wait_unfit(leader, "is unreachable");
     let remaining = fleet.all_except(&[others[0]]);
     published.wait_published(&remaining);
     published.recorder().assert_fenced();

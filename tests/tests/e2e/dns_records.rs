@@ -53,14 +53,14 @@ fn records_track_the_nodes_in_service() {
     assert_eq!(withheld_reasons(&list), "");
     assert_eq!(list.names[0].nodes, ["n1", "n2", "n3"]);
     let table = fleet.client().run(&["dns"]).expect_code(0);
-    for expected in [DNS_NAME, "as wanted", "in sync", "in service"] {
+    for expected in [DNS_NAME, "up to date", "in sync", "in service"] {
         assert!(
             table.stdout.contains(expected),
             "{expected:?} is not in {table}"
         );
     }
     let plan = fleet.client().run(&["dns", "plan"]).expect_code(0);
-    assert!(plan.stdout.contains("nothing would change"), "{plan}");
+    assert!(plan.stdout.contains("no changes"), "{plan}");
 }
 
 #[test]
@@ -159,8 +159,12 @@ fn foreign_records_are_untouched_until_adopted() {
         .run(&["dns", "adopt", DNS_NAME]);
     assert_ne!(denied.code, Some(0), "{denied}");
     let adopt = ["dns", "adopt", DNS_NAME];
-    let exit_code =
-        Terminal::run_with_confirmation(&fleet.client_for(2), &adopt, "for good: 192.0.2.1", "n\n");
+    let exit_code = Terminal::run_with_confirmation(
+        &fleet.client_for(2),
+        &adopt,
+        "permanently replaced: 192.0.2.1",
+        "n\n",
+    );
     assert_eq!(exit_code, Some(3));
     assert_eq!(published.addresses(), ["192.0.2.1"]);
     for number in fleet.node_numbers() {
@@ -170,7 +174,7 @@ fn foreign_records_are_untouched_until_adopted() {
     published.wait_published(&fleet.node_numbers());
 
     // On a terminal, the command first describes the impact on clients and asks for confirmation.
-    let warning = format!("clients find these names no more: {DNS_NAME} (10.");
+    let warning = format!("these names will no longer resolve to the fleet: {DNS_NAME} (10.");
     let exit_code =
         Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
     assert_eq!(exit_code, Some(3));
@@ -234,7 +238,7 @@ fn assert_drain_outlasts_resolvers(published: &DnsFleet, follower: usize) {
     let drained = fleet.client().run(&args).expect_code(0);
     // The command waits one TTL after all name servers have dropped the node.
     assert!(drained.elapsed >= Duration::from_secs(5), "{drained}");
-    for expected in ["may keep it for", "is out of DNS; no connections are left"] {
+    for expected in ["may cache it for", "is out of DNS; no connections are left"] {
         assert!(
             drained.stderr.contains(expected),
             "{expected:?} is not in {drained}"
@@ -273,7 +277,7 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     // A change during a Route53 outage is published after the outage.
     dns.start_outage();
     published.run_node_command("drain", follower, &fleet.node_numbers());
-    published.wait_held_back(leader, "does not answer");
+    published.wait_held_back(leader, "is unreachable");
     dns.clear_fault();
     // With weighted routing, a drained node keeps its record with weight 0.
     wait_weight(|weight| weight == 0);

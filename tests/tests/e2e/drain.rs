@@ -125,7 +125,7 @@ fn drain_waits_for_clients_until_its_timeout() {
         .run(&["node", "drain", &id, "--wait", "2s", "-m", "kernel"]);
     let timed_out = timed_out.expect_code(4);
     timed_out.expect_stderr(&[
-        "after 2s it is not safe to stop the node",
+        "the node is still not safe to stop after 2s",
         "hafleet does not publish",
         "1 connection is left",
     ]);
@@ -165,5 +165,5 @@ fn unreachable_node_is_not_reported_safe_to_stop() {
         .client_for(leader)
         .run(&["node", "drain", &id, "--wait", "2s"]);
     let timed_out = timed_out.expect_code(4);
-    timed_out.expect_stderr(&["connections are not known"]);
+    timed_out.expect_stderr(&["connection count is unknown"]);
 }

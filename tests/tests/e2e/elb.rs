@@ -182,7 +182,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         rejected.code != Some(0)
             && rejected
                 .stderr
-                .contains("port 8085 is in use: old binds it"),
+                .contains("port 8085 is already in use: old binds it"),
         "{rejected}"
     );
     let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
@@ -206,7 +206,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     );
     let client = fleet.client();
     let remove = ["elb", "key", "remove", &key[0]];
-    let prompt = "are refused from then on";
+    let prompt = "will be rejected, and the key cannot be restored";
     assert_eq!(
         Terminal::run_with_confirmation(&client, &remove, prompt, "n\n"),
         Some(3)
@@ -237,7 +237,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let is_rejected = |sources: &v1::ListSourcesResponse| {
         let mut skipped = sources.sources.iter().flat_map(|source| &source.left_out);
-        let remedy = ": give that of an application";
+        let remedy = ": use the application's address and port";
         skipped.any(|item| item.what == "s6666" && item.why.ends_with(remedy))
     };
     fleet.wait_sources(2, "the rejected server is reported", is_rejected);
@@ -283,17 +283,9 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         aws(&fleet, 2, &key, &arguments).expect("the AWS CLI is installed")
     };
     for (name, instance, expected) in [
-        (
-            "bad",
-            "127.0.0.11",
-            "127.0.0.11:6666 leads to a port of the agent",
-        ),
+        ("bad", "127.0.0.11", "127.0.0.11:6666 is an agent port of"),
         // The system resolver expands this to 127.0.0.1.
-        (
-            "bad",
-            "127.1",
-            "127.0.0.1:6666 leads to a port of the agent",
-        ),
+        ("bad", "127.1", "127.0.0.1:6666 is an agent port of"),
         (
             "shop",
             "127.1",

@@ -26,39 +26,39 @@ fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
 #[test]
 #[ignore = "needs root"]
 fn tolerates_partitions_packet_loss_and_delay() {
-    let trial = FaultRunner::start();
-    let leader = trial.fleet().leader();
-    trial.assert_survives([
+    let runner = FaultRunner::start();
+    let leader = runner.fleet().leader();
+    runner.assert_survives([
         boxed(OneWayPartition::new(leader, Direction::Outbound)),
         boxed(PacketLoss::new(30)),
         boxed(NetworkDelay::new(Duration::from_millis(500))),
     ]);
-    let leader = trial.fleet().leader();
-    trial.assert_survives([boxed(Partition::new(&[leader]).with_forced_writes())]);
+    let leader = runner.fleet().leader();
+    runner.assert_survives([boxed(Partition::new(&[leader]).with_forced_writes())]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn tolerates_killed_and_paused_processes() {
-    let trial = FaultRunner::start();
-    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
-    trial.assert_survives([
+    let runner = FaultRunner::start();
+    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    runner.assert_survives([
         boxed(KilledHaproxy::new(follower)),
         boxed(SuspendedHaproxy::new(leader)),
         boxed(FdExhaustion::new(leader)),
     ]);
-    let leader = trial.fleet().leader();
-    trial.assert_survives([boxed(SuspendedAgent::new(leader))]);
-    let leader = trial.fleet().leader();
-    trial.assert_survives([boxed(KilledAgents::new(&[leader]))]);
+    let leader = runner.fleet().leader();
+    runner.assert_survives([boxed(SuspendedAgent::new(leader))]);
+    let leader = runner.fleet().leader();
+    runner.assert_survives([boxed(KilledAgents::new(&[leader]))]);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn tolerates_disk_and_clock_faults() {
-    let trial = FaultRunner::start();
-    let (leader, follower) = (trial.fleet().leader(), trial.fleet().follower());
-    trial.assert_survives([
+    let runner = FaultRunner::start();
+    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    runner.assert_survives([
         boxed(ReadOnlyDisk::new(follower)),
         boxed(CorruptStore::new(follower, Corruption::Flipped(1_000, 1))),
         boxed(ClockSkew::new(leader, -3_600)),
@@ -73,29 +73,29 @@ fn tolerates_disk_and_clock_faults() {
 #[ignore = "needs root"]
 fn rolling_upgrade_loses_no_requests_or_writes() {
     let fleet = Fleet::builder().previous_version().start();
-    let trial = FaultRunner::new(fleet);
+    let runner = FaultRunner::new(fleet);
     let mut weight = 0;
-    let upgrade = trial.run_scenario("a rolling upgrade", [], || {
-        let mut outdated: BTreeSet<_> = trial.fleet().node_numbers().into_iter().collect();
-        while let Some(number) = next_to_upgrade(trial.fleet(), &outdated) {
+    let upgrade = runner.run_scenario("a rolling upgrade", [], || {
+        let mut outdated: BTreeSet<_> = runner.fleet().node_numbers().into_iter().collect();
+        while let Some(number) = next_to_upgrade(runner.fleet(), &outdated) {
             outdated.remove(&number);
-            let node = trial.fleet().node(number);
+            let node = runner.fleet().node(number);
             let mut settings = node.settings().clone();
             settings.binary = hafleet_binary();
             node.terminate_agent();
             node.start_agent_with(&settings);
-            for entry_node in trial.fleet().node_numbers() {
-                trial.write_with_retry(&[entry_node], &[]);
+            for entry_node in runner.fleet().node_numbers() {
+                runner.write_with_retry(&[entry_node], &[]);
                 weight += 1;
-                set_weight(trial.fleet(), entry_node, weight);
+                set_weight(runner.fleet(), entry_node, weight);
             }
         }
     });
     eprintln!("{upgrade}");
     upgrade.assert_no_violations();
-    for number in trial.fleet().node_numbers() {
+    for number in runner.fleet().node_numbers() {
         wait_for("the node has the last weight", FLEET_TIMEOUT, || {
-            let listed = trial.fleet().client_for(number);
+            let listed = runner.fleet().client_for(number);
             let listed = listed
                 .run(&["overrides", "--output", "json"])
                 .expect_code(0);
@@ -131,11 +131,11 @@ fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
 #[test]
 #[ignore = "needs root"]
 fn consecutive_applies_lose_no_requests() {
-    let trial = FaultRunner::new(Fleet::builder().start());
+    let runner = FaultRunner::new(Fleet::builder().start());
     let count = env::var("HAFLEET_APPLIES").map_or(20, |count| count.parse().expect("a number"));
-    let applies = trial.run_scenario("consecutive applies", [], || {
+    let applies = runner.run_scenario("consecutive applies", [], || {
         for _ in 0..count {
-            trial.write_with_retry(&trial.fleet().node_numbers(), &[]);
+            runner.write_with_retry(&runner.fleet().node_numbers(), &[]);
         }
     });
     eprintln!("{applies}");

@@ -47,7 +47,12 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
     );
     let rejected = node.announce_leave(fleet.node(leader), generation, Some(&operator));
     let rejected = rejected.expect_err("the node is not leaving");
-    assert!(rejected.message().contains("has not said"), "{rejected}");
+    assert!(
+        rejected
+            .message()
+            .contains("has not announced that it is leaving"),
+        "{rejected}"
+    );
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
@@ -127,10 +132,7 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         &gossip_for(first).with_entry("zone", FORGED_ZONE, 1_000_000),
     );
     let log = fleet.node(victim).wait_agent_exit();
-    assert!(
-        log.contains("told the fleet what this one never said"),
-        "{log}"
-    );
+    assert!(log.contains("forged gossip about this node"), "{log}");
     fleet.assert_serves(victim, "second");
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, first);
@@ -143,7 +145,7 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         &gossip_for(later).with_entry("zone", FORGED_ZONE, 1),
     );
     let log = fleet.node(victim).wait_agent_exit();
-    assert!(log.contains("knows a later run of this node"), "{log}");
+    assert!(log.contains("newer generation of this node"), "{log}");
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, later);
 

@@ -62,22 +62,22 @@ fn partition_drops_packets_until_healed() {
 
 #[test]
 #[ignore = "needs root"]
-fn gate_can_be_dropped_after_its_namespace() {
+fn fault_proxy_can_be_dropped_after_its_namespace() {
     let namespace = Namespace::new("one");
-    let gate = namespace.run(|| {
+    let proxy = namespace.run(|| {
         let upstream = (Ipv4Addr::LOCALHOST, 9).into();
         FaultProxy::start(upstream)
     });
     drop(namespace);
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        drop(gate);
+        drop(proxy);
         sender.send(())
     });
     let timeout = Duration::from_secs(20);
     assert!(
         receiver.recv_timeout(timeout).is_ok(),
-        "dropping the gate hangs"
+        "dropping the proxy hangs"
     );
 }
 
