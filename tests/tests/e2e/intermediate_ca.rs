@@ -95,7 +95,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
     forwarded.expect_code(0);
     let revoke = ["pki", "revoke", "--person", "bob"];
-    let warning = "the certificates of bob never count again";
+    let warning = "the certificates of bob will be revoked permanently";
     let exit_code = Terminal::run_with_confirmation(&fleet.client_for(3), &revoke, warning, "n\n");
     assert_eq!(exit_code, Some(3));
     run_as_bob(&[3]).expect_code(0);
@@ -113,7 +113,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     let revoke = ["revoke", "--node", "n2", "--publish"];
     for args in [&revoke[..], &["issuer", "--replace"]] {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
-        let warning = "people need another certificate, and nodes that are off need a token";
+        let warning = "users need new certificates, and offline nodes need a join token";
         let exit_code =
             Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
         assert_eq!(exit_code, Some(3), "{args:?}");

@@ -330,7 +330,7 @@ fn public_listener_requires_a_token_or_certificate() {
     let viewer = ["--cert", &pki("vic/cert.pem"), "--key", &pki("vic/key.pem")];
     let denied = send(&first, &viewer);
     assert!(
-        denied.0 == 403 && error_of(&denied).contains("the role admin"),
+        denied.0 == 403 && error_of(&denied).contains("the admin role"),
         "{denied:?}"
     );
     assert_eq!(fleet.spec_revision(1), "", "nothing was changed");
@@ -386,9 +386,7 @@ fn node_keeps_its_local_config_until_follow_fleet() {
         .apply(&spec, &["--wait=60s"])
         .expect_code(0);
     assert!(
-        applied
-            .stderr
-            .contains("n2 run configurations of their own"),
+        applied.stderr.contains("n2: running a local configuration"),
         "{applied}"
     );
     fleet.wait_served_by(&[1, 3], "fleet");
@@ -405,7 +403,7 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     assert!(
         check
             .stdout
-            .contains("n2: CRITICAL: it runs a configuration of its own"),
+            .contains("n2: CRITICAL: running a node-local configuration"),
         "{check}"
     );
 
@@ -428,11 +426,11 @@ fn node_keeps_its_local_config_until_follow_fleet() {
         Some(reported.since)
     );
     let nodes = fleet.client_for(1).run(&["nodes"]).expect_code(0);
-    let expected = "n2: runs a configuration of its own, set by node n2";
+    let expected = "n2: running a local configuration, set by node n2";
     assert!(nodes.stdout.contains(expected), "{nodes}");
 
     let follow = ["node", "follow-fleet", "n2"];
-    let warning = "n2 loses a configuration of its own";
+    let warning = "n2 will switch to the fleet's spec and discard a local configuration";
     let exit_code = Terminal::run_with_confirmation(&fleet.client_for(1), &follow, warning, "n\n");
     assert_eq!(exit_code, Some(3));
     fleet.client_for(1).run(&follow).expect_code(0);
@@ -518,14 +516,16 @@ fn only_root_and_listed_local_users_may_write() {
 
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(
-        status.stdout.contains("lb_agent.users names: no-such-user"),
+        status
+            .stdout
+            .contains("lists an invalid user: no-such-user"),
         "{status}"
     );
     let check = fleet.client().run(&["check", "security"]);
     assert!(
         check
             .stdout
-            .contains("As good as root on the machine: daemon, uid 1"),
+            .contains("Local users with root-equivalent access: daemon, uid 1"),
         "{check}"
     );
 }

@@ -202,7 +202,7 @@ impl AgingFleet {
     }
 
     fn wait_healthy(&self) {
-        self.wait_status("all is well");
+        self.wait_status(": healthy");
     }
 
     fn apply(&self) {
@@ -313,7 +313,7 @@ fn node_rejoins_automatically_after_a_year_offline() {
     offline.run("pkill", &["-x", "haproxy"]).expect_code(0);
     for day in [30, 91, 366, 500] {
         fleet.advance_to(day);
-        fleet.wait_status("1 problem");
+        fleet.wait_status(": 1 warning");
     }
     // Many machines boot with a clock in the past, until a time server responds.
     clock::write_offset(&fleet.clock, -2_500 * DAY);
@@ -378,9 +378,9 @@ fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
     };
     let create_intermediate = "hafleet pki issuer --authority /srv/authority";
     fleet.apply();
-    fleet.wait_status("all is well");
+    fleet.wait_status(": healthy");
     let output = fleet.hafleet(&fleet.machines[0], "status");
-    output.expect_output(&["Nodes do not renew their certificates"]);
+    output.expect_output(&["No intermediate CA to renew node certificates"]);
     fleet
         .run(&fleet.machines[0], create_intermediate)
         .expect_code(0);

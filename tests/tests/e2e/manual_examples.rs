@@ -187,7 +187,7 @@ fn ec2_page_discovers_servers_by_tag() {
         let sources = reader
             .machine("lb1")
             .run("env", &["HOME=/root", "hafleet", "sources"]);
-        let is_found = sources.text.contains("+1 ") && sources.text.contains("as its sources say");
+        let is_found = sources.text.contains("+1 ") && sources.text.contains("in sync");
         is_found.then_some(()).ok_or(sources.text)
     });
     reader.wait_healthy();

@@ -93,7 +93,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     assert!(
         text_status
             .stdout
-            .contains(&format!("gone    {name} (left ")),
+            .contains(&format!("removed {name} (left ")),
         "{text_status}"
     );
 
@@ -167,11 +167,14 @@ fn forgotten_node_rejoins_when_it_returns() {
             .clone()
             .expect_code(0)
             .stdout
-            .contains("is forgotten"),
+            .contains("is removed from the fleet"),
         "{forgotten}"
     );
     let repeated = client.run(&["node", "forget", &name]).expect_code(0);
-    assert!(repeated.stdout.contains("already"), "{repeated}");
+    assert!(
+        repeated.stdout.contains("no change was needed"),
+        "{repeated}"
+    );
     for number in &others {
         let status = wait_status(&fleet, *number, "the node is removed", |status| {
             node_ids(status).len() == 2
@@ -262,7 +265,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
         client.run(&["spec", "get", conflict]).expect_code(0);
     }
     let unknown = fleet.client().run(&["spec", "conflicts", "dismiss", "9.9"]);
-    unknown.expect_failure(2, &["no conflict of spec"]);
+    unknown.expect_failure(2, &["not a conflicting revision of spec"]);
 }
 
 #[test]
@@ -382,7 +385,7 @@ fn dead_nodes_expire_only_with_a_quorum() {
     fleet.leader_among(&[1]);
     fleet
         .node(1)
-        .wait_logged("there is no majority, without which nobody is removed");
+        .wait_logged("removing a node requires a quorum");
     let started = std::time::Instant::now();
     wait_until("twice the retention has elapsed", FLEET_TIMEOUT, || {
         started.elapsed() > Duration::from_secs(8)
@@ -446,7 +449,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     fleet.kill_agent(dead);
     fleet
         .node(leader)
-        .wait_logged("whether instances are terminated is not known");
+        .wait_logged("failed to query EC2 for terminated instances");
     let status = wait_status(&fleet, leader, "the node responds", |_| true);
     assert_eq!(node_ids(&status).len(), 3, "{status:#?}");
     cloud.clear_fault();
@@ -502,7 +505,7 @@ fn unreached_seeds_are_shown_and_count_towards_quorum() {
     assert_eq!(status.unmet_seeds, seeds);
     let text_status = fleet.client_for(1).run(&["status"]).expect_code(0);
     assert!(
-        text_status.stdout.contains("seeds   never met"),
+        text_status.stdout.contains("seeds   never reached"),
         "{text_status}"
     );
     fleet.node(2).start_agent();
@@ -545,5 +548,5 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
     addr2line.arg("-fCe").arg(hafleet_binary());
     addr2line.args(addresses.lines().next().unwrap_or_default().split(' '));
     let symbols = fleet.client().run_command(addr2line).expect_code(0).stdout;
-    assert!(symbols.contains("panic_if_asked"), "{symbols}");
+    assert!(symbols.contains("panic_if_requested"), "{symbols}");
 }

@@ -79,7 +79,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         FLEET_TIMEOUT,
         || {
             let status = client.run(&["status"]).expect_code(0).stdout;
-            let expected = ["clients notice 1 problem", "Connection refused"];
+            let expected = ["1 critical problem affects clients", "Connection refused"];
             let is_reported = expected.iter().all(|expected| status.contains(expected));
             is_reported.then_some(()).ok_or(status)
         },
@@ -102,7 +102,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         .expect_code(0);
     // Changing a server's address resets its state, so it is not down until the new address has been checked.
     let status = client.run(&["status"]).expect_code(0);
-    assert!(status.stdout.contains("all is well"), "{status}");
+    assert!(status.stdout.contains(": healthy"), "{status}");
     let options = ["--wait", "30s", "--rollback-on-failure"];
     let rolled_back = client.apply(&health_checked_spec(&fleet, 8199), &options);
     assert_eq!(rolled_back.code, Some(1), "{rolled_back}");

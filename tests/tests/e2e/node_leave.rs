@@ -81,7 +81,10 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
 
     let timed_out = client.run(&["node", "leave", id, "--stop-haproxy", "--wait", "8s"]);
     let timed_out = timed_out.expect_code(4);
-    timed_out.expect_stderr(&["1 connection is left", "it is in the fleet and drained"]);
+    timed_out.expect_stderr(&[
+        "1 connection is left",
+        "the node is drained but still in the fleet",
+    ]);
     assert!(fleet.node(leaving_node).is_agent_running());
     assert_eq!(fleet.node(leaving_node).haproxy_processes().len(), 1);
     drop(connection);

@@ -143,7 +143,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
     let repeated = repeated.expect_code(0);
     assert!(
-        repeated.stdout.contains("nothing was written"),
+        repeated.stdout.contains("no change was needed"),
         "{repeated}"
     );
 }
@@ -232,7 +232,10 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
 
     let weight = fleet.client().run(&["server", "weight", "app/s8103", "5"]);
     let weight = weight.expect_code(2);
-    assert!(weight.stderr.contains("change it there"), "{weight}");
+    assert!(
+        weight.stderr.contains("change its weight there"),
+        "{weight}"
+    );
     let unknown_server = fleet.client().run(&["server", "drain", "app/s9"]);
     let unknown_server = unknown_server.expect_code(2);
     assert!(unknown_server.stderr.contains("s8101"), "{unknown_server}");
@@ -315,7 +318,7 @@ fn override_duration_ignores_a_skewed_follower_clock() {
         },
     );
     let table = fleet.client_for(leader).run(&["status"]).expect_code(0);
-    let expected = format!("{id}: its clock is 2 h ahead of the others'");
+    let expected = format!("{id}: clock is 2 h ahead of the other nodes");
     assert!(table.stdout.contains(&expected), "{table}");
 }
 
@@ -406,7 +409,7 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
 
     server_command(&fleet, 1, &["maint", "app/s8101"]);
     let other_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
-    run(&other_expiry).expect_failure(2, &["end together"]);
+    run(&other_expiry).expect_failure(2, &["share one expiry time"]);
     fleet.apply_and_wait(1, &spec("second", &servers[1..]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     let ineffective: BTreeSet<_> = overrides(&fleet, 2)
@@ -417,7 +420,7 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     assert!(
         ineffective
             .iter()
-            .all(|words| words.contains("no server s8101"))
+            .all(|reason| reason.contains("no server s8101"))
             && ineffective.len() == 1,
         "{ineffective:?}"
     );

@@ -198,7 +198,7 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
     fleet
         .network()
         .partition(fleet.node(leader).address(), fleet.node(second).address());
-    let cut_at = Instant::now();
+    let partitioned_at = Instant::now();
     fleet.kill_agent(first);
     fleet
         .network()
@@ -212,7 +212,9 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
             .is_some_and(|batch| batch.sender != isolated)
     });
     let batches = route53.batches().into_iter();
-    for batch in batches.filter(|batch| batch.sender == isolated && batch.responded_at >= cut_at) {
+    for batch in
+        batches.filter(|batch| batch.sender == isolated && batch.responded_at >= partitioned_at)
+    {
         // Once the failure detector reports both peers, the leader cannot distinguish a partition from their failure.
         let published = batch.addresses(DNS_NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));

@@ -84,18 +84,21 @@ fn checks_and_queries_aggregate_all_nodes() {
     let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
     assert_eq!(
         first_line(&result),
-        "ROLLING-RESTART OK - 3 load balancers can do restarts of app, 1 at a time with 80% up | least_up=5;;;0;5"
+        "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
     );
     check(&fleet, &["rolling-restart", "app"]).expect_code(2);
     let result = check_rolling_restart(&fleet, "solo", "0%");
     assert_eq!(result.code, Some(2), "{result}");
     let result = check(&fleet, &["up", "solo"]).expect_code(3);
-    assert!(result.stdout.contains("nobody checks 1 server"), "{result}");
+    assert!(
+        result.stdout.contains("1 server without health checks"),
+        "{result}"
+    );
     let result = check(&fleet, &["up", "nobody"]).expect_code(3);
     assert!(
         result
             .stdout
-            .contains("there is no backend \"nobody\"; there are app, solo"),
+            .contains("unknown backend \"nobody\"; expected one of app, solo"),
         "{result}"
     );
 
@@ -117,12 +120,14 @@ fn checks_and_queries_aggregate_all_nodes() {
     assert!(first_line(&result).contains(";500;800;0"), "{result}");
     let result = check(&fleet, &["certificates"]).expect_code(0);
     assert!(
-        result.stdout.contains("none of 3 certificates ends soon"),
+        result
+            .stdout
+            .contains("none of 3 certificates expires soon"),
         "{result}"
     );
     let result = check(&fleet, &["certificates", "--days", "10000"]).expect_code(1);
     assert!(
-        result.stdout.contains("certificate of node n1 ends in"),
+        result.stdout.contains("certificate of node n1 expires in"),
         "{result}"
     );
 
@@ -163,7 +168,8 @@ fn checks_and_queries_aggregate_all_nodes() {
         (Some(2), "false"),
         "{result}"
     );
-    query(&fleet, "lbs.all(lb, lb.nothing)").expect_failure(3, &["column 16", "has no nothing"]);
+    query(&fleet, "lbs.all(lb, lb.nothing)")
+        .expect_failure(3, &["column 16", "has no field nothing"]);
 
     // Both checks and queries report a stopped server.
     drop(servers.remove(1));
@@ -180,7 +186,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         }
     });
     assert!(
-        first_line(&result).starts_with("UP WARNING - app is up, but lacks servers on"),
+        first_line(&result).starts_with("UP WARNING - app is up, but degraded on"),
         "{result}"
     );
     check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(2);
@@ -237,7 +243,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     assert!(
         result
             .stdout
-            .contains("n1: no answer: no HAProxy runs there"),
+            .contains("n1: no response: HAProxy is not running"),
         "{result}"
     );
     check(&fleet, &["converged"]).expect_code(3);
@@ -254,7 +260,9 @@ fn unresponsive_node_makes_the_result_unknown() {
     ]);
     let waited = waited.expect_code(0);
     assert!(
-        waited.stderr.contains("true 3 of 3 times in a row"),
+        waited
+            .stderr
+            .contains("3 of 3 consecutive checks were true"),
         "{waited}"
     );
     fleet.wait_converged(&revision);
@@ -264,7 +272,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     let check_args = ["up", "app", "--node-timeout", "500ms"];
     let result = check(&fleet, &check_args).expect_code(3);
     assert!(
-        first_line(&result).contains("1 of 3 load balancers did not answer: n3"),
+        first_line(&result).contains("1 of 3 load balancers did not respond: n3"),
         "{result}"
     );
     check(
@@ -285,7 +293,7 @@ fn unresponsive_node_makes_the_result_unknown() {
     assert!(
         result
             .stderr
-            .contains("unknown: 1 of 3 load balancers did not answer: n3"),
+            .contains("unknown: 1 of 3 load balancers did not respond: n3"),
         "{result}"
     );
     let result = client
@@ -361,17 +369,14 @@ fn security_check_reports_problems_with_remedies() {
         "{text_output}"
     );
     assert!(
-        text_output.stdout.contains("agents need ca.pem alone"),
+        text_output.stdout.contains("agents need only ca.pem"),
         "{text_output}"
     );
 
     let spec = "version: 1\nbackends: [{name: app, servers: [{name: agent, address: 127.0.0.1, port: 7440}]}]\n";
     let file = fleet.scratch().file("agent.yaml", spec);
     let planned = fleet.client().run(&["plan", file.to_str().unwrap()]);
-    planned.expect_stderr(&[
-        "127.0.0.1:7440 leads to a port of the agent of n1",
-        "(warning)",
-    ]);
+    planned.expect_stderr(&["127.0.0.1:7440 is an agent port of n1", "(warning)"]);
     fleet.apply(1, spec);
     wait_for("the exposed agent port is reported", FLEET_TIMEOUT, || {
         let result = check_security();

@@ -181,7 +181,7 @@ fn reads_credentials_from_the_environment_or_netrc() {
     let args = ["check", "up", "app", "--stats", STATS_URL];
     let result = haproxy.run(&args).expect_code(3);
     assert!(
-        result.stdout.contains("it asks for a user and a password"),
+        result.stdout.contains("authentication required"),
         "{result}"
     );
     let result = haproxy.run_with(&args, |command| {
@@ -228,7 +228,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
     assert!(
         result
             .stdout
-            .contains("1 of 2 load balancers did not answer: 127.0.0.1:2"),
+            .contains("1 of 2 load balancers did not respond: 127.0.0.1:2"),
         "{result}"
     );
     check(&[&socket, closed_port], &["--allow-missing", "1"]).expect_code(0);
@@ -236,10 +236,15 @@ fn unreadable_or_stale_statistics_are_unknown() {
 
     let page = haproxy.write_file("<html>not statistics</html>");
     let result = check(&[&page], &[]).expect_code(3);
-    assert!(result.stdout.contains("it does not begin with"), "{result}");
+    assert!(
+        result
+            .stdout
+            .contains("expected HAProxy's statistics header"),
+        "{result}"
+    );
     let truncated = haproxy.write_file("# pxname,svname,status,weight,bck,type,\napp,s1,U");
     let result = check(&[&truncated], &[]).expect_code(3);
-    assert!(result.stdout.contains("it was cut off"), "{result}");
+    assert!(result.stdout.contains("the page is truncated"), "{result}");
 
     let rows: String = (1..=4)
         .map(|number| format!("app,s{number},UP,1,0,2,\n"))
@@ -257,7 +262,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
         .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(3);
     assert!(
-        result.stdout.contains("its data is 12") && result.stdout.contains("--max-age is 10 s"),
+        result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
         "{result}"
     );
     let without_scheme = check(&["lb4:8404/stats"], &[]).expect_code(3);
@@ -285,10 +290,10 @@ fn https_stats_page_requires_a_trusted_ca() {
     assert!(result.stdout.contains("s4 DOWN"), "{result}");
     // Without the CA, or with another host name, verification fails and no password is sent.
     let result = check(url, &[]).expect_code(3);
-    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    assert!(result.stdout.contains("TLS handshake failed"), "{result}");
     let other_host = url.replace("localhost", "127.0.0.1");
     let result = check(&other_host, &["--stats-ca", &ca_file]).expect_code(3);
-    assert!(result.stdout.contains("no TLS with it"), "{result}");
+    assert!(result.stdout.contains("TLS handshake failed"), "{result}");
     let result = check(url, &["--stats-ca", "/nonexistent/ca.pem"]).expect_code(3);
     assert!(result.stdout.contains("/nonexistent/ca.pem"), "{result}");
 }

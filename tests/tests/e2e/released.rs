@@ -103,16 +103,16 @@ fn command_lines_to_be_recorded_all_parse() {
 
 /// Waits until `fleet` responds as `release` did.
 fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
-    let differences_from = |released: &RecordedCommand, likeness| {
+    let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
-        let mut differences = incompatibilities(&current.answer, &released.answer, likeness);
+        let mut differences = incompatibilities(&current.answer, &released.answer, match_mode);
         if current.exit_status != released.exit_status {
             let (current, released) = (current.exit_status, released.exit_status);
             differences.push(format!("the exit status is {current}, but was {released}"));
         }
         differences
     };
-    for (file, likeness) in [
+    for (file, match_mode) in [
         ("stored.json", MatchMode::Values),
         ("answers.json", MatchMode::Types),
     ] {
@@ -120,7 +120,7 @@ fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
             let description = format!("{}: {}", release.name(), recorded.command.join(" "));
             // Node states take a moment to spread by gossip.
             wait_for(&description, SETTLE_TIMEOUT, || {
-                match differences_from(&recorded, likeness) {
+                match differences_from(&recorded, match_mode) {
                     none if none.is_empty() => Ok(()),
                     differences => Err(differences.join("\n")),
                 }

@@ -80,7 +80,7 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     pki(&fleet, &first, &["revoke", "--person", "nobody"])
         .expect_failure(2, &["person nobody", "--force"]);
     pki(&fleet, &first, &["revoke", "--node", "n9", "--publish"])
-        .expect_failure(2, &["node n9", "the fleet does not know it"]);
+        .expect_failure(2, &["node n9", "the fleet has no record of it"]);
 }
 
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
@@ -188,7 +188,7 @@ fn node_that_missed_a_revocation_accepts_no_document_from_the_revoked_node() {
     let host = fleet.node(3);
     let identity = fleet
         .ca()
-        .issue_duplicate_node("outcast", "n9", host.address());
+        .issue_duplicate_node("revoked", "n9", host.address());
     let revoked_node = RawPeer::new(host, &identity);
     fleet.kill_agent(2);
     let ca_directory = fleet.ca().directory();

@@ -1,6 +1,8 @@
 //! Canaries under agent crashes and network partitions. Each scenario runs once, or twenty times in `make
 //! test-rollouts`.
 
+use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
@@ -56,11 +58,21 @@ fn ensure_follower(fleet: &Fleet, old: usize) {
     fleet.wait_formed();
 }
 
-/// The fourth agent runs the version in `HAFLEET_PREVIOUS`, if that is set, which does not support canaries.
+/// Returns whether the hafleet binary `program` has the `rollout` command, as release 0.3.0 and later do.
+fn supports_canaries(program: &Path) -> bool {
+    let output = Command::new(program).args(["rollout", "--help"]).output();
+    output.expect("the binary runs").status.success()
+}
+
+/// Node 4 runs the binary in `HAFLEET_PREVIOUS`, if that is set. If that binary does not support canaries, node 4 must
+/// not be the leader when a canary starts or ends.
 #[test]
 #[ignore = "needs root"]
 fn canary_loses_no_requests_under_crashes_and_partitions() {
     let previous = previous_hafleet();
+    let lacks_canaries = previous
+        .as_deref()
+        .is_some_and(|program| !supports_canaries(program));
     let old = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
         if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n4") {
@@ -68,13 +80,18 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         }
     });
     let fleet = fleet.start();
-    ensure_follower(&fleet, old);
+    let ensure_capable_leader = || {
+        if lacks_canaries {
+            ensure_follower(&fleet, old);
+        }
+    };
+    ensure_capable_leader();
     fleet.apply_and_wait(1, &fleet.spec("base"));
     fleet.ca().issue_user("bob", "admin");
     let load = load(&fleet, &fleet.node_numbers());
     let mut base = "base".to_owned();
     for round in 0..rounds() {
-        let candidate = format!("tried-{round}");
+        let candidate = format!("candidate-{round}");
         let leader = fleet.leader();
         let canary = fleet.all_except(&[leader, old])[0];
         let others = fleet.all_except(&[canary]);
@@ -111,7 +128,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         assert_stable_for(Duration::from_secs(2));
         fleet.heal(canary);
         fleet.wait_formed();
-        ensure_follower(&fleet, old);
+        ensure_capable_leader();
         assert_stable_for(Duration::from_secs(1));
         assert_eq!(served_marker(&fleet, canary), candidate, "round {round}");
 
@@ -144,7 +161,7 @@ fn two_node_fleet_survives_losing_its_canary() {
         let leader = fleet.leader();
         let canary = fleet.all_except(&[leader])[0];
         let load = load(&fleet, &[leader]);
-        let candidate = format!("tried-{round}");
+        let candidate = format!("candidate-{round}");
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
         match round % 2 {

@@ -67,9 +67,9 @@ fn candidate_runs_on_the_canary_until_promoted() {
     assert_eq!(active.nodes[0].node_id, id);
     assert_eq!(active.nodes[0].state(), v1::rollout_node::State::Running);
     for (command, expected) in [
-        ("status", "tries another spec"),
-        ("rollout", "runs it"),
-        ("nodes", "a trial"),
+        ("status", "runs a canary spec"),
+        ("rollout", " running"),
+        ("nodes", " canary "),
     ] {
         let output = fleet.client().run(&[command]).expect_code(0);
         assert!(output.stdout.contains(expected), "{output}");
@@ -77,7 +77,7 @@ fn candidate_runs_on_the_canary_until_promoted() {
     let converged = fleet.client().run(&["check", "converged"]);
     let converged = converged.expect_code(1);
     assert!(
-        converged.stdout.contains("tries another spec"),
+        converged.stdout.contains("running a canary spec"),
         "{converged}"
     );
 

@@ -55,11 +55,11 @@ fn probe_script(directory: &Path) -> String {
         ("notify", "os.getenv('NOTIFY_SOCKET')"),
     ];
     let attempts = attempts.map(|(name, attempt)| {
-        format!("told = told .. ' {name}=' .. tostring(({attempt}) and true or false)\n")
+        format!("report = report .. ' {name}=' .. tostring(({attempt}) and true or false)\n")
     });
     let directory = directory.display();
     format!(
-        "local dir = '{directory}'\nlocal told = 'told:'\n{}error(told)\n",
+        "local dir = '{directory}'\nlocal report = 'report:'\n{}error(report)\n",
         attempts.concat()
     )
 }
@@ -118,7 +118,7 @@ fn admin_check_reads_referenced_files() {
     );
     let finished = check(&scratch, &spec).expect_code(0);
     assert!(
-        finished.stdout.contains("valid, says HAProxy"),
+        finished.stdout.contains("valid, checked by HAProxy"),
         "{finished}"
     );
     assert!(!ring.exists(), "a check creates no files");
@@ -285,8 +285,8 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
     let script = scratch.file("curious.lua", &probe_script(scratch.path()));
     let with_lua = format!("{spec}global: {{raw: ['lua-load {}']}}\n", script.display());
     let rejected = check("vic", &with_lua).expect_code(2);
-    rejected.expect_stderr(&["global.raw[0]", "lua-load", "the role admin"]);
-    check("ada", &with_lua).expect_failure(2, &["told: make=false"]);
+    rejected.expect_stderr(&["global.raw[0]", "lua-load", "the admin role"]);
+    check("ada", &with_lua).expect_failure(2, &["report: make=false"]);
 
     // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
@@ -321,11 +321,11 @@ fn spec_cannot_read_agent_secrets_or_crash_the_agent() {
         settings.data_dir().join("node.key"),
     ];
     let probes = secret_files.map(|file| {
-        format!("told = told .. tostring(io.open({file:?}, 'r') and true or false) .. ' '\n")
+        format!("report = report .. tostring(io.open({file:?}, 'r') and true or false) .. ' '\n")
     });
     let public_file = settings.identity_dir.join("cert.pem");
     let script = format!(
-        "local told = 'read: '\n{}error(told .. tostring(io.open({public_file:?}, 'r') and true or false))\n",
+        "local report = 'read: '\n{}error(report .. tostring(io.open({public_file:?}, 'r') and true or false))\n",
         probes.concat()
     );
     let script = scratch.file("own.lua", &script);

@@ -304,7 +304,7 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
     fleet.wait_formed();
     let leader = fleet.leader();
     let key_fragment = store_plaintext_secrets(&fleet, leader, "old.example.com");
-    let erased = "what was stored before it was sealed is erased";
+    let erased = "erased plaintext revisions of the secrets";
     fleet.node(leader).wait_logged(erased);
     fleet.apply_and_wait(1, &spec(&fleet, "first"));
     for number in fleet.node_numbers() {

@@ -61,7 +61,9 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
 
     let small = fleet.client().apply(&spec(2), &[]).expect_code(0);
     assert!(
-        small.to_string().contains("2 for 3 load balancers"),
+        small
+            .to_string()
+            .contains("a limit of 2 is too low for 3 load balancers"),
         "{small}"
     );
 }

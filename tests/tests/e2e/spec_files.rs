@@ -196,7 +196,7 @@ fn invalid_files_are_rejected_with_a_remedy() {
     // `file put` creates a spec if the fleet has none.
     client.run(&["file", "put", "a.map", &map]).expect_code(0);
     let rejected = client.run(&["file", "get", "b.map"]);
-    rejected.expect_failure(2, &["it has a.map"]);
+    rejected.expect_failure(2, &["its files are a.map"]);
 }
 
 /// Returns whether the hafleet binary `program` has the `file` command.
@@ -264,7 +264,7 @@ frontends:
         viewer.run(&["route", "http://a/", "--file", file.to_str().unwrap()])
     };
 
-    route(&spec("%[env(PATH)]", "hello")).expect_failure(2, &["files.format.txt", "role admin"]);
+    route(&spec("%[env(PATH)]", "hello")).expect_failure(2, &["files.format.txt", "admin role"]);
     route(&spec("hello %[src]", "%[env(PATH)]")).expect_code(0);
     viewer.run(&["route", "http://a/"]).expect_code(0);
 

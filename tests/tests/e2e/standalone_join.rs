@@ -71,10 +71,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
             },
         );
         let fleet_origin = status.spec.as_ref().map(|spec| spec.origin.clone());
-        let conflict_origins = status
-            .conflicts
-            .iter()
-            .map(|conflict_origins| &conflict_origins.origin);
+        let conflict_origins = status.conflicts.iter().map(|conflict| &conflict.origin);
         assert!(
             conflict_origins
                 .clone()
@@ -83,7 +80,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
         assert_eq!(status.conflicts.len(), conflict_origins.count());
     }
     fleet.wait_served("of-the-fleet");
-    joining.wait_logged("of another fleet");
+    joining.wait_logged("the local documents belong to a different fleet");
     for args in [["status"].as_slice(), &["spec", "history"]] {
         let output = fleet.client_for(1).run(args).expect_code(0);
         assert!(

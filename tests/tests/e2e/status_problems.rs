@@ -249,7 +249,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     let problem = wait_problem(&fleet, "haproxy-down", |_| true);
     assert_eq!(
         problem.next_step,
-        format!("`kill -CONT {}` there", stopped.pid)
+        format!("`kill -CONT {}` on the node", stopped.pid)
     );
     stopped.signal(Signal::CONT);
     wait_healthy(&fleet);

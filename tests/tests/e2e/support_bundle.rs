@@ -57,7 +57,7 @@ fn bundle_is_complete_and_contains_no_secrets() {
     };
     let (_, files) = write_bundle(2, "whole.tar.gz");
     for (name, fragments) in [
-        ("README.txt", &["before you send it", "spec.yaml"][..]),
+        ("README.txt", &["before you share it", "spec.yaml"][..]),
         (
             "versions.txt",
             &["hafleet ", "HAProxy ", "kernel ", "distribution "],
@@ -73,9 +73,9 @@ fn bundle_is_complete_and_contains_no_secrets() {
             "check.txt",
             &["HEALTH ", "CONVERGED OK", "SECURITY ", "CERTIFICATES "],
         ),
-        ("spec.yaml", &["http-request set-header (left out)", "8080"]),
+        ("spec.yaml", &["http-request set-header (redacted)", "8080"]),
         ("agent.toml", &["fleet = \"shop\""]),
-        ("haproxy.cfg", &["frontend web", "stats auth (left out)"]),
+        ("haproxy.cfg", &["frontend web", "stats auth (redacted)"]),
     ] {
         let text = files.get(name).map_or("", String::as_str);
         for fragment in fragments {
@@ -93,9 +93,12 @@ fn bundle_is_complete_and_contains_no_secrets() {
     // Without the local agent, the bundle still has the machine's files, and states what is missing.
     fleet.kill_agent(1);
     let (result, files) = write_bundle(1, "alone.tar.gz");
-    result.expect_stderr(&["without the fleet: ", "nothing listens there"]);
+    result.expect_stderr(&[
+        "not included: the fleet: ",
+        "nothing is listening on the port",
+    ]);
     for (name, fragment) in [
-        ("README.txt", "without the fleet: "),
+        ("README.txt", "not included: the fleet: "),
         ("agent.toml", "fleet = \"shop\""),
         ("haproxy.cfg", "frontend web"),
         ("info.txt", "Uptime_sec: "),

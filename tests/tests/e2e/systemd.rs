@@ -39,7 +39,7 @@ fn install_files(fleet: &Fleet, directory: &Path) {
     for (file, line) in [
         (
             "passwd",
-            format!("hafleet:x:{UID}:{USER}::/var/lib/hafleet:/usr/sbin/nologin\n"),
+            format!("hafleet:x:{UID}:{UID}::/var/lib/hafleet:/usr/sbin/nologin\n"),
         ),
         ("group", format!("hafleet:x:{UID}:\n")),
     ] {
@@ -435,7 +435,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     let stderr = String::from_utf8_lossy(&status.stderr);
     assert_eq!(status.status.code(), Some(4), "{stderr}");
     assert!(
-        stderr.contains("looks after HAProxy alone") && stderr.contains("cert.pem"),
+        stderr.contains("managing HAProxy without the fleet") && stderr.contains("cert.pem"),
         "{stderr}"
     );
     fs::rename(certificate.with_extension("aside"), &certificate).expect("a certificate");

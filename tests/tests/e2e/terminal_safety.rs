@@ -136,7 +136,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     let empty = fleet.scratch().file("empty.yaml", EMPTY_SPEC);
     let empty = empty.display().to_string();
     let apply = ["apply", empty.as_str()];
-    let port_warning = "clients lose port 8080, the servers of app";
+    let port_warning = "clients will lose port 8080, the servers of app";
     let answer_prompt = |args: &[&str], warning: &str, keys: &str| {
         Terminal::run_with_confirmation(&client, args, warning, keys)
     };
@@ -149,7 +149,10 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     }
     // Without an argument, the node that receives the request would leave.
     let leave = ["node", "leave"];
-    assert_eq!(answer_prompt(&leave, "n1 leaves the fleet", "n\n"), Some(3));
+    assert_eq!(
+        answer_prompt(&leave, "n1 will leave the fleet", "n\n"),
+        Some(3)
+    );
 
     // Taking out one of two servers needs no confirmation, but taking out the last one does.
     let runs_without_prompt =
@@ -157,7 +160,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     assert!(runs_without_prompt(&[
         "server", "maint", "app/s0", "--wait"
     ]));
-    let last_server_warning = "clients lose the last server of app that serves";
+    let last_server_warning = "clients will lose the last available server of app";
     for args in [
         &["server", "drain", "app/s1"][..],
         &["server", "weight", "app/s1", "0"],
@@ -187,7 +190,7 @@ fn destructive_commands_prompt_only_on_a_terminal() {
     ));
     client.run(&rollback).expect_code(0);
     let script = client.run(&apply).expect_code(0);
-    script.expect_stderr(&["warning: clients lose port 8080", "--yes"]);
+    script.expect_stderr(&["warning: clients will lose port 8080", "--yes"]);
     let left = client.run(&leave).expect_code(0);
-    left.expect_stderr(&["warning: n1 leaves the fleet", "--yes"]);
+    left.expect_stderr(&["warning: n1 will leave the fleet", "--yes"]);
 }

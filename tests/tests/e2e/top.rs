@@ -52,7 +52,7 @@ fn keys_drain_and_ready_a_server() {
             .ok_or(format!("{drained:?}"))
     });
     screen.press("1");
-    screen.wait_for_text("leads");
+    screen.wait_for_text("leader");
     quit(screen);
 }
 
@@ -64,10 +64,10 @@ fn survives_losing_nodes_and_endpoints() {
     let screen = start(&fleet, 40, &[1, 2]);
     screen.wait_for_text("3 nodes");
     fleet.kill_agent(1);
-    screen.wait_for_text("no answer: n1");
+    screen.wait_for_text("no response: n1");
     fleet.restart_agent(1);
     fleet.kill_agent(2);
-    screen.wait_for_text("no answer: n2");
+    screen.wait_for_text("no response: n2");
     quit(screen);
 }
 

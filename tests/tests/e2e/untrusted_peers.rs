@@ -48,7 +48,7 @@ fn assert_foreign_user_is_rejected(fleet: &Fleet) {
         ] {
             let rejected = client.run(arguments).expect_code(3);
             assert_eq!(rejected.stdout, "", "{rejected}");
-            rejected.expect_stderr(&["authority"]);
+            rejected.expect_stderr(&["another CA"]);
         }
     }
     fleet.assert_serves(1, "first");
@@ -103,7 +103,7 @@ fn agent_of_another_root_ca_is_rejected() {
     settings.home = settings.home.with_file_name("n3-foreign");
     fleet.node(3).start_agent();
 
-    fleet.node(3).wait_logged("authority");
+    fleet.node(3).wait_logged("another CA");
     let second = fleet.apply(1, &fleet.spec("second"));
     fleet.wait_applied(&[1, 2], &second);
     fleet.wait_served_by(&[1, 2], "second");

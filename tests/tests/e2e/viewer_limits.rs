@@ -60,7 +60,7 @@ fn runaway_queries_block_neither_gossip_nor_writes() {
         for output in handles {
             let output = output.join().expect("the command finishes");
             let text = format!("{}{}", output.stdout, output.stderr);
-            let is_explained = text.contains("was ended") || text.contains("try again");
+            let is_explained = text.contains("evaluation aborted") || text.contains("try again");
             assert!(is_explained && output.code == Some(3), "{output}");
         }
         fleet.wait_converged(&revision);
@@ -122,7 +122,7 @@ fn viewer_checks_are_serialized_and_do_not_block_admins() {
         let outputs: Vec<_> = outputs.collect();
         assert!(outputs.iter().all(is_acceptable), "{outputs:?}");
         assert!(
-            outputs.iter().any(|answer| answer.code == Some(0)),
+            outputs.iter().any(|output| output.code == Some(0)),
             "{outputs:?}"
         );
     });

@@ -39,7 +39,7 @@ fn wait_for_holder(fleet: &Fleet, address: IpAddr, numbers: &[usize]) -> usize {
         }
         let target = SocketAddr::new(address, 80);
         let response = http_get_from(fleet.outside(), target, Duration::from_secs(1));
-        response.map_err(|fault| format!("{address} on node {holder}: {fault}"))?;
+        response.map_err(|error| format!("{address} on node {holder}: {error}"))?;
         Ok(*holder)
     })
 }
@@ -99,7 +99,7 @@ fn vip_fails_over_to_a_healthy_node() {
     wait_for("the status names the cause", FLEET_TIMEOUT, || {
         let problems = fleet.status_of(1)?.problems;
         let mut causes = problems.iter().map(|problem| &problem.cause);
-        let is_named = causes.any(|cause| cause.contains("an interface in its network"));
+        let is_named = causes.any(|cause| cause.contains("an interface in its subnet"));
         is_named.then_some(()).ok_or(format!("{problems:?}"))
     });
 
@@ -162,7 +162,7 @@ fn vip_fails_over_to_a_healthy_node() {
         || {
             let problems = fleet.status_of(first)?.problems;
             let mut causes = problems.iter().map(|problem| &problem.cause);
-            let is_reported = causes.any(|cause| cause.contains("may have it still"));
+            let is_reported = causes.any(|cause| cause.contains("may still hold it"));
             is_reported.then_some(()).ok_or(format!("{problems:?}"))
         },
     );
@@ -186,7 +186,7 @@ fn vip_fails_over_to_a_healthy_node() {
     wait_for("another node responds", FLEET_TIMEOUT, || {
         let target = SocketAddr::new(ipv4_vip, 80);
         http_get_from(fleet.outside(), target, Duration::from_millis(200))
-            .map_err(|fault| fault.to_string())
+            .map_err(|error| error.to_string())
     });
     assert!(
         fleet.holders_of(ipv4_vip).contains(&last[0]),

@@ -288,7 +288,9 @@ fn concurrent_partial_edits_are_all_applied() {
     assert!(servers.stdout.contains("a/n20"), "{servers}");
     let conflicting = client.run(&["server", "add", "a/n2", "10.9.9.3:80"]);
     assert!(
-        conflicting.stderr.contains("is there already"),
+        conflicting
+            .stderr
+            .contains("already exists with different values"),
         "{conflicting}"
     );
     let repeated = client.run(&["backend", "add", "a", "balance=roundrobin"]);
@@ -328,10 +330,10 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     fleet.apply_and_wait(1, &with_route("b.test"));
     // Routing tests run even if the change needs no reload, and HAProxy is certain to accept it.
     let rejected = client.apply(&with_route("a.test"), &[]);
-    rejected.expect_failure(2, &["wanted backend app, found backend other"]);
+    rejected.expect_failure(2, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
 
-    let mismatch = "wanted backend other, found backend app, by frontends[0].default_backend";
+    let mismatch = "expected backend other, got backend app, by frontends[0].default_backend";
     // They also run if only the tests change.
     let rejected = client.apply(&with_test("first", "other"), &[]);
     rejected.expect_failure(2, &[mismatch]);

@@ -140,10 +140,10 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     );
     let status = fleet.client().run(&["status"]).expect_code(0);
     assert!(
-        status.stdout.contains("n2: its certificate ends at"),
+        status.stdout.contains("n2: certificate expires at"),
         "{status}"
     );
-    fleet.node(2).wait_logged("certificate ends soon");
+    fleet.node(2).wait_logged("certificate expires soon");
 
     let expires_at = expiring.not_after.expect("an expiry time").seconds;
     wait_until("the certificate has expired", FLEET_TIMEOUT, || {
@@ -155,7 +155,7 @@ fn expired_certificate_is_rejected_and_logged_on_both_sides() {
     fleet.restart_agent(1);
     fleet
         .node(2)
-        .wait_logged("refused us: the certificate has expired");
+        .wait_logged("rejected the TLS handshake: the certificate has expired");
     fleet.node(1).wait_logged("expired or is not valid yet");
     fleet.node(1).wait_logged("hafleet pki renew");
     // After a renewal the node reconnects without a restart.
@@ -180,7 +180,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     wait_dead(&fleet, &[1, 2], 3);
     fleet
         .node(3)
-        .wait_logged("refused us: the certificate has been revoked");
+        .wait_logged("rejected the TLS handshake: the certificate has been revoked");
     let wait_rejected = |number: usize| {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
             let rejected = status_as_eve(&[number]);
@@ -218,7 +218,7 @@ fn revoked_nodes_and_users_stay_locked_out() {
     pki(&fleet, &["revoke", "--serial", "0a1b"]).expect_code(0);
     let args = ["pki", "publish-revocations", path_str(&list)];
     let exit_code =
-        Terminal::run_with_confirmation(&fleet.client(), &args, "holds for good: ", "n\n");
+        Terminal::run_with_confirmation(&fleet.client(), &args, "cannot be undone: ", "n\n");
     assert_eq!(exit_code, Some(3));
     let root = fleet.scratch().directory("foreign");
     let foreign_ca = hafleet_tests::ca::TestCa::create("shop", root);

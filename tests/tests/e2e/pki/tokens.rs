@@ -136,7 +136,7 @@ fn node_joins_with_a_token_and_renews_automatically() {
 
     // The token is single-use, and its secret is neither stored nor logged.
     let reused = join(&fleet, &token, &identity_dir(&fleet, "again"), &[]);
-    reused.expect_failure(3, &["used before, by node n4"]);
+    reused.expect_failure(3, &["already used by node n4"]);
     let secret = token.parse::<JoinToken>().expect("a token").secret;
     let home = &fleet.node(2).settings().home;
     let stored_tokens = fs::read_to_string(home.join("data").join("join-tokens.json"))
@@ -196,15 +196,15 @@ fn node_joins_with_a_token_and_renews_automatically() {
     wait_dead(&fleet, &[1, 2, 3], 4);
     fleet
         .node(4)
-        .wait_logged("refused us: the certificate has been revoked");
-    join(&fleet, &old_token, &identity_dir(&fleet, "refused"), &[])
-        .expect_failure(3, &["revoked after the token was made"]);
+        .wait_logged("rejected the TLS handshake: the certificate has been revoked");
+    join(&fleet, &old_token, &identity_dir(&fleet, "rejected"), &[])
+        .expect_failure(3, &["revoked after the token was created"]);
     // Certificates issued after the revocation are valid immediately, and come with the revocation list.
     let new_token = self::create_token(&fleet, &["--node", "n4"]);
     let by_token = identity_dir(&fleet, "by-token");
     join(&fleet, &new_token, &by_token, &[]).expect_code(0);
     assert!(by_token.join("revocations.pem").exists());
-    let reissued = identity_dir(&fleet, "anew");
+    let reissued = identity_dir(&fleet, "reissued");
     let address = fleet.node(4).address().to_string();
     let args = [
         "issue",
@@ -237,11 +237,11 @@ fn invalid_tokens_are_rejected_with_a_reason() {
     let valid = create_token(&fleet, &["--node", "n4"]);
     let unnamed = create_token(&fleet, &[]);
     let expect_rejection = |token: &str, args: &[&str], code: i32, message: &str| {
-        let out = identity_dir(&fleet, "refused");
+        let out = identity_dir(&fleet, "rejected");
         join(&fleet, token, &out, args).expect_failure(code, &[message]);
         assert!(!out.join("cert.pem").exists());
     };
-    expect_rejection("hafleet-join-1.x", &[], 2, "no join token");
+    expect_rejection("hafleet-join-1.x", &[], 2, "not a join token");
     expect_rejection(&valid, &["--node", "n5"], 3, "is for node n4");
     expect_rejection(
         &valid,
@@ -250,7 +250,7 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         "does not grant the address 10.77.0.99",
     );
     expect_rejection(&unnamed, &[], 2, "--node");
-    expect_rejection(&unnamed, &["--node", "n1"], 3, "there is a node n1 already");
+    expect_rejection(&unnamed, &["--node", "n1"], 3, "node n1 already exists");
     let change = |change: &dyn Fn(&mut JoinToken)| {
         let mut token = valid.parse::<JoinToken>().expect("a token");
         change(&mut token);
@@ -261,10 +261,10 @@ fn invalid_tokens_are_rejected_with_a_reason() {
     });
     expect_rejection(&other_fleet, &[], 3, "another fleet");
     let other_ca = change(&|token| token.root_ca_digest = hafleet_model::Digest::of(b"other"));
-    expect_rejection(&other_ca, &[], 3, "another authority");
+    expect_rejection(&other_ca, &[], 3, "another CA");
     let other_secret =
         change(&|token| token.secret = hafleet_model::secrets::Confidential::new("x"));
-    expect_rejection(&other_secret, &[], 3, "does not know the token");
+    expect_rejection(&other_secret, &[], 3, "unknown token");
     let parse = |token: &str| token.parse::<JoinToken>().expect("a token");
     wait_until("the token has expired", FLEET_TIMEOUT, || {
         jiff::Timestamp::now() > parse(&expired).expires_at
@@ -275,24 +275,32 @@ fn invalid_tokens_are_rejected_with_a_reason() {
         .client_for(3)
         .run(&["pki", "token", "remove", &id])
         .expect_code(0);
-    expect_rejection(&unnamed, &["--node", "n4"], 3, "does not know the token");
+    expect_rejection(&unnamed, &["--node", "n4"], 3, "unknown token");
     let removed_again = fleet.client_for(3).run(&["pki", "token", "remove", &id]);
     removed_again.expect_failure(1, &[&id]);
 
     // Repeated failures rate-limit the source address, even for a valid token. That token still works afterwards.
     wait_until("the source is rate-limited", FLEET_TIMEOUT, || {
-        let rejected = join(&fleet, &other_secret, &identity_dir(&fleet, "refused"), &[]);
+        let rejected = join(
+            &fleet,
+            &other_secret,
+            &identity_dir(&fleet, "rejected"),
+            &[],
+        );
         assert!(matches!(rejected.code, Some(1 | 3)), "{rejected}");
         rejected
             .stderr
-            .contains("too many tokens that are not good have come from 10.77.0.14")
+            .contains("too many invalid tokens from 10.77.0.14")
     });
-    let rejected = join(&fleet, &valid, &identity_dir(&fleet, "refused"), &[]);
-    rejected.expect_failure(1, &["10 a minute", "try again"]);
+    let rejected = join(&fleet, &valid, &identity_dir(&fleet, "rejected"), &[]);
+    rejected.expect_failure(1, &["10 per minute", "retry"]);
     wait_until("the rate limit has expired", FLEET_TIMEOUT, || {
         let joined = join(&fleet, &valid, &identity_dir(&fleet, "n4"), &[]);
         joined.code == Some(0) || {
-            assert!(joined.stderr.contains("too many tokens"), "{joined}");
+            assert!(
+                joined.stderr.contains("too many invalid tokens"),
+                "{joined}"
+            );
             false
         }
     });

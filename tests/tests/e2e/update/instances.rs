@@ -52,7 +52,9 @@ fn honours_group_region_key_and_format_options() {
     command.env_remove("AWS_REGION");
     let result = fixture.run(command).expect_code(0);
     assert!(
-        result.stderr.contains("can be read by everyone"),
+        result
+            .stderr
+            .contains("all local users can see the secret key"),
         "{result}"
     );
     let outcome: serde_json::Value = result.json();
@@ -66,7 +68,7 @@ fn honours_group_region_key_and_format_options() {
 
     fixture
         .run(command_without_credentials(&fixture, &WEB_GROUP_ARGS))
-        .expect_failure(3, &["refuses", "nothing was changed"]);
+        .expect_failure(3, &["denied access", "nothing was changed"]);
 }
 
 #[test]
@@ -155,7 +157,7 @@ fn start_metadata_server() -> SocketAddr {
             let length = body.len();
             let _ = write!(
                 stream,
-                "HTTP/1.1 {status} Said\r\n{ttl}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
+                "HTTP/1.1 {status} Mock\r\n{ttl}\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
             );
         }
     });

@@ -229,10 +229,10 @@ fn failed_update_changes_nothing() {
 
     fixture.cloud.launch_instance(&web, &[]);
     for (fault, code, message) in [
-        (AwsFault::Down, 4, "does not answer"),
+        (AwsFault::Down, 4, "is unreachable"),
         (AwsFault::Throttled, 4, "RequestLimitExceeded"),
         (AwsFault::Denied, 3, "UnauthorizedOperation"),
-        (AwsFault::CaptivePortal, 1, "no whole answer"),
+        (AwsFault::CaptivePortal, 1, "returned an invalid response"),
     ] {
         fixture.cloud.proxy().set_fault(fault);
         fixture.expect_failure(&WEB_GROUP_ARGS, code, &[message]);
