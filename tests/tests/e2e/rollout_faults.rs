@@ -137,10 +137,10 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let bob = fleet.client_as("bob", &fleet.node_numbers());
         let applied = bob.apply(&fleet.spec(&next), &["--wait", "60s"]);
         let applied = applied.expect_code(0);
-        assert!(
-            applied.stderr.contains("the canary of ada (admin)"),
-            "{applied}"
-        );
+        // The leader writes this warning, and release 0.3.0 words it differently.
+        let names_author = applied.stderr.contains("the canary of ada (admin)")
+            || (fleet.leader() == old && applied.stderr.contains("what ada (admin) tried"));
+        assert!(names_author, "{applied}");
         fleet.wait_served(&next);
         base = next;
         eprintln!("round {round} finished");

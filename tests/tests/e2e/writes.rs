@@ -333,7 +333,8 @@ fn spec_that_fails_a_routing_test_is_rejected() {
     rejected.expect_failure(2, &["expected backend app, got backend other"]);
     fleet.apply_and_wait(1, &with_test("first", "app"));
 
-    let mismatch = "expected backend other, got backend app, by frontends[0].default_backend";
+    let mismatch =
+        "expected backend other, got backend app, decided by frontends[0].default_backend";
     // They also run if only the tests change.
     let rejected = client.apply(&with_test("first", "other"), &[]);
     rejected.expect_failure(2, &[mismatch]);
