@@ -14,7 +14,6 @@ pub struct TestCa {
 }
 
 impl TestCa {
-    /// Creates the root CA of `fleet` below `root`.
     pub fn create(fleet: &str, root: PathBuf) -> Self {
         let ca = Self {
             root,

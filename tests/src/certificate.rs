@@ -143,7 +143,6 @@ pub fn served_pem_from_issuer(
     issuer_matches.then(|| pem.to_owned())
 }
 
-/// Returns the output of `openssl s_client` for `address`.
 fn s_client_output(client: &CliClient<'_>, namespace: &Namespace, address: SocketAddr) -> String {
     let client = CliClient {
         namespace: Some(namespace),

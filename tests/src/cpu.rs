@@ -113,7 +113,6 @@ fn sleep_phase(time: Duration) {
     std::thread::sleep(time);
 }
 
-/// Creates one cgroup per process.
 fn create_cgroups(processes: &[Process], percent: u32) -> io::Result<Vec<PathBuf>> {
     let mut created = Vec::new();
     for process in processes {

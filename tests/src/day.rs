@@ -9,7 +9,6 @@ use std::fmt::Write as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// The number of changes in a day.
 pub const CHANGES_PER_DAY: usize = 500;
 
 const SEED: u64 = 20_261_223;

@@ -34,7 +34,6 @@ pub struct DnsFleet {
 }
 
 impl Route53Fixture {
-    /// Starts Route 53 with the zone [`ZONE`].
     pub fn start() -> Arc<Self> {
         Self::start_with(&[])
     }

@@ -12,7 +12,6 @@ use crate::fleet::Fleet;
 /// An access key ID and its secret access key.
 pub type AccessKeyPair = [String; 2];
 
-/// Enables the agent's ELB listener.
 pub fn enable_listener(settings: &mut AgentSettings) {
     let section = format!(
         "[elb]\nlisten = \"{}:7442\"\naccess_logs = {:?}\n",

@@ -49,7 +49,6 @@ impl<'n> Etcd<'n> {
         etcd
     }
 
-    /// Returns the client URL.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }

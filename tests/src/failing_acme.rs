@@ -35,7 +35,6 @@ pub struct FailingAcmeCa {
 }
 
 impl FailingAcmeCa {
-    /// Starts the CA at `address` in `namespace`.
     pub fn start(namespace: &Namespace, address: Ipv4Addr) -> Self {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new([address.to_string()]).unwrap();
@@ -62,7 +61,6 @@ impl FailingAcmeCa {
         }
     }
 
-    /// Returns the URL of the directory called `scenario`.
     pub fn directory_url(&self, scenario: &str) -> String {
         format!("https://{}/{scenario}/dir", self.address)
     }

@@ -33,7 +33,6 @@ pub struct KeepAliveStats {
     /// The number of requests, including those that failed to connect.
     pub requests: u64,
     pub connections_opened: u64,
-    /// The number of lost requests, by error.
     pub errors: BTreeMap<RequestError, u64>,
 }
 

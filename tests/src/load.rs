@@ -41,7 +41,6 @@ pub struct Load {
 pub struct LoadStats {
     /// The number of requests started.
     pub sent: u64,
-    /// The number of failed requests, by error.
     pub errors: BTreeMap<RequestError, u64>,
     /// The latency of successful requests in microseconds, from the scheduled time to the end of the response.
     pub latency: Histogram<u64>,
@@ -147,7 +146,6 @@ impl LoadStats {
         self.errors.values().sum()
     }
 
-    /// Returns the latency at the given percentile.
     pub fn percentile(&self, percent: f64) -> Duration {
         Duration::from_micros(self.latency.value_at_percentile(percent))
     }

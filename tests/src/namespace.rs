@@ -75,7 +75,6 @@ impl Namespace {
         })
     }
 
-    /// Spawns `command` in the namespace.
     pub fn spawn(&self, command: &mut Command) -> Child {
         let result = self.run(|| command.spawn());
         result.unwrap_or_else(|error| panic!("{command:?} failed to start: {error}"))
@@ -98,7 +97,6 @@ impl Namespace {
         stdout
     }
 
-    /// Lists the processes in the namespace.
     pub fn processes(&self) -> Vec<Process> {
         Process::all_in(&self.path())
     }

@@ -24,7 +24,6 @@ pub struct PacketCapture {
 }
 
 impl PacketCapture {
-    /// Starts capturing on all interfaces of `namespace`.
     pub fn start(namespace: &Namespace) -> Self {
         let socket = namespace.run(|| {
             let protocol = Protocol::from_raw(

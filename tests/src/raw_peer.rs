@@ -33,7 +33,6 @@ impl<'a> RawPeer<'a> {
         Self::in_namespace(node.namespace(), identity)
     }
 
-    /// Creates a peer in `namespace`, with the identity in the directory `identity`.
     pub fn in_namespace(namespace: &'a Namespace, identity: &Path) -> Self {
         hafleet_identity::install_default_provider();
         let credentials = Credentials::load(&IdentityFiles::from_directory(identity))

@@ -75,7 +75,6 @@ pub struct Site {
 #[derive(Debug)]
 pub struct SiteMachine {
     pub systemd: Systemd,
-    /// The host name.
     pub name: String,
     pub address: Ipv4Addr,
     _namespace: Namespace,
@@ -311,7 +310,6 @@ impl AgentUnit {
         [("passwd", &self.users), ("group", &self.groups)]
     }
 
-    /// Bundles the unit with `files`.
     pub fn service<'a>(&'a self, files: &'a [(&'a str, &'a str)]) -> ServiceUnit<'a> {
         (AGENT_UNIT, &self.text, files)
     }
@@ -335,7 +333,6 @@ impl Distribution {
 }
 
 impl SiteMachine {
-    /// Returns the address at which the machine serves the site.
     pub fn http_address(&self) -> SocketAddr {
         (self.address, 80).into()
     }
@@ -345,7 +342,6 @@ impl SiteMachine {
         self.run("hafleet", arguments)
     }
 
-    /// Runs a program on the machine as root.
     pub fn run(&self, program: &str, arguments: &[&str]) -> MachineOutput {
         let start = Instant::now();
         let Output {

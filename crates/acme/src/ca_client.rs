@@ -219,7 +219,6 @@ fn is_already_revoked(problem_type: Option<&str>) -> bool {
     problem_type.is_some_and(|problem_type| problem_type.ends_with(":alreadyRevoked"))
 }
 
-/// Returns the ARI identifier of the certificate in `pem`.
 pub(crate) fn certificate_id(pem: &str) -> Result<CertificateIdentifier<'static>, AcmeError> {
     let id = CertificateIdentifier::try_from(&leaf_der(pem)?);
     let id = id.map_err(|message| AcmeError::new(AcmeErrorKind::Local, message))?;

@@ -30,7 +30,6 @@ pub enum AcmeErrorKind {
     Local,
 }
 
-/// An error from an ACME operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AcmeError {
     pub kind: AcmeErrorKind,

@@ -58,7 +58,6 @@ impl http_body::Body for ChannelBody {
     }
 }
 
-/// Creates a guarded request body and the sender that feeds it.
 fn body(guard: &RequestGuard, caller: &Identity) -> (mpsc::Sender<Bytes>, TimedBody) {
     let (sender, chunks) = mpsc::channel(8);
     let body = TimedBody {

@@ -57,7 +57,6 @@ pub(crate) struct PendingRecord {
     pub(crate) subject: String,
     /// The revision that the call created.
     pub(crate) revision: String,
-    /// The trace ID of that revision.
     pub(crate) trace_id: String,
 }
 

@@ -9,7 +9,6 @@ use tonic::{Request, Response, Status};
 use crate::Failure;
 use crate::gate::AuditContext;
 
-/// The result of an RPC handler.
 pub type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The author and options of a write.

@@ -163,7 +163,6 @@ impl OverrideWrite {
         })
     }
 
-    /// Converts an `AcceptLeave` request from `node`.
     pub fn leave(author: String, node: NodeId, request: v1::AcceptLeaveRequest) -> Self {
         let generation = request.generation;
         Self {

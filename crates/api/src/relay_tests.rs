@@ -48,7 +48,6 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
-/// Starts a mock remote agent. Returns its request log and a channel to it.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -137,7 +136,6 @@ impl Fixture {
         }
     }
 
-    /// Calls `method` and returns the status code.
     async fn call(&mut self, method: &str, message: &[u8]) -> Code {
         let status = self.call_for_error(method, message).await;
         status.map_or(Code::Ok, |status| status.code())

@@ -20,7 +20,6 @@ pub struct InstanceQuery {
     pub security_groups: BTreeSet<String>,
     pub tags: BTreeMap<String, String>,
     pub auto_scaling_groups: BTreeSet<String>,
-    /// A VPC ID.
     pub vpc: Option<String>,
     /// Additional `DescribeInstances` filters.
     pub filters: BTreeMap<String, BTreeSet<String>>,

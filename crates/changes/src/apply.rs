@@ -57,7 +57,6 @@ pub(crate) enum Applied {
 }
 
 impl Changes {
-    /// Creates the services of the node `local`.
     pub fn new(
         local: LocalNode,
         features: Features,

@@ -59,7 +59,6 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Returns the output format.
     pub(crate) fn format(&self) -> Format {
         match self.output {
             Some(Output::Format(format)) => format,

@@ -215,7 +215,6 @@ pub(crate) fn token_expiry(text: &str) -> Result<Duration, String> {
     )
 }
 
-/// Parses `--for` of a canary.
 pub(crate) fn canary_expiry(text: &str) -> Result<Duration, String> {
     required_expiry(
         text,

@@ -89,7 +89,6 @@ impl Printer {
         }
     }
 
-    /// Prints `failure` to stderr.
     pub(crate) fn print_failure(self, failure: &Failure) {
         let text = match self.format {
             Format::Json => {
@@ -135,7 +134,6 @@ pub(crate) fn file(text: &str) -> Result<(), Failure> {
     }
 }
 
-/// Clears the terminal.
 pub(crate) fn clear() -> Result<(), Failure> {
     line(&["", "[H", "[2J", "[H"].join(&TRUSTED_ESCAPE))
 }

@@ -21,7 +21,6 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Returns the operating system's clocks.
     pub fn system() -> Self {
         Self::new(Instant::now, now_ms)
     }

@@ -49,9 +49,7 @@ pub struct ClusterConfig {
     pub is_witness: bool,
     /// The EC2 instance that this node runs on, if known.
     pub instance: Option<InstanceName>,
-    /// The availability zone.
     pub zone: Option<String>,
-    /// The agent's version.
     pub version: String,
     /// The public key to which peers seal secrets for this node.
     pub sealing_key: Option<String>,

@@ -16,7 +16,6 @@ pub(crate) struct NodeOrigin {
     pub(crate) spec: Option<RevisionId>,
 }
 
-/// The inputs of the decision.
 #[derive(Debug)]
 pub(crate) struct OriginInputs<'s, F> {
     pub(crate) local: NodeOrigin,

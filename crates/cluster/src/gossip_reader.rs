@@ -28,7 +28,6 @@ pub(crate) struct GossipReader {
 }
 
 impl GossipReader {
-    /// Creates a reader for the given gossip interval.
     pub(crate) fn new(interval: Duration) -> Self {
         Self {
             heartbeats: HeartbeatMonitor::new(interval),

@@ -41,7 +41,6 @@ pub struct Adoption {
     pub lost: Vec<RevisionId>,
 }
 
-/// An invalid ancestry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AncestryError {
     #[error("{earlier} cannot be the parent of {later}")]

@@ -137,7 +137,6 @@ fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
-/// Returns the path from the root to each revision of `tree`.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {

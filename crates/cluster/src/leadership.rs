@@ -57,7 +57,6 @@ pub struct Candidate {
 /// The inputs of one election step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Observation {
-    /// All known peers.
     pub peers: Vec<Candidate>,
     /// The reason why this node is ineligible to lead, if it is.
     pub unfit: Option<String>,

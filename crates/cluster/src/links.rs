@@ -47,7 +47,6 @@ const MAX_INTRODUCTIONS: usize = 8;
 /// How long an unneeded connection stays open, because the two ends may not agree on the membership yet.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The current status of one link.
 #[derive(Debug, Clone)]
 pub struct LinkStatus {
     pub state: LinkState,

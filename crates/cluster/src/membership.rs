@@ -71,7 +71,6 @@ pub struct MembershipUpdate {
     pub should_start_succession: bool,
 }
 
-/// The settings of a [`Membership`].
 #[derive(Debug)]
 pub struct MembershipConfig {
     pub local_id: NodeId,

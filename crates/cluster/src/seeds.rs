@@ -36,7 +36,6 @@ impl ResolvedSeeds {
         }
     }
 
-    /// Returns the number of seed names.
     pub(crate) fn len(&self) -> usize {
         self.seeds.len()
     }

@@ -107,7 +107,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
         Ok(0)
     }
 
-    /// Returns the stored members.
     fn members(&self) -> Result<Vec<KnownMember>, StoreError>;
 
     /// Stores the `updated` members and deletes the `expired` ones.

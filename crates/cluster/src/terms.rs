@@ -15,7 +15,6 @@ use hafleet_model::report::NodeReport;
 /// at once. An attacker can raise the term by this much per message, which leaves room for billions of attempts.
 pub const MAX_TERM_STEP: u64 = 1_000_000;
 
-/// Returns whether `term` is implausibly far above `known`.
 pub fn is_far_above(term: Term, known: Term) -> bool {
     term.0.saturating_sub(known.0) > MAX_TERM_STEP
 }

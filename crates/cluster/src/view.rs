@@ -34,7 +34,6 @@ pub enum LinkState {
     },
 }
 
-/// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionSide {
     Local,
@@ -343,7 +342,6 @@ impl View {
             .map(|member| &member.report.id)
     }
 
-    /// Returns the leader's ID and address.
     pub fn leader(&self) -> Option<(&NodeId, SocketAddr)> {
         let member = self.member(self.leadership.leader.as_ref()?)?;
         Some((&member.report.id, member.report.address))

@@ -43,7 +43,6 @@ pub struct AccessLoop {
 }
 
 impl AccessLoop {
-    /// Creates the loop, which probes `required` resources with `ec2` and `zones`.
     pub fn new(
         cluster: Cluster,
         fitness: &Fitness,

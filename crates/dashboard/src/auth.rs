@@ -47,7 +47,6 @@ pub fn new_secret() -> (String, Digest) {
     (secret, digest)
 }
 
-/// Returns the path of the login link for `secret`.
 pub fn login_path(secret: &str) -> String {
     format!("{LOGIN_PREFIX}{secret}")
 }

@@ -15,7 +15,6 @@ use serde_json::Value;
 use crate::fields::Fields;
 use crate::session::Session;
 
-/// Maximum number of suggestions shown.
 const MAX_SUGGESTIONS: usize = 40;
 /// Maximum size of a text that is parsed on each keystroke, in bytes.
 const MAX_LEN: usize = 200_000;
@@ -24,7 +23,6 @@ const MAX_VALUES: usize = 50_000;
 /// The marker that is inserted at the cursor position before parsing.
 const CARET: char = '\u{2038}';
 
-/// One segment of a path into the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PathSegment {
     Key(String),

@@ -51,7 +51,6 @@ pub trait Connector: Send + Sync + 'static {
 /// The user on whose behalf the dashboard makes calls.
 #[derive(Debug, Clone)]
 pub struct DashboardUser {
-    /// The name of the user's fleet.
     pub fleet: String,
     pub name: String,
     /// The user's role. Agents enforce it; pages only hide the controls that would be denied.

@@ -19,12 +19,10 @@ struct Counts {
     drift: u64,
 }
 
-/// The totals for one kind of change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChangeTotals {
     pub succeeded: u64,
     pub failed: u64,
-    /// The total duration of all attempts.
     pub duration: Duration,
 }
 

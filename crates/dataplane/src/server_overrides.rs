@@ -12,10 +12,8 @@ use tokio::time::Instant;
 /// A snapshot of the overrides that are in effect.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ActiveOverrides {
-    /// The revision of the overrides document.
     pub(crate) revision: Option<Revision>,
     pub(crate) servers: ServerOverrides,
-    /// The time at which the next override expires.
     pub(crate) next_expiry: Option<Instant>,
 }
 

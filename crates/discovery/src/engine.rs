@@ -17,7 +17,6 @@ use crate::source::{ResponseSender, Source, SourceSettings, SourceUpdate};
 use crate::states::SourceStates;
 use crate::status::{Status, status};
 
-/// A factory that creates the [`Source`] for a query.
 pub trait SourceFactory: Send + Sync + 'static {
     /// Creates a source without starting it.
     ///

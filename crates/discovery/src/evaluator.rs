@@ -29,7 +29,6 @@ pub const SERVICES: &str = "services";
 /// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
 #[derive(Debug, Clone, Default)]
 pub struct Evaluation {
-    /// The endpoints to write.
     pub endpoints: Endpoints,
     /// The certificates that etcd services include.
     pub certificates: BTreeMap<CertificateName, Confidential>,

@@ -33,7 +33,6 @@ pub struct DiscoveredServer {
     pub port: Option<u16>,
     /// The weight, if the source provides one.
     pub weight: Option<u16>,
-    /// The availability zone.
     pub zone: Option<String>,
     pub readiness: Readiness,
     /// The EC2 instance's tags or the container's labels.
@@ -72,7 +71,6 @@ pub enum Readiness {
 /// An item in a source that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SkippedItem {
-    /// The item's name in the source.
     pub name: String,
     /// The problem and its remedy.
     pub reason: String,

@@ -30,7 +30,6 @@ pub struct SourceStatus {
     pub name: String,
     /// The kind of source, as spelled in the spec.
     pub kind: &'static str,
-    /// The backends that use this source.
     pub backends: BTreeSet<String>,
     /// The time of the latest response, or `None` if the source has never responded.
     pub responded_at: Option<Instant>,

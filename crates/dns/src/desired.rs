@@ -36,7 +36,6 @@ pub fn set_identifier(fleet: &FleetName, suffix: &str) -> String {
     format!("{}.{digest}", truncated.collect::<String>())
 }
 
-/// Returns the prefix of all set identifiers of `fleet`.
 pub fn identifier_prefix(fleet: &FleetName) -> String {
     format!("hafleet-{fleet}-")
 }

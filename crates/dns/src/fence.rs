@@ -42,7 +42,6 @@ pub struct OwnershipError {
 }
 
 impl Ownership {
-    /// Returns the name of the ownership record for `name`.
     pub fn record_name(name: &str) -> String {
         // A wildcard is only valid as the first label.
         format!(
@@ -51,7 +50,6 @@ impl Ownership {
         )
     }
 
-    /// Returns the ownership record for `name`.
     pub fn record(&self, name: &str) -> RecordSet {
         let value = format!("\"{self}\"");
         RecordSet::simple(&Self::record_name(name), RecordType::Txt, TTL, [value])

@@ -277,7 +277,6 @@ fn remaining_addresses(set: &RecordSet, allowed: &AllowedAddresses) -> Option<BT
     Some(values.iter().filter(is_allowed).cloned().collect())
 }
 
-/// Returns `records` with `changes` applied.
 pub fn apply_changes(records: Vec<RecordSet>, changes: &[Change]) -> Vec<RecordSet> {
     let mut sets: BTreeMap<_, _> = records
         .into_iter()

@@ -25,7 +25,6 @@ pub struct RecordKey {
     pub identifier: Option<String>,
 }
 
-/// A DNS record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RecordType {
     A,
@@ -133,7 +132,6 @@ impl RecordType {
         }
     }
 
-    /// Parses a type mnemonic.
     pub fn from_mnemonic(name: &str) -> Self {
         match name {
             "A" => Self::A,

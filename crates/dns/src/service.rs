@@ -17,9 +17,7 @@ pub struct NodeObservation {
     pub is_live: bool,
     /// Whether the agent reports that HAProxy is serving. The last report of an unreachable agent is ignored.
     pub is_serving: bool,
-    /// Whether the node has applied a spec.
     pub has_spec: bool,
-    /// Whether an operator has drained the node.
     pub is_drained: bool,
     /// The result of the leader's probe, which is only made if the agent provides no current HAProxy status.
     pub probe: Option<ProbeResult>,

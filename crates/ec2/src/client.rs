@@ -20,7 +20,6 @@ use crate::{lifecycle, pagination, spot};
 pub(crate) struct Ec2Client {
     settings: Ec2Settings,
     cache: Mutex<ClientCache>,
-    /// One batcher for each combination of regions and roles.
     batchers: Mutex<BTreeMap<RegionsAndRoles, Arc<InstanceBatcher>>>,
 }
 

@@ -11,7 +11,6 @@ use crate::region_client::RegionClient;
 /// The accumulated results of `DescribeInstances`.
 #[derive(Debug, Default)]
 pub(crate) struct Instances {
-    /// All instances, by ID.
     pub(crate) all: BTreeMap<String, Instance>,
     /// The IDs of the Spot Instances among them.
     pub(crate) spot: BTreeSet<String>,

@@ -21,7 +21,6 @@ pub(crate) struct RoleAndRegion {
     pub(crate) region: String,
 }
 
-/// The clients for one account in one region.
 #[derive(Debug)]
 pub(crate) struct RegionClient {
     pub(crate) target: RoleAndRegion,

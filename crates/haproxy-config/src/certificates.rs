@@ -9,7 +9,6 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 
 use crate::render::quote_word;
 
-/// A parsed fleet certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FleetCertificate {
     /// The name by which binds refer to the certificate.
@@ -149,7 +148,6 @@ impl InstalledCertificates {
             && self.by_name.keys().eq(other.by_name.keys())
     }
 
-    /// Returns whether `path` is the file of one of the certificates.
     pub fn has_file(&self, path: &str) -> bool {
         let name = path.rsplit('/').next().unwrap_or_default();
         self.by_name

@@ -30,7 +30,6 @@ impl<'t> Bind<'t> {
         }
     }
 
-    /// Returns whether the line has any of `options`.
     pub fn has_any_option(&self, options: &[&str]) -> bool {
         self.options.iter().any(|option| options.contains(option))
     }

@@ -23,7 +23,6 @@ pub enum FileKind {
     Map,
     /// A list of ACL patterns.
     List,
-    /// A Lua script.
     Lua,
     /// An HTTP response or response body.
     Page,
@@ -33,7 +32,6 @@ pub enum FileKind {
     Authority,
     /// A certificate, its private key or a related file. It may be a directory.
     Certificate,
-    /// A `crt-list` file.
     CertificateList,
     /// Any other file that HAProxy reads at startup, such as TLS ticket keys or a filter's configuration.
     Other,

@@ -154,7 +154,6 @@ impl<T: Default> Default for Inheritance<'_, T> {
 }
 
 impl<'t, T: Clone + Default> Inheritance<'t, T> {
-    /// Returns the settings that `section` inherits.
     pub fn inherited_by(&self, section: &Section<'_>) -> T {
         match section.parent() {
             Some(parent) => self.named.get(parent).cloned().unwrap_or_default(),

@@ -9,7 +9,6 @@ pub struct Server<'t> {
     /// The options that the Runtime API's `add server` also accepts, with their values. Includes the health check
     /// options that HAProxy infers from them.
     pub dynamic_options: Vec<(&'t str, Option<&'t str>)>,
-    /// All remaining words.
     pub other_words: Vec<&'t str>,
 }
 

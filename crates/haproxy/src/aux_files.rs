@@ -112,7 +112,6 @@ impl Files {
         Ok(())
     }
 
-    /// Returns the path of the `server-state-file`.
     pub(crate) fn server_state_path(&self) -> PathBuf {
         self.dir().join("server-state")
     }

@@ -155,7 +155,6 @@ impl FileCollector {
         }
     }
 
-    /// Adds the certificates of a `crt-list`.
     fn add_crt_list(&mut self, text: &str) {
         let files = text.lines().filter_map(|line| {
             let file = line.split_whitespace().next()?;

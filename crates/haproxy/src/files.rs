@@ -152,7 +152,6 @@ impl Files {
         self.config.clone()
     }
 
-    /// Returns the path of the applied state.
     pub(crate) fn applied_state_path(&self) -> PathBuf {
         self.dir.join("applied.json")
     }
@@ -162,7 +161,6 @@ impl Files {
         self.dir.join("drop-syn")
     }
 
-    /// Returns the PID file of the process of `generation`.
     pub(crate) fn pid_file(&self, generation: u64) -> PathBuf {
         self.dir.join(format!("haproxy-{generation}.pid"))
     }

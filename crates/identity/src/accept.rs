@@ -78,7 +78,6 @@ pub struct HandshakeCounts {
 }
 
 impl HandshakeCounts {
-    /// Returns the number of completed handshakes.
     pub fn accepted(&self) -> u64 {
         self.accepted.load(Ordering::Relaxed)
     }

@@ -52,7 +52,6 @@ impl Default for ConnectionLimits {
     }
 }
 
-/// The limit that a connection exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectionLimitError {
     #[error("too many concurrent handshakes")]

@@ -201,7 +201,6 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
     })
 }
 
-/// Returns the identity and the IP addresses in a certificate.
 pub(crate) fn parse_identity(
     der: &CertificateDer<'_>,
 ) -> Result<(Identity, Vec<IpAddr>), CertificateError> {

@@ -118,7 +118,6 @@ impl Credentials {
         &self.identity.fleet
     }
 
-    /// Returns the details of the current certificate.
     pub fn certificate_details(&self) -> CertificateDetails {
         self.live.material().details.clone()
     }

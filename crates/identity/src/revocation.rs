@@ -167,7 +167,6 @@ impl RevocationList {
         self.number
     }
 
-    /// Returns the certificates that are revoked by serial number.
     pub fn revoked(&self) -> &[RevokedCertificate] {
         &self.revoked
     }
@@ -186,7 +185,6 @@ impl RevocationList {
             && holders.all(|(holder, cutoff)| self.holders.get(holder) >= Some(cutoff))
     }
 
-    /// Returns the digest of [`RevocationList::der`].
     pub fn digest(&self) -> Digest {
         self.digest
     }

@@ -30,7 +30,6 @@ pub enum TokenError {
     NoRandomness,
 }
 
-/// A decoded join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// The public ID under which the creating node stores the token.

@@ -56,7 +56,6 @@ impl StagedFile {
         Ok(staged)
     }
 
-    /// Returns the temporary path.
     pub fn path(&self) -> &Path {
         &self.path
     }

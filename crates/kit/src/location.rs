@@ -237,7 +237,6 @@ impl Location {
     }
 }
 
-/// Opens the directory at which the resolution of `path` starts.
 fn open_start_directory(path: &Path) -> io::Result<OwnedFd> {
     let start = if path.is_absolute() { "/" } else { "." };
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -47,7 +47,6 @@ impl Attachments {
         self.0.iter().map(|(digest, text)| (*digest, text))
     }
 
-    /// Returns the total size in bytes.
     pub fn total_bytes(&self) -> usize {
         self.0.values().map(|text| text.len()).sum()
     }

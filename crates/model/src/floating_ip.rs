@@ -141,7 +141,6 @@ fn move_reason<A: Ord>(
     })
 }
 
-/// The holder of each address.
 type Holders<A> = BTreeMap<A, NodeId>;
 
 /// Assignments memoized by the set of failed nodes, because many addresses need the same one.

@@ -180,7 +180,6 @@ pub struct Dismissal {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
-    /// The drained nodes.
     pub nodes: BTreeMap<NodeId, NodeDrain>,
     pub servers: BTreeMap<ServerPath, ServerOverride>,
     /// The nodes that were removed from the fleet.

@@ -43,7 +43,6 @@ pub struct NodeReport {
     pub weight: u8,
     /// The configured availability zone.
     pub zone: Option<String>,
-    /// The agent's version.
     pub version: String,
     /// Whether the node is a witness: it runs no HAProxy and is never in service, but counts toward the quorum and can
     /// lead.
@@ -563,7 +562,6 @@ impl DataPlaneHealth {
 /// The node-specific inputs for rendering a configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeContext {
-    /// The fleet's name.
     pub fleet: String,
     pub id: NodeId,
     /// The address at which clients reach HAProxy. A bind with `address: node` listens on it.
@@ -590,7 +588,6 @@ impl CertificateWarnings {
     }
 }
 
-/// A certificate that has expired or expires soon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiringCertificate {
     /// The name used in binds, or the file path.

@@ -85,7 +85,6 @@ impl FromStr for Revision {
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// Hashes `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Self(Sha256::digest(bytes).into())
     }

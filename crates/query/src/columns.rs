@@ -6,7 +6,6 @@
 pub struct Column {
     pub name: &'static str,
     pub is_number: bool,
-    /// The description in the manual.
     pub description: &'static str,
 }
 

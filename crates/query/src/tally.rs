@@ -10,12 +10,10 @@ use crate::v1::ServerStatus;
 /// The maximum number of servers that a tally lists as not up.
 const MAX_LISTED_SERVERS: usize = 5;
 
-/// Returns the number of `servers` in `state`.
 pub fn count(servers: &HashMap<String, u32>, state: ServerState) -> u32 {
     servers.get(state.key()).copied().unwrap_or_default()
 }
 
-/// Returns the number of `servers` in all states.
 pub fn total(servers: &HashMap<String, u32>) -> u32 {
     servers.values().sum()
 }

@@ -44,7 +44,6 @@ const BACKEND_METRICS: [Metric; 7] = [
     Metric::Latency,
 ];
 
-/// The parameters of an analysis.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AnalysisRules {
     /// The minimum time before any verdict other than failed.

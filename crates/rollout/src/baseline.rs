@@ -79,7 +79,6 @@ impl History {
     }
 }
 
-/// The baseline of one proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ProxyBaseline {

@@ -247,7 +247,6 @@ impl Sample {
         names.split(' ').chain(RESPONSE_COLUMNS)
     }
 
-    /// Parses the statistics of the process with the ID `process`.
     pub fn parse(page: &Statistics, process: u64) -> Self {
         let rows = page.rows().filter(|row| Self::KINDS.contains(&row.kind()));
         let rows = rows.map(|row| {

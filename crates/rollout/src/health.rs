@@ -30,7 +30,6 @@ const MEAN_REQUESTS: u64 = 512;
 /// The number of successive means that must agree. A few slow responses distort one or two.
 const MEANS: usize = 4;
 
-/// One interval of one proxy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProxyInterval {
     /// The start of the interval, in milliseconds since the Unix epoch.

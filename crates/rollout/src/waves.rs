@@ -96,7 +96,6 @@ fn ids(eligible: &[EligibleNode]) -> impl Iterator<Item = NodeId> {
     eligible.iter().map(|candidate| candidate.node.clone())
 }
 
-/// Adds the nodes of `wave` to `current`.
 fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) -> BTreeSet<NodeId> {
     let mut nodes = current.clone();
     let target_size = match wave {

@@ -18,7 +18,6 @@ use redb::StorageBackend;
 use crate::flaw::DurabilityBug;
 use crate::rng::Rng;
 
-/// The faults that are armed on a disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskFaults {
     /// The write during which the power fails, counting the next write as 1.

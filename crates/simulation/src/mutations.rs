@@ -5,7 +5,6 @@ use crate::flaw::Flaw;
 use crate::plan::Plan;
 use crate::world::run;
 
-/// Returns the plan of `seed` with `flaw` injected.
 pub fn plan_with_flaw(seed: u64, flaw: Flaw) -> Plan {
     Plan {
         flaw: Some(flaw),

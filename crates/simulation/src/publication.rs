@@ -38,7 +38,6 @@ pub(crate) struct LeaderContext<'a> {
     pub(crate) fleet: &'a FleetName,
     pub(crate) view: &'a View,
     pub(crate) term: Term,
-    /// Whether the leader believes that it has a quorum.
     pub(crate) has_quorum: bool,
 }
 
@@ -192,7 +191,6 @@ fn node_evidence(
     evidence.collect()
 }
 
-/// Returns the nodes that have an address in `sets`.
 fn published_nodes(
     nodes: &BTreeMap<NodeId, NodeObservation>,
     sets: &[RecordSet],

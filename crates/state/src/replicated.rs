@@ -13,7 +13,6 @@ use crate::write_result::write_failure;
 
 /// The parsed form of one kind of document.
 pub trait Content: Clone + Default {
-    /// The kind of document that holds this content.
     const KIND: DocumentKind;
     /// The error message for an update whose attempts all conflicted with concurrent writes.
     const CONTENTION_MESSAGE: &'static str;
@@ -33,7 +32,6 @@ pub struct Replicated<T> {
     lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The author of a write.
 #[derive(Debug, Clone, Copy)]
 pub struct Author<'a> {
     /// The name in the document's history.

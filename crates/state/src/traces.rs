@@ -137,7 +137,6 @@ fn step_to_proto(step: &Step) -> v1::TraceStep {
     }
 }
 
-/// Returns the start time of `step`.
 pub fn step_start_time(step: &v1::TraceStep) -> SystemTime {
     let timestamp = step.begun_at.unwrap_or_default();
     let seconds = u64::try_from(timestamp.seconds).unwrap_or_default();

@@ -14,10 +14,8 @@ use crate::traces::TraceId;
 /// The maximum wait for confirmation that a quorum has stored an existing revision. Gossip may lag.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The result of an accepted write.
 #[derive(Debug, Clone)]
 pub struct WriteResult {
-    /// The header of the resulting revision.
     pub header: Header,
     stored_by: Vec<NodeId>,
     known_nodes: usize,

@@ -133,9 +133,7 @@ pub struct Statistics {
     header: StringRecord,
     /// An index by name, because HAProxy has about 200 columns.
     columns: BTreeMap<Box<str>, usize>,
-    /// The indexes of the [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
-    /// The kind of each row.
     kinds: Vec<RowKind>,
     /// All values in row-major order, with `header.len()` values per row.
     cells: Cells,

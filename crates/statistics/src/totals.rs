@@ -27,7 +27,6 @@ pub struct TrafficTotals {
 }
 
 impl TrafficTotals {
-    /// The kinds of rows that the totals are computed from.
     pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
 
     /// Computes the totals of a page, which must include the rows in [`Self::KINDS`].

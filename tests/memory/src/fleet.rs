@@ -43,7 +43,6 @@ impl MemoryNode {
         Arc::clone(&self.cluster.view().borrow())
     }
 
-    /// Returns whether this node considers `other` live.
     pub fn considers_live(&self, other: &NodeId) -> bool {
         let view = self.view();
         view.member(other)
@@ -137,7 +136,6 @@ impl MemoryFleet {
         &self.network
     }
 
-    /// Returns the running nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &MemoryNode> {
         self.running.values()
     }

@@ -49,7 +49,6 @@ impl MockAws {
         }
     }
 
-    /// Returns this cloud's Route 53.
     pub fn route53(&self) -> super::MockRoute53 {
         super::MockRoute53::from_moto(Arc::clone(&self.moto))
     }
@@ -272,7 +271,6 @@ impl MockAws {
     }
 }
 
-/// Returns the text of the first element called `name`.
 pub(super) fn first_element_text(xml: &str, name: &str) -> String {
     let mut elements = element_texts(xml, name).into_iter();
     elements

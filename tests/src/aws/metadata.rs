@@ -59,7 +59,6 @@ impl InstanceMetadata {
         lock_values(&self.values).insert(key, value.to_owned());
     }
 
-    /// Removes `category` for the machine at `client`.
     pub fn remove_value(&self, client: impl Into<IpAddr>, category: &str) {
         lock_values(&self.values).remove(&(client.into(), category.to_owned()));
     }

@@ -19,7 +19,6 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How the recorder handles calls from one address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwardingMode {
-    /// Calls are forwarded.
     Forward,
     /// Connections are closed without a response.
     Disconnect,

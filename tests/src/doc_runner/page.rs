@@ -8,7 +8,6 @@ const ELLIPSIS: char = '…';
 /// An action on one host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Step {
-    /// The line number on the page.
     pub(super) line: usize,
     pub(super) host: String,
     pub(super) action: Action,
@@ -36,7 +35,6 @@ struct BlockHeader {
     hosts: Vec<String>,
 }
 
-/// Returns the steps of `page` in order.
 pub(super) fn parse_steps(page: &str) -> Vec<Step> {
     let mut lines = (1..).zip(page.lines());
     let mut steps = Vec::new();

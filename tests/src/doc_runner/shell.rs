@@ -26,7 +26,6 @@ pub(super) struct Shell {
     consumed: usize,
 }
 
-/// The result of entering a line.
 #[derive(Debug)]
 pub(super) enum LineResult {
     /// The command needs more lines.
@@ -43,7 +42,6 @@ impl Drop for Shell {
 }
 
 impl Shell {
-    /// Starts a root shell on `machine`.
     pub(super) fn start(machine: &SiteMachine) -> Self {
         let mut command = machine.systemd.command("script");
         let shell = "exec bash --noprofile --norc --noediting -i";

@@ -33,7 +33,6 @@ pub trait Fault: Display {
     /// Injects the fault and asserts its immediate effects.
     fn inject(&mut self, runner: &FaultRunner);
 
-    /// Removes the fault.
     fn recover(&mut self, runner: &FaultRunner);
 
     /// Returns how long the fault remains after `inject` returns.

@@ -12,7 +12,6 @@ use crate::namespace::Namespace;
 /// The observations made during and after one fault.
 #[derive(Debug, Clone)]
 pub struct FaultReport {
-    /// The description of the fault.
     pub fault: String,
     /// The time from the end of the fault until the fleet settled, or the reason why it did not.
     pub settled: Result<Duration, String>,

@@ -22,7 +22,6 @@ const DISK_MEBIBYTES: u32 = 64;
 /// Shortens the default of 2 s between reloads, which would slow down tests that apply specs back to back.
 const SHORT_RELOAD_INTERVAL: &str = "reload_min_interval = \"500ms\"";
 
-/// A builder for a [`Fleet`].
 pub struct FleetBuilder {
     name: String,
     nodes: u8,

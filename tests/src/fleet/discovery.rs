@@ -21,7 +21,6 @@ impl Fleet {
         ports.into_iter().map(server).collect()
     }
 
-    /// Returns the address of the outside namespace.
     pub fn outside_address(&self) -> Ipv4Addr {
         OUTSIDE_ADDRESS
     }

@@ -70,7 +70,6 @@ impl Fleet {
         &mut self.nodes[number - 1]
     }
 
-    /// Returns the numbers of all nodes.
     pub fn node_numbers(&self) -> Vec<usize> {
         (1..=self.nodes.len()).collect()
     }

@@ -72,24 +72,20 @@ impl Release {
         name.to_string_lossy().into_owned()
     }
 
-    /// Returns the path of `file` in the snapshot.
     pub fn path(&self, file: &str) -> PathBuf {
         self.directory.join(file)
     }
 
-    /// Reads `file` as text.
     pub fn text(&self, file: &str) -> String {
         read(&self.path(file))
     }
 
-    /// Reads `file` as JSON.
     pub fn json<T: DeserializeOwned>(&self, file: &str) -> T {
         let path = self.path(file);
         serde_json::from_str(&read(&path))
             .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     }
 
-    /// Reads `file` as a set of lines.
     pub fn lines(&self, file: &str) -> BTreeSet<String> {
         self.text(file).lines().map(str::to_owned).collect()
     }
@@ -105,7 +101,6 @@ impl Release {
             .expect("stored.json should contain a write time")
     }
 
-    /// Writes `lines` to `file`.
     pub fn write_lines(&self, file: &str, lines: &BTreeSet<String>) {
         let lines: Vec<_> = lines.iter().map(String::as_str).collect();
         fs::write(self.path(file), lines.join("\n") + "\n")
@@ -119,7 +114,6 @@ impl Release {
     }
 }
 
-/// Collects all `written_at` timestamps in `value`.
 fn collect_write_times(value: &Value, times: &mut Vec<Timestamp>) {
     match value {
         Value::Object(object) => {

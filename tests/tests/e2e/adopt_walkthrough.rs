@@ -71,7 +71,6 @@ fn without_progress(text: &str) -> String {
     final_lines.map(|line| format!("{line}\n")).collect()
 }
 
-/// Joins `joining` to the fleet of `member`.
 fn join(transcript: &mut Transcript, member: &SiteMachine, joining: &SiteMachine) -> MachineOutput {
     let token = transcript
         .run(member, "hafleet node token", 0)

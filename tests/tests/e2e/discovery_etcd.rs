@@ -64,7 +64,6 @@ fn services_spec(etcd: &Etcd<'_>) -> String {
     )
 }
 
-/// Registers a TCP service on `port` with one server.
 fn put_tcp_service(etcd: &Etcd<'_>, name: &str, port: u16, server: &BackendServer) {
     let put = |field: &str, value: &str| {
         etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value)

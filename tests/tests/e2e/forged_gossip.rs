@@ -73,7 +73,6 @@ fn find_node(status: &v1::FleetStatus, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.iter().find(|node| node.id == id).cloned()
 }
 
-/// Returns the status of node `number` as seen by node `receiver`.
 fn peer_status(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus {
     let status = fleet.status_of(receiver).expect("the agent responds");
     find_node(&status, fleet.node(number).id()).expect("the node is a member")

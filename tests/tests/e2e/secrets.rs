@@ -74,7 +74,6 @@ fn wait_presented(fleet: &Fleet, number: usize, name: &str) {
     });
 }
 
-/// Returns all files under `directory` that contain `needle`.
 fn files_containing(directory: &Path, needle: &str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {

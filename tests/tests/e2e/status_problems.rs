@@ -24,7 +24,6 @@ fn problems_seen_by(fleet: &Fleet, user: &str) -> Result<Vec<v1::Problem>, Strin
         .collect())
 }
 
-/// Waits for a problem with `id` that satisfies `predicate`.
 #[track_caller]
 fn wait_problem(fleet: &Fleet, id: &str, predicate: impl Fn(&v1::Problem) -> bool) -> v1::Problem {
     wait_for(id, FLEET_TIMEOUT, || {

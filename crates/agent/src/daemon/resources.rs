@@ -31,7 +31,6 @@ pub(crate) struct AgentResources {
     pub(crate) lb_agent: Option<(lb_agent::Settings, Port)>,
     pub(crate) elb: Option<(elb::Settings, Port)>,
     pub(crate) http: Option<(HttpConfig, Port)>,
-    /// The join tokens and the port of the join listener.
     pub(crate) joins: (TokenStore, Port),
     pub(crate) ports: Ports,
     pub(crate) local_config: LocalConfigStore,

@@ -174,7 +174,6 @@ impl BackendMonitor {
         Some(())
     }
 
-    /// Records the state of `backend` and its `servers`.
     fn record_backend(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let now_ms = jiff::Timestamp::now().as_millisecond();

@@ -30,7 +30,6 @@ pub(crate) struct HealthSnapshot<'a> {
     pub(crate) view: &'a View,
     /// The overrides that have not expired.
     pub(crate) overrides: &'a Overrides,
-    /// The header of the latest spec.
     pub(crate) spec: Option<&'a Header>,
     /// Finds the latest spec that changed a backend, or shared settings, before the given Unix time in milliseconds.
     pub(crate) find_change: &'a dyn Fn(&str, i64) -> Option<Header>,

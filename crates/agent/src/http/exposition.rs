@@ -33,7 +33,6 @@ impl Format {
     }
 }
 
-/// The type of a metric family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MetricType {
     /// A value that only increases until a restart. Its name ends in `_total`.
@@ -112,7 +111,6 @@ impl Exposition {
         }
     }
 
-    /// Sets the filter for subsequent families.
     pub(crate) fn set_filter(&mut self, selection: FamilyFilter) {
         self.selection = selection;
     }

@@ -76,7 +76,6 @@ impl Enrollment {
         &self.ca_provider.config
     }
 
-    /// Returns the path of the token file in `data_dir`.
     pub(crate) fn tokens_path(data_dir: &Path) -> PathBuf {
         data_dir.join("join-tokens.json")
     }
@@ -494,7 +493,6 @@ fn token_expiry(
 /// The gRPC service of the join listener.
 pub(crate) struct JoinService {
     enrollment: Arc<Enrollment>,
-    /// The rate limiter for invalid tokens.
     invalid_tokens: KeyedRateLimiter<SourceKey>,
 }
 

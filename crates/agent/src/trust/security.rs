@@ -39,7 +39,6 @@ pub(crate) struct SecurityChecker {
     local_users: Vec<String>,
     /// The directory of the ELB access logs.
     access_logs: Option<PathBuf>,
-    /// The path of the agent's binary at startup.
     agent_binary: Option<PathBuf>,
 }
 

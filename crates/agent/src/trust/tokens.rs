@@ -24,7 +24,6 @@ const MAX_VALID_TOKENS: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
     pub(crate) id: String,
-    /// The digest of the secret.
     pub(crate) secret: Digest,
     pub(crate) node: Option<NodeId>,
     pub(crate) addresses: Vec<IpAddr>,
@@ -193,7 +192,6 @@ impl TokenStore {
         self.tokens.lock().iter().any(|token| is_valid(token, now))
     }
 
-    /// Returns whether a stored token was redeemed by `node`.
     pub(crate) fn was_redeemed_by(&self, node: &NodeId) -> bool {
         self.tokens
             .lock()

@@ -378,7 +378,6 @@ fn to_fields<T: NamedItem>(item: &T) -> Fields {
     }
 }
 
-/// Deserialises an item from `fields`.
 fn from_fields<T: NamedItem>(fields: Fields) -> Result<T, Failure> {
     let item = serde_json::from_value(Value::Object(fields));
     item.map_err(|error| Failure::invalid("fields", error.to_string()))

@@ -35,7 +35,6 @@ impl RolloutOutcomes {
         *self.0.lock().entry(outcome).or_default() += 1;
     }
 
-    /// Returns the count of each outcome.
     pub fn counts(&self) -> [(&'static str, u64); 3] {
         let counts = self.0.lock();
         Self::ALL.map(|outcome| (outcome, counts.get(outcome).copied().unwrap_or_default()))

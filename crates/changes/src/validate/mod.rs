@@ -44,7 +44,6 @@ pub(crate) struct Validator {
 /// A spec that has passed [`Validator::validate`]. No other code can construct one.
 pub(crate) struct ValidatedSpec<'a> {
     text: &'a str,
-    /// The contents of the spec's files.
     pub(crate) files: Attachments,
     pub(crate) warnings: Vec<Diagnostic>,
     /// The timings of the steps so far, for the trace.

@@ -32,7 +32,6 @@ pub(crate) async fn edit_server(
     submit_edit(edit, &args.write, target, printer).await
 }
 
-/// Runs a `backend` subcommand.
 pub(crate) async fn run_backend(
     command: BackendCommand,
     target: &Target,

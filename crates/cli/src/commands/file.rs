@@ -54,7 +54,6 @@ pub(crate) enum FileCommand {
     },
 }
 
-/// Runs a `file` subcommand.
 pub(crate) async fn run(
     command: FileCommand,
     target: &Target,

@@ -6,7 +6,6 @@ use hafleet_kit::display;
 use crate::layout::wrap;
 use crate::print::sanitize_line;
 
-/// The maximum number of problems shown in detail.
 const MAX_DETAILED_PROBLEMS: usize = 5;
 /// The column at which a problem's age is aligned, if the terminal is wide enough.
 const AGE_COLUMN: usize = 88;

@@ -66,7 +66,6 @@ pub(crate) struct InitArgs {
     pub no_start: bool,
 }
 
-/// The output of `init`.
 #[derive(Serialize)]
 struct InitOutput {
     node: String,
@@ -83,7 +82,6 @@ struct InitOutput {
     next: Vec<String>,
 }
 
-/// Runs `init`.
 pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(

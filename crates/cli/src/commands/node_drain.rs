@@ -18,7 +18,6 @@ use crate::progress::Progress;
 /// The delay before reconnecting to an unreachable agent.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The arguments of `node drain`.
 #[derive(Debug)]
 pub(crate) struct NodeDrainOptions {
     pub node: NodeId,
@@ -51,7 +50,6 @@ pub(crate) async fn drain(
     }
 }
 
-/// The stage of a drain to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainStage {
     /// The node is withdrawn from DNS, and cached records have expired.

@@ -103,7 +103,6 @@ pub(crate) struct PauseArgs {
     pub comment: String,
 }
 
-/// Runs a `rollout` subcommand.
 pub(crate) async fn run(
     command: Option<RolloutCommand>,
     target: &Target,

@@ -20,7 +20,6 @@ use crate::prompt::ConfirmArgs;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs a `server` subcommand.
 pub(crate) async fn run(
     command: ServerCommand,
     target: &Target,

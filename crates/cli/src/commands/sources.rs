@@ -10,7 +10,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Runs a `source` subcommand.
 pub(crate) async fn run(
     command: Option<SourcesCommand>,
     target: &Target,

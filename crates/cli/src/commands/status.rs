@@ -190,7 +190,6 @@ fn list_revisions(conflicts: &[&v1::RevisionInfo]) -> Option<String> {
     (!conflicts.is_empty()).then(|| hafleet_kit::abridged(revisions, MAX_LISTED_CONFLICTS))
 }
 
-/// The maximum number of removed nodes that are listed.
 const MAX_LISTED_REMOVED_NODES: usize = 5;
 
 /// Formats the nodes that left or were removed and have not rejoined, most recent first.

@@ -57,7 +57,6 @@ struct Agent {
 }
 
 impl AgentProcesses {
-    /// Starts one agent for each node.
     pub(super) async fn start(layout: &Layout) -> Result<Self, Failure> {
         let binary =
             std::env::current_exe().context("cannot determine the path of the hafleet binary")?;

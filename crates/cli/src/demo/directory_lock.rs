@@ -64,7 +64,6 @@ impl DirectoryLock {
         })
     }
 
-    /// Returns the directory's absolute path.
     pub(super) fn directory(&self) -> &Path {
         &self.directory
     }

@@ -95,7 +95,6 @@ impl Layout {
         &self.nodes
     }
 
-    /// Returns the directory of the admin identity.
     pub(super) fn admin_identity_dir(&self) -> PathBuf {
         self.root.join("admin")
     }
@@ -113,7 +112,6 @@ impl Layout {
         }
     }
 
-    /// Returns the PID of the leader's agent.
     pub(super) fn leader_pid(&self, status: &v1::FleetStatus) -> Option<u32> {
         let leader = &status.leadership.as_ref()?.leader;
         let node = self.nodes.iter().find(|node| node.id.as_str() == leader)?;

@@ -231,7 +231,6 @@ fn path_export() -> String {
     format!("export PATH={}:$PATH\n  ", directory.display())
 }
 
-/// Creates the error for an unmet prerequisite.
 fn prerequisite_error(problem: &str, remedy: &str) -> Failure {
     Failure::new(
         Exit::Failed,

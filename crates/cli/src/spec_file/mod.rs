@@ -193,7 +193,6 @@ impl SpecFile {
         Failure::from(status)
     }
 
-    /// Formats `diagnostic` with its file and line.
     pub(crate) fn format_diagnostic(&self, diagnostic: &Diagnostic) -> String {
         if self.parts.is_empty() {
             let message = Diagnostics::from(diagnostic.clone()).with_file(&self.name);

@@ -58,7 +58,6 @@ pub enum AdoptOutcome {
     OtherFleet,
 }
 
-/// An error from [`Documents::adopt`].
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptError {
     #[error("invalid ancestry: {0}")]
@@ -113,7 +112,6 @@ pub enum GatherOutcome {
 }
 
 impl Documents {
-    /// Loads all documents from `store`.
     pub fn load(
         store: Arc<dyn Storage>,
         clock: Clock,
@@ -151,7 +149,6 @@ impl Documents {
         self.cache(kind).newest.borrow().clone()
     }
 
-    /// Returns the ID of each document's newest revision.
     pub fn heads(&self) -> Vec<(DocumentKind, RevisionId)> {
         let newest = |kind| {
             self.newest(kind)
@@ -514,7 +511,6 @@ impl DiskHealth {
         in_flight.push(now);
     }
 
-    /// Records the result of the write that started at `started_at`.
     fn write_finished(&self, result: &Result<(), StoreError>, started_at: Instant, now: Instant) {
         let mut in_flight = self.in_flight.lock();
         if let Some(index) = in_flight.iter().position(|since| *since == started_at) {

@@ -12,7 +12,6 @@ use crate::history::History;
 use crate::storage::Storage;
 use crate::store::{Conflict, StoreError};
 
-/// The size of a revision in bytes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RevisionSize {
     body: usize,

@@ -16,7 +16,6 @@ use crate::proto;
 use crate::proto::peer_client::PeerClient;
 use crate::proto::store_part::Content;
 
-/// An error from an RPC to a peer.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum PeerCallError {
     /// The RPC timed out, but the peer may have executed it.

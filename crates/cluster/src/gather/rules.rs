@@ -102,7 +102,6 @@ impl GatherState {
         }
     }
 
-    /// Returns the next action.
     pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> GatherAction {
         self.retry_at.retain(|_, until| now < *until);
         let mut wait = None;
@@ -137,7 +136,6 @@ impl GatherState {
         differing.collect()
     }
 
-    /// Records the result of a sync.
     pub fn on_sync_finished(
         &mut self,
         sync: ConflictSync,

@@ -109,7 +109,6 @@ impl RepairState {
         }
     }
 
-    /// Returns the next action.
     pub fn next(&mut self, view: &View, documents: &Documents, now: Instant) -> RepairAction {
         let retry_at = self.retry_at;
         let Some((revision_id, holders)) = self.find_target(view, documents) else {

@@ -307,7 +307,6 @@ impl<'t> Tables<'t> {
         self.take_conflict(revision_id).map(drop)
     }
 
-    /// Returns the history entry with this revision number.
     fn record(&self, revision: Revision) -> Result<Option<HistoryRecord>, TransactionError> {
         let record = self.history.get(history_key(self.kind, revision))?;
         let record = record.map(|record| serde_json::from_str(record.value()));

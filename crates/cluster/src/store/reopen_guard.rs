@@ -37,7 +37,6 @@ struct StoredState {
 }
 
 impl ReopenGuard {
-    /// Records the node ID and generation of this run.
     pub(super) fn record_run(&self, node: &NodeId, generation: u64) {
         self.state.lock().run = Some((node.clone(), generation));
     }

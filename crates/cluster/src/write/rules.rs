@@ -44,7 +44,6 @@ pub enum WriteStep {
     },
 }
 
-/// A peer's response to a heads request.
 pub type HeadsResponse = Result<Vec<(DocumentKind, RevisionId)>, PeerCallError>;
 
 /// A write in progress. The caller must serialize the writes of each document.
@@ -354,7 +353,6 @@ impl Push {
         }
     }
 
-    /// Processes the peer's response.
     pub fn on_response(&mut self, response: &Result<PushOutcome, PeerCallError>) -> PushStatus {
         match response {
             Ok(PushOutcome::Stored) => PushStatus::Stored,

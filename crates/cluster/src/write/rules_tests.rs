@@ -18,7 +18,6 @@ fn view(term: Term) -> Arc<View> {
     fleet(&["a"], term)
 }
 
-/// Returns the view of a fleet in which `a` leads `term`.
 fn fleet(names: &[&str], term: Term) -> Arc<View> {
     let member = |name: &&str| Member {
         report: std::sync::Arc::new(blank_report(

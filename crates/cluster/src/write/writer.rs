@@ -86,7 +86,6 @@ impl Writer {
         matches!(changed, Ok(Ok(view)) if view.leadership.is_leader())
     }
 
-    /// Attempts the write in the term of `view`.
     async fn write_once(
         &self,
         request: WriteRequest,

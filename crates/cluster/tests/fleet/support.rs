@@ -15,7 +15,6 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
-/// The timeout for every wait.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {

@@ -40,7 +40,6 @@ pub(crate) enum CertificateChange {
         replace: bool,
     },
     RemoveAccessKey,
-    /// Removes a certificate.
     Remove {
         /// Removes the certificate even if the spec uses it.
         force: bool,

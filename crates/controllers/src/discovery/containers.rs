@@ -33,7 +33,6 @@ pub struct ContainersLoop {
     _stop: DropGuard,
 }
 
-/// A leader and its term.
 type Leader = (NodeId, Term);
 
 impl ContainersLoop {

@@ -24,7 +24,6 @@ pub enum DnsRequest {
 /// The channel on which the caller waits for the result.
 pub type Reply<T> = oneshot::Sender<Result<T, DnsRequestError>>;
 
-/// An error from a request to the DNS controller.
 #[derive(Debug)]
 pub enum DnsRequestError {
     /// This node is not the leader, or lost leadership.

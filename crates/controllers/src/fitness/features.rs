@@ -13,7 +13,6 @@ pub struct FeatureCheck {
 }
 
 impl FeatureCheck {
-    /// Creates the check for a binary with `features`.
     pub fn new(features: Features, fleet: Fleet) -> Self {
         Self {
             features,

@@ -91,7 +91,6 @@ fn is_dead_member(member: &Member) -> bool {
     member.is_counted && matches!(member.liveness, Liveness::Dead { .. })
 }
 
-/// Returns the EC2 instances of the dead members.
 pub(crate) fn dead_instances(view: &View) -> BTreeMap<Ec2Instance, NodeId> {
     let dead = view.members.iter().filter(|member| is_dead_member(member));
     let instances = dead.filter_map(|member| {

@@ -40,7 +40,6 @@ pub struct ExpiryController {
 }
 
 impl ExpiryController {
-    /// Creates the controller for the overrides of `fleet`.
     pub fn new(fleet: &Fleet) -> Self {
         Self {
             node: fleet.node.clone(),

@@ -25,7 +25,6 @@ pub(crate) struct OverrideTargets {
 #[derive(Debug)]
 pub(crate) struct KnownNode {
     pub(crate) id: NodeId,
-    /// The node's last known generation.
     pub(crate) generation: u64,
     pub(crate) is_live: bool,
 }
@@ -81,7 +80,6 @@ impl KnownServers {
         self.raw.extend(others.raw);
     }
 
-    /// Creates a single backend with the servers `names`.
     #[cfg(test)]
     pub(crate) fn from_names(backend: &str, names: &[&str]) -> Self {
         let names = names.iter().map(|name| (*name).to_owned());

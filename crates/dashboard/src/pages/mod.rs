@@ -54,7 +54,6 @@ fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
     }
 }
 
-/// Returns the confirmation dialog for draining `node`.
 fn drain_confirmation(node: &v1::NodeStatus, snapshot: &Snapshot) -> Confirmation {
     let stats = snapshot
         .overview

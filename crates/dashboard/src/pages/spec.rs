@@ -24,7 +24,6 @@ use crate::formatting;
 use crate::notice::Notice;
 use crate::page::{LiveParts, PageContext, Tab, layout};
 
-/// Maximum number of revisions listed.
 const MAX_REVISIONS: u32 = 30;
 /// Blank editor rows below the text, for browsers in which no script resizes the editor.
 const SPARE_ROWS: usize = 8;

@@ -8,7 +8,6 @@ use hickory_resolver::proto::rr::{Name, RData, RecordType};
 
 use crate::response::SourceError;
 
-/// The maximum length of a CNAME chain.
 pub(super) const MAX_CNAME_CHAIN: usize = 8;
 
 /// All records of one name and type.
@@ -20,7 +19,6 @@ pub(super) struct Records {
     pub(super) ttl: Option<Duration>,
 }
 
-/// A usable reply.
 #[derive(Debug, PartialEq)]
 pub(super) enum Reply {
     /// The final result, which may have no records.

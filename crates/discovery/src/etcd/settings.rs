@@ -110,7 +110,6 @@ impl EtcdCredentials {
         config.map_err(|error| format!("`certificate`: {error}"))
     }
 
-    /// Returns the etcd client's options for connecting to `url`.
     pub(super) fn connect_options(
         &self,
         url: &str,

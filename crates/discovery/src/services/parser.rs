@@ -9,7 +9,6 @@ use hafleet_model::secrets::{CertificateName, Confidential};
 use super::layout::{RawService, Section};
 use super::values;
 
-/// A valid service.
 #[derive(Debug)]
 pub(super) struct ParsedService {
     pub(super) service: Service,
@@ -157,7 +156,6 @@ pub trait CertificateStore: fmt::Debug + Send + Sync + 'static {
     /// material.
     fn validate(&self, pem: &Confidential) -> Result<Confidential, String>;
 
-    /// Returns whether the fleet has a certificate with this name.
     fn contains(&self, name: &CertificateName) -> bool;
 }
 

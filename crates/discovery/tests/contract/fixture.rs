@@ -35,13 +35,11 @@ pub(crate) trait Fixture: Sized {
     /// Creates a source that queries this provider.
     fn source(&self, settings: SourceSettings) -> Box<dyn Source>;
 
-    /// Adds the server with this number.
     async fn add(&mut self, number: u8);
 
     /// Changes an attribute of an existing server, but not its number.
     async fn change(&mut self, number: u8);
 
-    /// Removes the server with this number.
     async fn remove(&mut self, number: u8);
 
     /// Makes the provider unavailable, without losing its servers.
@@ -53,7 +51,6 @@ pub(crate) trait Fixture: Sized {
     /// Breaks all watches and connections, without losing servers.
     async fn interrupt(&mut self);
 
-    /// Returns the number of a discovered server.
     fn number(server: &DiscoveredServer) -> u8 {
         parse_server_number(&server.id)
     }

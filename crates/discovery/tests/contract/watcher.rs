@@ -39,7 +39,6 @@ impl SourceWatcher {
         }
     }
 
-    /// Waits for the next update.
     pub(crate) async fn next(&mut self) -> SourceUpdate {
         let changed = timeout(WAIT_TIMEOUT, self.updates.changed()).await;
         let last = self.history.last();
@@ -52,7 +51,6 @@ impl SourceWatcher {
         update
     }
 
-    /// Waits for an update that satisfies `predicate`.
     pub(crate) async fn wait_for(
         &mut self,
         predicate: impl Fn(&SourceUpdate) -> bool,

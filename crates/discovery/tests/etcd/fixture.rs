@@ -154,7 +154,6 @@ impl EtcdFixture {
         assert!(response.starts_with("HTTP/1.1 20"), "{response}");
     }
 
-    /// Returns the query for `prefix` in this cluster.
     pub(crate) fn query(&self, prefix: &str) -> EtcdQuery {
         EtcdQuery {
             endpoints: self.members.iter().map(|member| self.url(member)).collect(),
@@ -184,7 +183,6 @@ impl EtcdFixture {
         self.put(&format!("{PREFIX}{server}"), value).await;
     }
 
-    /// Overwrites the value of `server`.
     pub(crate) async fn change(&self, server: &str, value: &str) {
         self.add(server, value).await;
     }
@@ -194,7 +192,6 @@ impl EtcdFixture {
         self.delete(&format!("{PREFIX}{server}")).await;
     }
 
-    /// Kills all members.
     pub(crate) fn kill_all(&mut self) {
         for member in &mut self.members {
             member.kill();
@@ -227,7 +224,6 @@ impl EtcdFixture {
         self.members[index].kill();
     }
 
-    /// Suspends the leader.
     pub(crate) async fn freeze_leader(&self) {
         let index = self.leader().await;
         self.members[index].signal("STOP");

@@ -31,7 +31,6 @@ impl Drop for TcpProxy {
 }
 
 impl TcpProxy {
-    /// Starts an open proxy for `upstream`.
     pub(crate) async fn start(upstream: SocketAddr) -> Self {
         let listener = TcpListener::bind((upstream.ip(), 0)).await.unwrap();
         let address = listener.local_addr().unwrap();

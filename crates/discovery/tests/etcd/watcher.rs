@@ -27,7 +27,6 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Starts a source for the servers of `fixture`.
     pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
         Self::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS))
@@ -94,7 +93,6 @@ impl SourceWatcher {
         self.wait_for(Result::is_err).await.result.unwrap_err()
     }
 
-    /// Returns the latest update.
     pub(crate) fn last(&self) -> SourceUpdate {
         self.updates.borrow().clone().unwrap()
     }

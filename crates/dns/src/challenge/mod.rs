@@ -289,7 +289,6 @@ impl ChallengeZone {
         self.owner.parse_marker(text.trim_matches('"'))
     }
 
-    /// Removes `digest` and its marker from `txt_values`.
     fn remove_digest(&self, txt_values: &mut BTreeSet<String>, digest: &str) {
         let value = quoted(digest);
         txt_values.retain(|text| *text != value && self.marked_digest(text) != Some(digest));

@@ -15,7 +15,6 @@ pub struct ChallengeOwner {
 }
 
 impl ChallengeOwner {
-    /// Returns the marker that accompanies `value`.
     pub(super) fn marker(&self, value: &str) -> String {
         self.marker_prefix(self.ca_fingerprints.first()) + value
     }

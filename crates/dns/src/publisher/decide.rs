@@ -27,7 +27,6 @@ use crate::service::{NodeObservation, NodeSelection, select_nodes};
 /// The inputs to the decisions for one zone.
 pub(super) struct DecisionContext<'a> {
     pub(super) input: &'a PublicationInput,
-    /// The spec's names in this zone.
     pub(super) spec_names: &'a [PublishedName],
     /// Whether every zone in the spec has been looked up. Until then no name is released, because `spec_names` may be
     /// incomplete.

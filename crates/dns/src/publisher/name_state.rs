@@ -124,7 +124,6 @@ impl NameState {
         Some(recent.count()).filter(|count| *count >= CONTESTED_REPAIR_COUNT)
     }
 
-    /// Records that a write changed the name's records.
     pub(super) fn record_change(&mut self, id: Option<ChangeId>) {
         let change = LastChange {
             at: SystemTime::now(),
@@ -133,7 +132,6 @@ impl NameState {
         self.change = Some((id, change));
     }
 
-    /// Records the propagation status of the change `id`.
     pub(super) fn record_status(&mut self, id: &ChangeId, status: ChangeStatus) {
         if let Some((pending_id, change)) = &mut self.change
             && pending_id.as_ref() == Some(id)

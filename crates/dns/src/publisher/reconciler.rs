@@ -230,7 +230,6 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Records the result of a read that started at `started`.
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, state) in &mut self.names {
             let current = plan::current_records(name, &records);

@@ -50,7 +50,6 @@ pub struct NameStatus {
     pub desired: Vec<RecordSet>,
     /// The record sets that were last read from the provider.
     pub published: Vec<RecordSet>,
-    /// The time of that read.
     pub read_at: Option<SystemTime>,
     /// The nodes that are published with a non-zero weight. Empty for aliases.
     pub nodes: BTreeSet<NodeId>,

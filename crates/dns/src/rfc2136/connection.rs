@@ -134,7 +134,6 @@ impl UpdateKey {
             .map_err(|_| KeyError::Algorithm(algorithm.to_name().to_string()))
     }
 
-    /// Returns the key's name on the server.
     pub fn name(&self) -> &str {
         &self.name
     }

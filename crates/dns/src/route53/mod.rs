@@ -35,7 +35,6 @@ const CHECK_REQUESTS_PER_SECOND: u16 = 2;
 /// Settings of the Route 53 client. By default the SDK finds its own configuration, as for EC2.
 #[derive(Debug, Clone)]
 pub struct Route53Settings {
-    /// The timeout for one request.
     pub timeout: Duration,
     /// An endpoint URL that overrides `AWS_ENDPOINT_URL_ROUTE_53` and the default endpoint.
     pub endpoint: Option<String>,

@@ -38,7 +38,6 @@ async fn challenge_zone(server: &SharedServer, fleet: &str) -> ChallengeZone {
     opened.unwrap()
 }
 
-/// Starts Knot with `sets` in its zone.
 async fn start(sets: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
     let knot = Knot::start();
     let server = Arc::new(name_server(&knot));

@@ -18,7 +18,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
-/// An address that the zone rejects.
 pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 
 /// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").

@@ -58,7 +58,6 @@ pub(super) fn apply_action(
     )
 }
 
-/// Validates the load balancers that are new or modified in `after`.
 pub(super) fn validate_changed(
     before: &[LoadBalancer],
     after: &[LoadBalancer],
@@ -334,7 +333,6 @@ fn delete_listeners(
     Ok(json!({}))
 }
 
-/// Returns the listener on the request's `LoadBalancerPort`.
 pub(super) fn requested_listener<'b>(
     form: &Form,
     balancer: &'b mut LoadBalancer,
@@ -418,7 +416,6 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     Ok(())
 }
 
-/// Returns the spec edits that turn `before` into `after`.
 pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::SpecEdit> {
     let fields = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
         Ok(Value::Object(fields)) => fields,

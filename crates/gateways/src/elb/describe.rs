@@ -52,7 +52,6 @@ pub(super) fn unknown_action(action: &str) -> ElbError {
     ElbError::new(400, "InvalidAction", message)
 }
 
-/// Returns the load balancer named by the request's `LoadBalancerName`.
 pub(super) fn requested_balancer<'k>(
     form: &Form,
     fleet: &'k FleetSnapshot,

@@ -14,7 +14,6 @@ use super::{Elb, FleetSnapshot};
 pub(super) const VERSION: &str = "2010-05-08";
 pub(super) const NAMESPACE: &str = "https://iam.amazonaws.com/doc/2010-05-08/";
 
-/// Handles an IAM action.
 pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result<Value, ElbError> {
     if action == "ListServerCertificates" {
         let names = agent.snapshot()?.certificates.into_iter();

@@ -183,7 +183,6 @@ impl RequestSignature {
         format!("{ALGORITHM}\n{}\n{}\n{hashed}", self.date, self.scope)
     }
 
-    /// Returns the canonical query string.
     fn canonical_query(&self, head: &Parts) -> String {
         let query = head.uri.query().unwrap_or_default();
         let pairs = form_urlencoded::parse(query.as_bytes());

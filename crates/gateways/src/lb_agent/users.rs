@@ -40,7 +40,6 @@ impl LocalUsers {
         self.0.get(&uid).map(String::as_str)
     }
 
-    /// Returns the labels of all users except root.
     pub fn non_root_labels(&self) -> Vec<&str> {
         let others = self.0.iter().filter(|(uid, _)| **uid != 0);
         others.map(|(_, label)| label.as_str()).collect()

@@ -59,7 +59,6 @@ pub struct Settings {
 /// The result of a successful update.
 #[derive(Debug, Serialize)]
 pub struct Outcome {
-    /// The total number of instances.
     pub instances: usize,
     /// The number of instances per group, keyed by the ID or name given on the command line.
     pub groups: BTreeMap<String, usize>,
@@ -83,7 +82,6 @@ pub enum UpdateErrorKind {
     Failed,
 }
 
-/// An error that stopped an update.
 #[derive(Debug, thiserror::Error)]
 #[error("{words}")]
 pub struct UpdateError {

@@ -101,7 +101,6 @@ fn expand(spec: &mut Spec) -> Vec<Diagnostic> {
     diagnostics
 }
 
-/// The position of a listener in the spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ListenerPosition {
     balancer_index: usize,

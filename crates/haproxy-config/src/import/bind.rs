@@ -11,7 +11,6 @@ use crate::text;
 /// HAProxy's default minimum TLS version (Configuration Manual, section 5.1, `ssl-min-ver`).
 const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 
-/// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedBind {
     /// Each address with its port. A dual-stack socket has an entry for each family.
@@ -28,7 +27,6 @@ enum ListenAddress {
 }
 
 impl ParsedBind {
-    /// Parses the words after `bind`.
     pub(super) fn new(words: &[String]) -> Self {
         let (addresses, options) = words
             .split_first()

@@ -42,7 +42,6 @@ fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> O
     most_used.unwrap_or_else(last_defaults)
 }
 
-/// An import in progress.
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,

@@ -23,7 +23,6 @@ const TIMEOUTS: [&str; 8] = [
 /// The options that hafleet enables for all proxies.
 const DEFAULT_OPTIONS: [&str; 2] = ["redispatch", "dontlognull"];
 
-/// Converts the lines of the `global` sections.
 pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<String, Value> {
     let (mut fields, mut raw) = (Map::new(), RawLines::default());
     for line in lines {
@@ -69,7 +68,6 @@ pub(super) struct DefaultsContext {
     pub(super) unset_timeouts: BTreeSet<&'static str>,
     /// Whether raw sections or raw servers inherit from `defaults`.
     pub(super) has_raw_dependents: bool,
-    /// Whether `global` has a log target.
     pub(super) has_global_log: bool,
 }
 

@@ -24,7 +24,6 @@ use crate::text::{Section, plain_words, sections, split};
 use draft::ImportDraft;
 use normalize::NormalizedConfig;
 
-/// The result of [`import`].
 #[derive(Debug, Clone)]
 pub struct Import {
     /// The spec, without fields that have their default value.
@@ -118,7 +117,6 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
     import_verbatim(text, &reason)
 }
 
-/// The identity of a section.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct SectionName {
     kind: String,
@@ -170,7 +168,6 @@ fn render_body(
     Ok(rendered.body().to_owned())
 }
 
-/// Returns whether the `balance` algorithm depends on the order of the servers.
 fn depends_on_server_order(balance: &str) -> bool {
     !["roundrobin", "static-rr", "leastconn", "random"].contains(&algorithm(balance))
 }

@@ -19,7 +19,6 @@ pub(super) struct InheritedSettings {
     /// `None` means HAProxy's default, `tcp`.
     mode: Option<String>,
     balance: Option<Vec<String>>,
-    /// The options of `default-server`.
     default_server: Vec<String>,
     cookie: Option<String>,
     has_http_check: bool,
@@ -59,7 +58,6 @@ impl InheritedSettings {
     }
 }
 
-/// Returns the lines of `section`, each with its words.
 fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
     let lines = section.lines.iter();
     lines

@@ -21,7 +21,6 @@ pub(super) struct ParsedServer {
     pub(super) address: String,
     /// The options that `add server` also accepts, with their values. The last occurrence wins.
     pub(super) options: BTreeMap<String, String>,
-    /// All other words, in order.
     pub(super) other_words: Vec<String>,
 }
 

@@ -86,11 +86,9 @@ pub(super) struct BackendContext<'a> {
     pub(super) has_default_server: bool,
     /// The lengths of the path prefixes that routes strip, by backend.
     pub(super) strip_lengths: &'a BTreeMap<&'a str, BTreeSet<usize>>,
-    /// The backends that frontends route to.
     pub(super) routed_backends: &'a BTreeSet<&'a str>,
     /// The spec files that servers use as CA files.
     pub(super) ca_files: &'a Arc<BTreeSet<String>>,
-    /// The previous rendering of this backend.
     pub(super) previous: Option<&'a RenderedBackend>,
 }
 

@@ -94,7 +94,6 @@ pub(super) fn needs_default_logging(global: &Global, defaults: &Defaults) -> boo
         })
 }
 
-/// Writes the timeouts that are set.
 pub(super) fn write_timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts) {
     for (keyword, span) in timeouts.configured() {
         let origin = format!("{path}.timeouts.{}", keyword.replace('-', "_"));

@@ -394,7 +394,6 @@ impl<'a> Line<'a> {
         self
     }
 
-    /// Writes the line.
     pub(super) fn end(self) {
         // A shorter line cannot exceed the limit, so it is not split.
         let may_be_long = self.text.len() >= 2 * MAX_WORDS;

@@ -17,7 +17,6 @@ pub struct Listener {
     /// `None` means all addresses of the machine, and `::` all its IPv6 addresses.
     pub address: Option<IpAddr>,
     pub port: u16,
-    /// Whether the listener terminates TLS.
     pub tls: bool,
     /// Whether the proxy is known to be in mode http, where a connection without a request reaches no server.
     #[serde(default)]
@@ -30,7 +29,6 @@ impl Listener {
         (self.address, self.port) == (other.address, other.port)
     }
 
-    /// Returns whether a socket bound to `address` belongs to this listener.
     pub fn is_bound_to(&self, address: SocketAddr) -> bool {
         let matches_ip = match self.address {
             Some(ip) => ip == address.ip(),
@@ -118,7 +116,6 @@ fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
     listeners
 }
 
-/// Returns the listeners of one `bind` line.
 pub fn in_line(line: &str) -> Vec<Listener> {
     let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS))
     else {

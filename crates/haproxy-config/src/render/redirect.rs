@@ -69,7 +69,6 @@ pub(super) fn write_redirect(
     });
 }
 
-/// Appends the redirect's target.
 fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
     if let Some(scheme) = redirect.scheme {
         return line.literal(match scheme {

@@ -237,7 +237,6 @@ fn backend_templates_come_last() {
     assert!(!body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
 
-/// Returns the server names in `body`, in order.
 fn server_names(body: &str) -> Vec<&str> {
     let lines = body.lines().map(str::trim_start);
     let servers = lines.filter_map(|line| line.strip_prefix("server "));

@@ -104,7 +104,6 @@ impl RenderedConfig {
         &self.spec_files
     }
 
-    /// Returns the names of [`Self::spec_files`].
     pub fn file_names(&self) -> impl Iterator<Item = &str> {
         self.spec_files.iter().map(RenderedSpecFile::name)
     }

@@ -7,7 +7,6 @@ use super::lines::Lines;
 /// The JSON log format for mode http. Client-controlled values are escaped.
 const JSON_HTTP_FORMAT: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","method":"%HM","host":"%[var(txn.hafleet_log_host),json(utf8s)]","path":"%[var(txn.hafleet_log_path),json(utf8s)]","status":%ST,"bytes":%B,"ms":%Ta,"frontend":"%f","backend":"%b","server":"%s","state":"%ts","tls":"%sslv","referer":"%[var(txn.hafleet_log_referer),json(utf8s)]","user_agent":"%[var(txn.hafleet_log_agent),json(utf8s)]"}'"#;
 
-/// The JSON log format for mode tcp.
 const JSON_TCP_FORMAT: &str = r#"log-format '{"time":"%[date,utime(%Y-%m-%dT%H:%M:%SZ)]","client":"%ci","bytes":%B,"ms":%Tt,"frontend":"%f","backend":"%b","server":"%s","state":"%ts"}'"#;
 
 /// Writes the log target and format. They replace any logging that is inherited from `defaults`.

@@ -70,7 +70,6 @@ pub fn find_matching_route(
     })
 }
 
-/// Returns whether `route` matches `path` and the normalised `host`.
 fn matches(route: &Route, host: &str, path: &str) -> bool {
     let matches_host = match route.host.as_deref().map(normalize_host) {
         None => true,

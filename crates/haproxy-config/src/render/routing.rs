@@ -80,7 +80,6 @@ impl<'a> RouteRun<'a> {
         (self.first..).zip(self.routes)
     }
 
-    /// Writes the routes as lookups in `maps`.
     fn write_as_lookups(
         self,
         lines: &mut Lines,
@@ -103,7 +102,6 @@ impl<'a> RouteRun<'a> {
         write_map_lookups(lines, self.path, maps, is_stripping);
     }
 
-    /// Writes one rule per route.
     fn write_as_rules(
         self,
         lines: &mut Lines,

@@ -43,7 +43,6 @@ pub struct RenderedServer {
     /// The options that cannot change at runtime, in HAProxy syntax. This is everything except the IP address, port,
     /// weight, `maxconn`, admin state and `check_options`.
     pub fixed_options: Arc<str>,
-    /// Whether the server has a health check.
     pub is_checked: bool,
     /// The health check options, if the Runtime API can enable and disable the check. Otherwise they are part of
     /// `fixed_options`.

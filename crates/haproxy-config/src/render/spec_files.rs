@@ -108,7 +108,6 @@ impl RenderedSpecFile {
         self.0.purpose.is_data()
     }
 
-    /// Returns whether the file is a crt-list.
     pub fn is_certificate_list(&self) -> bool {
         self.0.purpose == FilePurpose::Certificates
     }

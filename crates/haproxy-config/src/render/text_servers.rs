@@ -19,7 +19,6 @@ pub struct TextServer {
     pub address: SocketAddr,
     /// 0 to 256.
     pub weight: u16,
-    /// Whether the line has `disabled`.
     pub is_disabled: bool,
     /// All other options of the line and of `default-server`, in the syntax of `add server`.
     pub options: String,
@@ -37,7 +36,6 @@ impl TextServer {
             .collect()
     }
 
-    /// Returns whether the server has a health check.
     pub fn is_checked(&self) -> bool {
         self.options.split(' ').any(|word| word == "check")
     }

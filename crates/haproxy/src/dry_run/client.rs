@@ -74,7 +74,6 @@ impl LogEntry {
     }
 }
 
-/// The status and headers of a response.
 pub(super) type ResponseHead = (u16, HeaderMap);
 
 /// The clients of one dry-run HAProxy. A unique source port identifies each client in the log.

@@ -37,7 +37,6 @@ pub struct ReferencedFile {
     /// The path as written in the configuration.
     pub name: String,
     pub kind: FileKind,
-    /// The resolved path.
     pub path: PathBuf,
 }
 

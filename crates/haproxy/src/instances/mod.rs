@@ -154,7 +154,6 @@ impl HaproxyInstance {
         }
     }
 
-    /// Returns the ports on which the instance listens.
     pub fn ports(&self) -> BTreeSet<u16> {
         self.listen_addresses.iter().map(SocketAddr::port).collect()
     }
@@ -339,7 +338,6 @@ impl ProcessId {
         )
     }
 
-    /// Returns the parent's PID.
     pub(crate) fn parent(self) -> Option<u32> {
         self.status_field("PPid:")?.parse().ok()
     }

@@ -251,7 +251,6 @@ impl ServerForms {
         Self(rendered.backends().iter().map(backend_forms).collect())
     }
 
-    /// Returns the form of each server of `backend`, by server name.
     pub(crate) fn forms(&self, backend: &str) -> BTreeMap<&str, &str> {
         let forms = self.0.get(backend).into_iter().flatten();
         forms

@@ -88,7 +88,6 @@ impl RuntimeState {
     }
 }
 
-/// The status of a frontend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrontendState {
     /// Accepting connections, or full. Being full is not drift.

@@ -129,7 +129,6 @@ pub enum Step {
     /// Removes a route from a map (`del map`).
     RemoveEntry {
         map: MapRef,
-        /// The pattern to remove.
         key: String,
     },
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
@@ -140,7 +139,6 @@ pub enum Step {
     },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
     EditFile {
-        /// The file's name in the spec.
         name: String,
         edit: PatternEdit,
     },
@@ -171,7 +169,6 @@ pub enum Step {
     AddCertificate {
         /// The path under which the process loaded the bind's `crt-list`.
         list: String,
-        /// The certificate to append.
         certificate: InstalledCertificate,
     },
     /// Removes a certificate from a bind (`del ssl crt-list`), and unloads it unless another bind uses it (`del ssl

@@ -20,7 +20,6 @@ use crate::runtime::AdminState;
 pub(crate) struct AppliedState {
     /// The file format version.
     pub(crate) version: u32,
-    /// The spec's revision.
     pub(crate) revision: Revision,
     /// The configuration that the process runs.
     pub(crate) known: Arc<AppliedConfig>,
@@ -68,7 +67,6 @@ pub(crate) enum Restored {
     Unreadable(String),
 }
 
-/// Reads `applied.json`.
 pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
     let Some(text) = files::read(&files.applied_state_path())? else {
         return Ok(Restored::Nothing);
@@ -80,7 +78,6 @@ pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
     })
 }
 
-/// Writes `applied.json`.
 pub(crate) fn write_applied(files: &Files, state: &AppliedState) -> Result<(), FileError> {
     let mut text = serde_json::to_string(state).unwrap_or_default();
     text.push('\n');

@@ -177,7 +177,6 @@ pub(crate) fn reload_master(processes: &[ProcessId]) -> Result<(), ServiceError>
     }
 }
 
-/// Runs a service command with a timeout.
 pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(), ServiceError> {
     let command = command_line.join(" ");
     let run_error = |source| ServiceError::Run {

@@ -166,7 +166,6 @@ fn send_request(request: &[u8], on_socket: &mut impl FnMut(&[u8]) -> Option<()>)
     }
 }
 
-/// Encodes a request for the single socket at `local` that is connected to `remote`.
 fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let (local, remote) = (canonical(local), canonical(remote));
     let family = match local {

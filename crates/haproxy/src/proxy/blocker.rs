@@ -64,7 +64,6 @@ impl Default for BlockTally {
 }
 
 impl BlockTally {
-    /// Records the latest `counts` of `process`.
     fn record(&mut self, process: ProcessId, counts: BlockCounts) {
         if self.process != Some(process) {
             self.process = Some(process);

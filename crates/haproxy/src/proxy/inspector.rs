@@ -529,7 +529,6 @@ impl Inspector {
         })
     }
 
-    /// Returns a receiver that tracks the active process.
     pub(super) fn watch_active(&self) -> watch::Receiver<Option<ActiveProcess>> {
         self.current.clone()
     }

@@ -28,7 +28,6 @@ impl ManualStates {
         Self(Arc::new(Mutex::new(servers)))
     }
 
-    /// Returns the states by `BACKEND/SERVER`.
     pub fn servers(&self) -> BTreeMap<String, AdminState> {
         self.0.lock().clone()
     }

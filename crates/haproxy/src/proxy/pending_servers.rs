@@ -40,7 +40,6 @@ impl PollTimer {
 }
 
 impl PendingServers {
-    /// Starts tracking `targets`.
     pub(super) fn track(&mut self, targets: impl IntoIterator<Item = ServerRef>) {
         let now = Instant::now();
         let timer = PollTimer {

@@ -20,7 +20,6 @@ pub struct NodeTraffic {
 }
 
 impl NodeTraffic {
-    /// Returns the number of connections to old processes.
     pub fn old_connections(&self) -> u64 {
         self.old.values().sum()
     }

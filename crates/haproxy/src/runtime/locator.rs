@@ -66,7 +66,6 @@ pub(crate) fn is_local_address(address: IpAddr) -> bool {
     address.is_loopback() || address == any || source() == Some(address)
 }
 
-/// Returns the first of `sockets` that responds.
 pub(crate) async fn first_responsive(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSocket> {
     for socket in sockets {
         match socket.info().await {

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use super::{Command, RuntimeError, RuntimeSocket, malformed};
 
-/// A map that a process has loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedMap {
     /// The ID used in commands (`#3`), which is stable for the lifetime of the process.

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 pub use hafleet_haproxy_config::render::AdminState;
 
-/// The runtime state of one server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerState {
     pub backend: String,
@@ -46,7 +45,6 @@ impl ServerState {
         admin_state(self.admin_state)
     }
 
-    /// Returns whether the server line has `disabled`.
     pub(crate) fn is_disabled_in_config(&self) -> bool {
         self.admin_state & 0x04 != 0
     }

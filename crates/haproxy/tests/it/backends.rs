@@ -35,7 +35,6 @@ fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     )
 }
 
-/// Returns the runtime socket of the process of `generation`.
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }

@@ -180,7 +180,6 @@ pub(crate) fn settings_in(dir: &Path) -> Settings {
     settings
 }
 
-/// Renders `spec` for the node of `proxy`.
 pub(crate) fn render_spec(proxy: &Proxy, spec: &str) -> RenderedConfig {
     let loaded = load(spec).unwrap_or_else(|diagnostics| panic!("{diagnostics}\n{spec}"));
     proxy.render(&loaded.spec).unwrap()

@@ -23,7 +23,6 @@ fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
     )
 }
 
-/// Returns the server that handles each key.
 async fn servers_by_key(port: u16) -> BTreeMap<u16, String> {
     let web = SocketAddr::from(([127, 0, 0, 1], port));
     let mut servers = BTreeMap::new();

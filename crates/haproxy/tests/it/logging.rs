@@ -12,7 +12,6 @@ use tokio::sync::mpsc;
 use crate::harness::{Home, apply, sandboxed_as_root, wait_for_old_processes};
 use crate::web::{served_by, spawn_app};
 
-/// Waits for `line` and returns its timestamp.
 async fn wait_for_line(log: &mut mpsc::Receiver<LogEvent>, line: &str) -> String {
     let received = async {
         loop {

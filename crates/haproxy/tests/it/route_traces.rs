@@ -24,7 +24,6 @@ fn hafleet_binary() -> PathBuf {
     program
 }
 
-/// Traces the requests of `tests` through `spec`.
 pub(crate) async fn trace_requests(
     home: &Home,
     spec: &str,

@@ -27,7 +27,6 @@ fn revoke_holder(holder: Holder) -> RevokeRequest {
     }
 }
 
-/// Issues a certificate at time `now` and returns its details.
 fn issue_details(shop: &RootCa, request: &IssueRequest, now: SystemTime) -> CertificateDetails {
     let issued = shop.issue_at(request, now).unwrap();
     certificate::parse_pem(&issued.certificate_pem).unwrap()

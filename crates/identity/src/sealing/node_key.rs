@@ -16,7 +16,6 @@ use zeroize::Zeroizing;
 
 use super::SealingError;
 
-/// The prefix that identifies a node key file.
 const FILE_PREFIX: &str = "hafleet-node-key-1 ";
 /// The length of an X25519 public or private key, in bytes (RFC 7748).
 const LEN: usize = 32;
@@ -139,7 +138,6 @@ impl NodeKey {
         Some(Self { secret, recipient })
     }
 
-    /// Returns the public key.
     pub fn recipient(&self) -> Recipient {
         self.recipient
     }

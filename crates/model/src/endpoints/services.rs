@@ -12,7 +12,6 @@ use crate::spec::{Backend, Bind, BindAddress, Frontend, Mode, Route, ServicesSou
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SkippedService {
     pub service: String,
-    /// The reason and the remedy.
     pub reason: String,
 }
 

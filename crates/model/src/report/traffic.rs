@@ -50,7 +50,6 @@ pub struct ChangeReport {
 pub struct TrafficAlarm {
     /// The names for which `--accept` ignores the alarm. The first is the proxy's own.
     pub names: Vec<String>,
-    /// A description of the measurement.
     pub description: String,
     /// Whether the regression started with the change, and is not the intended effect of a deny rule or a timeout.
     pub is_attributable: bool,

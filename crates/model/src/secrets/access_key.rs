@@ -7,7 +7,6 @@ use super::Confidential;
 /// A shared secret that lets an API client act on behalf of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AccessKey {
-    /// The signing secret.
     pub secret: Confidential,
     /// The user's certificate, as PEM. The key has that certificate's role, for as long as the certificate is valid.
     pub certificate: String,

@@ -36,7 +36,6 @@ pub const MAX_PEM_BYTES: usize = 128 * 1024;
 pub enum SecretsError {
     #[error("the secrets document is malformed: {category} at line {line}, column {column}")]
     Malformed {
-        /// The category of the JSON error.
         category: &'static str,
         /// The 1-based line.
         line: usize,
@@ -154,7 +153,6 @@ impl Secrets {
         self.certificates.iter()
     }
 
-    /// Returns the PEM of the certificate `name`.
     pub fn get(&self, name: &CertificateName) -> Option<&Confidential> {
         self.certificates.get(name)
     }
@@ -184,7 +182,6 @@ impl Secrets {
         Ok(previous.as_ref() != self.get(&name))
     }
 
-    /// Returns the access keys by ID.
     pub fn access_keys(&self) -> &BTreeMap<CertificateName, AccessKey> {
         &self.access_keys
     }

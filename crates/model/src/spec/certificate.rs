@@ -168,7 +168,6 @@ impl AcmeDirectory {
         }
     }
 
-    /// Returns the ACME directory URL.
     pub fn directory(&self) -> &str {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => {

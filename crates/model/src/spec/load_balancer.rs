@@ -128,7 +128,6 @@ impl Protocol {
         matches!(self, Self::Https | Self::Ssl)
     }
 
-    /// Returns whether the protocol is HTTP or HTTPS.
     pub fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Https)
     }

@@ -36,7 +36,6 @@ pub struct NetworkList {
     problem_count: usize,
 }
 
-/// The meaning of one line.
 #[derive(Debug, PartialEq, Eq)]
 enum Line {
     /// A blank line, a comment, or a feed's metadata.

@@ -32,7 +32,6 @@ impl Positions {
         }
     }
 
-    /// Returns the position of the key of the field at `path`.
     pub(super) fn key_position(&self, path: &str) -> Option<Position> {
         self.keys.get(path).copied()
     }

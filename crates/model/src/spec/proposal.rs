@@ -186,7 +186,6 @@ fn hash_expressions(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)>
         })
 }
 
-/// Returns the `raw` lines of the section at `path`.
 fn raw_lines<'a>(
     path: String,
     section: &'static str,
@@ -293,7 +292,6 @@ fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
         .collect()
 }
 
-/// Returns the files of `spec` that are new or differ from the `newest` spec.
 fn changed_files<'a>(
     spec: &'a Spec,
     newest: Option<&'a Spec>,

@@ -14,7 +14,6 @@ use super::positions::{Node, Positions};
 use super::validate::closest_match;
 use super::{Spec, unknown_field, validate};
 
-/// The maximum number of errors that are reported.
 const MAX_ERRORS: usize = 20;
 
 /// The value count from which only the first error is reported, because each further error costs another pass.
@@ -59,7 +58,6 @@ pub(super) fn collect_errors(root: &Node, first: PathError) -> Vec<Diagnostic> {
 /// The repairs that were made so that deserialization could continue.
 #[derive(Default)]
 struct Repairs {
-    /// The paths of removed fields.
     removed_fields: BTreeSet<String>,
     /// The top-level items that contain a repair, such as `frontends[0]`.
     changed_items: BTreeSet<String>,

@@ -16,7 +16,6 @@ pub struct SpecItems(BTreeMap<Key, Value>);
 type Key = (String, Option<Digest>);
 
 impl SpecItems {
-    /// Splits `spec` into its items.
     pub fn from_spec(spec: &Spec) -> Self {
         let mut items = Self::default();
         items.add(

@@ -115,7 +115,6 @@ impl Budget {
         Ok(())
     }
 
-    /// Returns the remaining memory.
     pub(super) fn remaining_bytes(&self) -> u64 {
         self.bytes
     }

@@ -34,7 +34,6 @@ const SERVER_STATE_COLUMNS: [&str; 4] = {
 };
 
 impl Dependencies {
-    /// Records the use of field `name` of `record`.
     pub(super) fn add_field(&mut self, record: &Type, name: &str) {
         match record {
             Type::Lb => match name {

@@ -111,7 +111,6 @@ impl Expression {
         &self.source
     }
 
-    /// Returns whether the expression's type is `bool`.
     pub fn is_bool(&self) -> bool {
         self.is_bool
     }

@@ -5,7 +5,6 @@ use std::fmt;
 use crate::statistics::RowKind;
 use crate::{columns, info};
 
-/// The type of an expression.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Type {
     Bool,
@@ -24,7 +23,6 @@ pub(super) enum Type {
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,
-    /// A statistics row.
     Row(RowKind),
 }
 
@@ -174,7 +172,6 @@ impl Type {
     }
 }
 
-/// The predefined variables.
 pub(super) const VARIABLES: [&str; 2] = ["lbs", "newest_revision"];
 
 pub(super) fn variable(name: &str) -> Option<Type> {

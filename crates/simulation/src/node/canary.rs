@@ -57,7 +57,6 @@ pub(crate) struct RunningCandidate {
     pub(crate) rollout_id: u64,
     /// The candidate's text, or `None` if it is not based on `spec`.
     pub(crate) text: Option<String>,
-    /// The fleet's spec.
     pub(crate) spec: Arc<Document>,
 }
 

@@ -162,7 +162,6 @@ fn to_duration(millis: Millis) -> Duration {
     Duration::from_millis(millis)
 }
 impl NodeProcess {
-    /// Starts a process from the state in `storage`.
     pub(crate) fn start(
         process_config: ProcessConfig,
         storage: &Arc<dyn Storage>,
@@ -251,7 +250,6 @@ impl NodeProcess {
         }
     }
 
-    /// Returns the term that this node claims in gossip.
     pub(crate) fn claim(&self) -> Option<Term> {
         self.local_report.snapshot().report.claim
     }

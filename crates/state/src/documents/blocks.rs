@@ -5,7 +5,6 @@ use hafleet_model::{Blocklist, BodyError, DocumentKind};
 use super::timed::{Expiring, Timed};
 use crate::replicated::Replicated;
 
-/// The fleet's blocklist.
 pub type BlocksCache = Replicated<Timed<Blocklist>>;
 
 impl Expiring for Blocklist {

@@ -13,7 +13,6 @@ use crate::replicated::{Author, Content, Draft, Replicated, UpdateError};
 /// The servers that discovery found.
 pub type EndpointsCache = Replicated<LatestEndpoints>;
 
-/// The endpoints of one revision.
 #[derive(Debug, Clone, Default)]
 pub struct EndpointsRevision {
     /// The revision ID, or `None` before the first revision, when the endpoints are empty.

@@ -17,7 +17,6 @@ const SKEW_TOLERANCE_MS: i64 = 2_000;
 /// The maximum wait for confirmation that a quorum has stored the newest revision. Gossip may lag.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A new revision of the overrides.
 #[derive(Debug)]
 pub struct OverridesUpdate {
     /// The complete new content.
@@ -40,7 +39,6 @@ impl OverridesUpdate {
     }
 }
 
-/// The fleet's overrides.
 pub type OverridesCache = Replicated<Timed<Overrides>>;
 
 impl Expiring for Overrides {

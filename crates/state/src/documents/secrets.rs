@@ -46,7 +46,6 @@ impl SecretStore {
         self.replicated.document()
     }
 
-    /// Decrypts the newest revision.
     pub fn decrypt_newest(&self) -> Result<Arc<Secrets>, VaultError> {
         match self.document() {
             Some(document) => self.read(&document),

@@ -34,7 +34,6 @@ impl Fleet {
         }
     }
 
-    /// Returns whether `node` is a member.
     pub fn is_member(&self, node: &NodeId) -> bool {
         self.view().member(node).is_some()
     }

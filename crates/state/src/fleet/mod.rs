@@ -23,7 +23,6 @@ use crate::vault::Vault;
 #[derive(Clone)]
 pub struct Fleet {
     pub name: FleetName,
-    /// The ID of this node.
     pub node: NodeId,
     /// Membership, leadership and replication.
     pub cluster: Cluster,
@@ -35,7 +34,6 @@ pub struct Fleet {
     pub overrides: OverridesCache,
     /// Certificates and keys.
     pub secrets: SecretStore,
-    /// The blocklist.
     pub blocks: BlocksCache,
 }
 

@@ -37,7 +37,6 @@ impl Peer {
         }
     }
 
-    /// Creates a join token on the peer.
     pub async fn create_token(
         mut self,
         request: v1::CreateJoinTokenRequest,
@@ -48,7 +47,6 @@ impl Peer {
             .map_err(|status| Failure::Remote(Box::new(status)))
     }
 
-    /// Lists the peer's join tokens.
     pub async fn tokens(mut self) -> Result<Vec<v1::JoinTokenInfo>, String> {
         let message = v1::ListJoinTokensRequest {
             this_node_only: true,

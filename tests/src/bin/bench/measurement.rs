@@ -80,7 +80,6 @@ impl Measurement {
     }
 }
 
-/// Formats `results` as a text table.
 pub(crate) fn format_table(results: &[Measurement]) -> String {
     let mut text = String::new();
     let width = results

@@ -8,7 +8,6 @@ use std::process::Command;
 use hafleet_tests::site::{AGENT_UNIT, Site, SiteMachine};
 use jiff::Timestamp;
 
-/// The directories that are archived from each machine.
 const ARCHIVED_DIRECTORIES: &str = "etc/hafleet var/lib/hafleet root/.config/hafleet";
 
 /// Creates a three-node fleet and writes it to `archive`.

@@ -73,7 +73,6 @@ fn upload_as(
     client.run(&[&args, extra_args].concat()).expect_code(0);
 }
 
-/// Adds a route for `host`.
 fn add_route<'s>(fixture: &'s Fixture<'_>, host: &str) -> Undo<'s> {
     let routes = format!("routes: [{{host: {host}, backend: app}}, ");
     fixture.apply(&fixture.spec.replace("routes: [", &routes));

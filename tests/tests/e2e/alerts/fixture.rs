@@ -290,7 +290,6 @@ impl<'f> Fixture<'f> {
         numbers.iter().any(has_failure)
     }
 
-    /// Returns whether a request to `port` fails on any node.
     pub(crate) fn fails_on_any_node(&self, port: u16) -> bool {
         self.fails_on(&self.fleet.node_numbers(), port)
     }

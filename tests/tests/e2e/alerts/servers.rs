@@ -157,7 +157,6 @@ pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
     scenario("route-tests-fail", |_| Box::new(|| {})),
 ];
 
-/// Blocks connections from node 3 to the server on `port`.
 fn block_server_from_node_3<'s>(fixture: &'s Fixture<'_>, port: u16) -> Undo<'s> {
     let rule = format!("OUTPUT -p tcp --dport {port} -j REJECT");
     fixture.run_on_node(3, &format!("iptables -A {rule}"));

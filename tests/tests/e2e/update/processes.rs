@@ -58,7 +58,6 @@ fn failed_reload_is_retried() {
     assert_eq!(unchanged.stdout, "");
 }
 
-/// Returns a command for `program` with the environment variables of `source`.
 fn with_environment_of(source: &Command, program: &OsStr) -> Command {
     let variables = source.get_envs();
     let mut command = Command::new(program);

@@ -18,7 +18,6 @@ pub(super) enum Subject {
 /// A subject and a metric name.
 pub(super) type Key = (Subject, &'static str);
 
-/// The metrics of one interval.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct MetricBatch {
     pub(super) gauges: BTreeMap<Key, u64>,

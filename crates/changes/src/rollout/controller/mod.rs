@@ -43,7 +43,6 @@ pub struct RolloutController {
     last_wave: Option<LastWave>,
     /// The time since which a rollout that this node is not analysing has had no nodes.
     unassigned_since: Option<Instant>,
-    /// The time of the next poll.
     next_poll: Option<Instant>,
 }
 
@@ -191,7 +190,6 @@ impl RolloutController {
         self.write(expected, comment, change).await
     }
 
-    /// Rolls the canary back for `reason`.
     async fn roll_back(
         &self,
         expected: &Arc<Rollout>,

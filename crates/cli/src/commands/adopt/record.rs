@@ -64,7 +64,6 @@ impl AdoptionRecord {
         file::remove(&path).with_context(|| path.display().to_string())
     }
 
-    /// Backs up `path` and adds it to the record.
     pub(super) fn back_up(&mut self, path: &Path) -> anyhow::Result<()> {
         if let Ok(link_target) = fs::read_link(path) {
             self.links.push((path.to_owned(), link_target));

@@ -25,7 +25,6 @@ pub(crate) const TOKEN_ENV_VAR: &str = "HAFLEET_JOIN_TOKEN";
 /// A size limit well above that of any valid token.
 const MAX_TOKEN_LEN: usize = 8192;
 
-/// The output of `pki join`.
 #[derive(Serialize)]
 struct JoinOutput {
     directory: PathBuf,
@@ -35,7 +34,6 @@ struct JoinOutput {
     not_after: String,
 }
 
-/// Runs `pki join`.
 pub(super) async fn run(args: &JoinArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let token = read_token(args.token_file.as_deref())?;
     let files = IdentityFiles::from_directory(&args.out);

@@ -24,7 +24,6 @@ const CERTIFICATES_FILE: &str = "issued.jsonl";
 /// The ledger of intermediate CAs. Its `identity` field holds the owning node.
 const INTERMEDIATES_FILE: &str = "issuers.jsonl";
 
-/// Records `issued` in the ledger in `ca_dir`.
 pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> anyhow::Result<()> {
     let details = certificate::parse_pem(&issued.certificate_pem)?;
     let identity = details.identity.as_ref().map(Identity::to_uri);

@@ -33,7 +33,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// Runs a `pki` subcommand.
 pub(crate) async fn run(
     command: PkiCommand,
     target: &Target,
@@ -158,7 +157,6 @@ fn save_identity(
     Ok(files)
 }
 
-/// Overwrites the identity in `files`.
 fn replace_identity(
     issued: &IssuedCertificate,
     ca_pem: &str,

@@ -16,7 +16,6 @@ use crate::identity;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// The output of `pki renew`.
 #[derive(Serialize)]
 struct RenewOutput {
     directory: PathBuf,

@@ -399,7 +399,6 @@ async fn report_published(
     report.print(published, &summary, printer)
 }
 
-/// Summarises the contents of a CRL.
 fn summarise_crl(list: &RevocationList) -> String {
     let certificates = match list.revoked().len() {
         1 => "1 certificate is revoked".to_owned(),

@@ -36,7 +36,6 @@ fn exit_unknown(printer: Printer, failure: &Failure) -> ExitCode {
     exit_code(Standing::Unknown)
 }
 
-/// Runs `check`.
 pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
     let health_filter = health_subset(&args.check);
     let is_dns = matches!(args.check, CheckCommand::Dns);
@@ -136,7 +135,6 @@ fn check_to_json(result: &Answer) -> Value {
     value
 }
 
-/// Runs `query`.
 pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -> ExitCode {
     if let Some(limit) = args.wait {
         return wait(args, limit, target, printer).await;
@@ -245,7 +243,6 @@ impl WaitState {
     }
 }
 
-/// Runs `query --wait`.
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
     let expression = match compile_expression(&args.expression, true) {
         Ok(expression) => expression,

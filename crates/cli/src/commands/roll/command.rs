@@ -41,7 +41,6 @@ impl CommandTarget {
     }
 }
 
-/// A line of a command's output.
 #[derive(Debug)]
 pub(super) struct OutputLine {
     pub(super) server: String,

@@ -32,7 +32,6 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::Printer;
 
-/// A roll in progress.
 struct Roll<'a> {
     backend: &'a str,
     fleet: FleetClient<'a>,
@@ -41,7 +40,6 @@ struct Roll<'a> {
     interrupt: Interrupt,
 }
 
-/// Runs `backend roll`.
 pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let mode = match (args.resume, args.anew) {
         (true, _) => ResumeMode::Resume,

@@ -37,7 +37,6 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(6);
 const KEYBOARD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs `top`.
 pub(crate) async fn run(args: &TopArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let poller = Poller::new(target)?;
     if printer.format() != Format::Table {

@@ -28,7 +28,6 @@ pub(super) struct Action {
 }
 
 impl Action {
-    /// Returns the confirmation prompt.
     pub(super) fn prompt(&self) -> String {
         match (self.is_drain, &self.subject) {
             (true, Subject::Node(node)) => format!("drain node {node} and withdraw it from DNS?"),
@@ -55,7 +54,6 @@ pub(super) struct Model {
     pub(super) mode: Mode,
     /// The text that rows must contain, ignoring case.
     pub(super) filter: String,
-    /// The sort column of each view.
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
     /// The selected row, tracked by subject so that the selection survives reordering.

@@ -36,7 +36,6 @@ pub(super) struct Backend {
     pub(super) name: String,
     /// The number of servers that are up on every node.
     pub(super) up: u64,
-    /// The total number of servers.
     pub(super) total: u64,
     /// The number of nodes that report each HAProxy status.
     pub(super) states: BTreeMap<String, u64>,

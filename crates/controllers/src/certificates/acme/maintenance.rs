@@ -133,7 +133,6 @@ impl MaintenanceJob {
         Ok(())
     }
 
-    /// Removes the record of this job from `account`.
     pub(super) fn remove_from(&self, account: &mut AcmeAccount) {
         match self {
             Self::ChangeKey(directory) => {

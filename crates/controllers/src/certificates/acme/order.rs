@@ -48,7 +48,6 @@ pub(super) struct OrderJob {
     pub(super) zones: Arc<ChallengeZones>,
     /// The provider and zone for DNS-01 challenges, or `None` for HTTP-01.
     pub(super) zone: Option<(DnsProvider, String)>,
-    /// The challenge records that this order has published.
     pub(super) records: Mutex<ChallengeDigests>,
     pub(super) cluster: Cluster,
 }

@@ -215,7 +215,6 @@ fn issuance_record(certificate: &IssuedCertificate, bundle: &Bundle) -> Issuance
     }
 }
 
-/// Returns the stored certificate of each order that has one.
 pub(super) fn stored_certificates(
     orders: &[CertificateOrder],
     secrets: &Secrets,

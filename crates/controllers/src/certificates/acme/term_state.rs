@@ -26,7 +26,6 @@ const MAX_CONCURRENT_TASKS: usize = 4;
 /// meantime.
 const MAX_BATCH_DELAY: Duration = Duration::from_secs(60);
 
-/// The result of a background task.
 pub(super) enum TaskResult {
     Order(CertificateName, Result<IssuedCertificate, OrderError>),
     /// The renewal window that the CA suggests, and the time of the next query.

@@ -65,7 +65,6 @@ pub(super) struct Move {
 type Nodes = BTreeMap<NodeId, Node>;
 
 impl Ec2Snapshot {
-    /// Returns the node with which `address` is associated.
     pub(super) fn holder<'n>(&self, address: &ElasticIp, nodes: &'n Nodes) -> Option<&'n NodeId> {
         let instance = address.association.as_ref()?.instance.as_ref()?;
         let is_holder = |node: &&Node| {

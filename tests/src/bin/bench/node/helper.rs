@@ -218,7 +218,6 @@ impl State {
     }
 }
 
-/// Generates a new self-signed certificate.
 fn generate_certificate(number: u32) -> Result<FleetCertificate> {
     let generated = rcgen::generate_simple_self_signed([format!("www{number}.example.com")])?;
     let pem = format!(

@@ -18,7 +18,6 @@ use super::HELPER_ARGUMENT;
 pub(crate) enum HelperRequest {
     /// Opens the directory that holds HAProxy's files.
     Open { home: PathBuf },
-    /// Applies a spec.
     Apply { spec: String },
     /// Applies a spec, and waits until a request to `address` returns `body`.
     ApplyAndWait {

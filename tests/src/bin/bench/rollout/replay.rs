@@ -136,7 +136,6 @@ impl Replay {
         outcome
     }
 
-    /// Returns the monitor of `node` as it was at `second`.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
         let mut monitor = Monitor::default();
         let history = &self.samples[second.saturating_sub(HISTORY.1)..=second];
