@@ -13,21 +13,21 @@
 //!
 //! - [`host`]: the privileges and programs that tests need.
 //! - [`namespace`], [`network`], [`delay`]: namespaces, the switch, partitions and latency.
-//! - [`fleet`], [`node`], [`wait_agent_process`], [`write_process`]: the fleet under test and its processes.
+//! - [`fleet`], [`node`], [`agent`], [`process`]: the fleet under test and its processes.
 //! - [`ca`], [`client`], [`terminal`]: identities, and the CLI with and without a terminal.
 //! - [`systemd`], [`site`], [`package`]: machine_loss with a real systemd, and the Debian package that they install.
 //! - [`deadline`], [`scratch`]: polling with timeouts, and temporary directories.
 //!
 //! # Traffic and specs
 //!
-//! - [`backend`], [`request`], [`load`], [`spawn_watchdog`]: HTTP servers, single requests and load generators.
+//! - [`backend`], [`request`], [`load`], [`keep_alive`]: HTTP servers, single requests and load generators.
 //! - [`certificate`]: TLS certificates for frontends.
 //! - [`spec`], [`day`]: basic specs, and a day's worth of realistic spec changes.
 //!
 //! # Fault injection
 //!
 //! - [`fault`], [`fault_runner`]: the faults, and the guarantees that must hold despite them.
-//! - [`disk`], [`frozen_clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
+//! - [`disk`], [`clock`], [`cpu`]: failing disks, clock skew and CPU starvation.
 //! - [`flood`], [`raw_peer`], [`forged_gossip`], [`protobuf`]: connection floods and misbehaving peers.
 //! - [`packet_capture`]: a record of the packets in a namespace.
 //!
@@ -42,7 +42,7 @@
 //! # Feature fixtures
 //!
 //! - [`vip`], [`elastic_ip`], [`dns_fleet`]: fleets with VIPs, Elastic IPs or DNS records.
-//! - [`elb_config`]: a fleet that is managed through the ELB-compatible API.
+//! - [`elb`]: a fleet that is managed through the ELB-compatible API.
 //! - [`demo`]: `hafleet demo`.
 //! - [`doc_runner`]: executes the commands on a page of the manual.
 //! - [`released`]: the interfaces and stored data of earlier releases.

@@ -3,11 +3,11 @@
 //! [`run()`] starts an agent from a [`Config`]. It wires together `hafleet-state`, `hafleet-dataplane`,
 //! `hafleet-changes` and `hafleet-controllers`, and serves the API.
 //!
-//! - [`daemon`]: startup and shutdown. [`name_server_config`]: `agent.toml`.
+//! - [`daemon`]: startup and shutdown. [`config`]: `agent.toml`.
 //! - [`api`]: the RPC table, queries and gateways. [`request_limits`] and [`audit`] apply to every call.
 //! - [`health`]: the problems and the status of the fleet. [`host`]: the properties and conditions of this machine.
 //! - [`http`] and [`otlp`]: metrics, the dashboard and traces.
-//! - [`write_trusted_proxy_rules`]: the identities of nodes and users, and their revocation.
+//! - [`trust`]: the identities of nodes and users, and their revocation.
 #![cfg_attr(
     test,
     allow(

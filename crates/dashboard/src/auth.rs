@@ -239,7 +239,7 @@ impl Authenticator {
         Ok(())
     }
 
-    /// Returns whether the request's `Origin` matches its `SessionProvider`.
+    /// Returns whether the request's `Origin` matches its `Host`.
     fn is_same_origin(&self, headers: &HeaderMap) -> bool {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let scheme = if self.is_tls { "https://" } else { "http://" };

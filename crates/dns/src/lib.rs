@@ -4,12 +4,12 @@
 //!
 //! Planning is pure:
 //!
-//! - [`select_nodes`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
+//! - [`service`] selects the nodes to publish, and [`capacity`] limits them to what a name can hold.
 //! - [`desired`] converts the selected nodes into record sets.
 //! - [`plan`] compares those with the zone's current records and builds batches of changes. Removals go first, and are
 //!   sent separately if the provider rejects the other changes.
 //! - [`fence`] makes each batch a compare-and-swap on the name's ownership record, so that only one of two competing
-//!   leaders can write. [`evaluate_lease`] decides which leader may try.
+//!   leaders can write. [`lease`] decides which leader may try.
 //!
 //! # Publishing
 //!
@@ -17,7 +17,7 @@
 //! when the node becomes leader, and drops it when the node loses leadership. In between, the caller repeats these
 //! steps:
 //!
-//! 1. Build a [`PublicationInput`] from the [`Claimant`](evaluate_lease::Claimant), a [`select_nodes::NodeObservation`] for each
+//! 1. Build a [`PublicationInput`] from the [`Claimant`](evaluate_lease::Claimant), a [`service::NodeObservation`] for each
 //!    node, and the spec's `dns` section.
 //! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If it has a
 //!    [`superseding_term`](publisher::RoundReport::rival), this node must step down or claim a higher term.

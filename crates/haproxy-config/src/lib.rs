@@ -8,7 +8,7 @@
 //! - [`template`] expands Jinja templates, for users who write the whole configuration themselves.
 //! - [`patterns`] computes runtime updates for maps and ACL lists.
 //! - [`partial`] removes the binds that a machine cannot currently open.
-//! - [`format_dry_run`] reduces a configuration to its routing rules, for routing tests.
+//! - [`dry_run`] reduces a configuration to its routing rules, for routing tests.
 //!
 //! All of them parse HAProxy's syntax with [`text`].
 

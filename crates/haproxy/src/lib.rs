@@ -5,9 +5,9 @@
 //! 1. [`mod@render`] turns the spec into this node's configuration.
 //! 2. [`check`] validates the configuration with HAProxy, in a [`sandbox`].
 //! 3. [`plan`] compares it with the running process and chooses between Runtime API commands and a reload.
-//! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`write_process`] and [`handover_method`].
+//! 4. [`proxy`] executes the plan, using [`runtime`] (the Runtime API client), [`process`] and [`handover`].
 //!
-//! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`format_dry_run`] determines how
+//! [`Proxy`] is the entry point for changes, and [`Inspector`] is its read-only counterpart. [`dry_run`] determines how
 //! HAProxy would route a request, and [`certificates`] stores the fleet's certificates on disk.
 //!
 //! The configuration syntax is handled by `hafleet-haproxy-config`, which uses neither files nor processes. The agent

@@ -3,7 +3,7 @@
 //! - [`account`]: local Unix users.
 //! - [`backoff`]: exponential backoff and jitter.
 //! - [`rate`]: rate limiting.
-//! - [`parse_steps`]: timing of multi-step operations, and blocking in async code.
+//! - [`steps`]: timing of multi-step operations, and blocking in async code.
 //! - [`file`]: atomic file operations that are safe against symlink attacks.
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.

@@ -9,7 +9,7 @@
 //!    [`Expression::answer`].
 //!
 //! A check produces an [`Answer`] in the format of a Nagios plugin, with a [`Standing`] of OK, WARNING, CRITICAL or
-//! UNKNOWN. An expression produces an [`Evaluation`] with a JSON value. [`Overview`] and [`service_losses`] are predefined
+//! UNKNOWN. An expression produces an [`Evaluation`] with a JSON value. [`Overview`] and [`losses`] are predefined
 //! expressions for the CLI and the dashboard, and [`Problem`] is an entry of `hafleet status`.
 //!
 //! This crate performs no I/O. The caller chooses the nodes, the transport and the timeouts: an agent queries its

@@ -7,7 +7,7 @@
 //! - [`Reconcile`] is a control loop, and [`LeaderTask`] is a control loop that is active only on the leader.
 //! - [`Peer`] is a client for other agents, and [`Permits`] limits the concurrency of expensive requests.
 //! - [`Vault`] and [`sealing`] encrypt the fleet's secrets.
-//! - [`clock_offsets`] measures clock skew, and [`Traces`] records the timing of each spec change.
+//! - [`clocks`] measures clock skew, and [`Traces`] records the timing of each spec change.
 #![cfg_attr(
     test,
     allow(

@@ -2,7 +2,7 @@
 //!
 //! - [`fleet`]: restores a release's stored fleet and runs it with the binary under test.
 //! - [`responses`]: recorded_outcome responses, and their comparison with current ones.
-//! - [`command_line_page`]: the command lines that a binary accepts.
+//! - [`command_line`]: the command lines that a binary accepts.
 //! - [`protocol`]: the protobuf messages, fields and RPCs.
 //! - [`schema`]: the properties of the spec.
 

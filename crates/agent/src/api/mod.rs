@@ -4,7 +4,7 @@
 //! that the leader or a specific node must handle reaches the table only on that node ([`hafleet_api::relay`]).
 //!
 //! - [`query`]: queries across all load balancers.
-//! - [`lb_agent`] and [`elb_config`]: the agent's side of the two gateways.
+//! - [`lb_agent`] and [`elb`]: the agent's side of the two gateways.
 
 mod audit;
 pub(crate) mod elb;

@@ -2,11 +2,11 @@
 //!
 //! - [`run`] is the entry point. [`resources`] opens what may be temporarily unavailable, and [`start`] wires the
 //!   components together.
-//! - [`haproxy_settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
+//! - [`settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
 //! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] reports that state to
 //!   local commands.
 //! - [`mod@check`] implements `hafleet agent --check`. [`adopt`] takes over a running HAProxy.
-//! - [`alive_tasks`] supervises the agent's tasks. [`mod@error`] lists the fatal errors.
+//! - [`tasks`] supervises the agent's tasks. [`mod@error`] lists the fatal errors.
 //! - [`log`] sets up logging, and [`notify`] reports to systemd.
 
 pub(crate) mod adopt;

@@ -1,7 +1,7 @@
 //! Node and user certificates: issuance, renewal, revocation and joining.
 //!
 //! - [`node_certificate`] and [`renewal`]: load, reload and renew this node's certificate, key and root CAs.
-//! - [`load_node_ca`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
+//! - [`intermediate_ca`]: finds the fleet's intermediate CA, with which each node renews its own certificate.
 //! - [`revocations`]: stores certificate revocation lists (CRLs) and exchanges them with peers.
 //! - [`tokens`], [`joins`] and [`join_listener`]: issue certificates to new nodes that present a join token.
 //! - [`admissions`]: records which users and nodes were issued certificates.

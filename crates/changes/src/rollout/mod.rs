@@ -1,4 +1,4 @@
-//! Canary rollouts. [`start`] starts a canary, [`wave_progress`] advances, pauses and aborts it, and the leader's
+//! Canary rollouts. [`start`] starts a canary, [`waves`] advances, pauses and aborts it, and the leader's
 //! [`controller`] decides when.
 
 pub(crate) mod analysis;

@@ -3,7 +3,7 @@
 //! Chitchat expects datagrams and addresses. Here each message is a frame of the streaming RPC `Peer.Gossip` on the
 //! connection to the peer, so every sender is authenticated by its certificate.
 //!
-//! - [`layout`] validates messages, because some would make chitchat panic.
+//! - [`frame`] validates messages, because some would make chitchat panic.
 //! - [`socket`] implements chitchat's `Transport` and `Socket`.
 //! - [`inbox`] merges the validated frames of all peers into one queue for chitchat.
 

@@ -165,7 +165,7 @@ pub struct HealthCheck {
     /// The request method (type `http`). Defaults to `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
-    /// The `FailoverHost` header (type `http`), or the `EHLO` name (type `smtp`).
+    /// The `Host` header (type `http`), or the `EHLO` name (type `smtp`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// The database user (types `pgsql` and `mysql`). Defaults to `haproxy` for `pgsql`.
@@ -214,7 +214,7 @@ impl HealthCheck {
 pub struct Cookie {
     /// The cookie's name.
     pub name: String,
-    /// Whether the cookie is sent only over TLS (`HttpsTrust`).
+    /// Whether the cookie is sent only over TLS (`Secure`).
     #[serde(default)]
     pub secure: bool,
     /// Whether the cookie is hidden from scripts (`HttpOnly`).

@@ -59,7 +59,7 @@ pub struct RequestTarget {
     pub protocol: ClientProtocol,
     /// The host, without IPv6 brackets.
     pub host: String,
-    /// The value of the `FailoverHost` header, which includes the port unless that is the scheme's default.
+    /// The value of the `Host` header, which includes the port unless that is the scheme's default.
     pub authority: String,
     pub port: u16,
     /// The path and query.
