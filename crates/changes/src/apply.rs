@@ -130,20 +130,20 @@ impl Changes {
         let text = resolved.text.as_str();
 
         // Protect the changes of other users. The result is valid only for the revision that was checked.
-        let checked = proposal.base_revision.and(self.fleet.specs.document());
-        let expected = proposal.expected.or(checked.map(|spec| spec.revision()));
+        let checked_spec = proposal.base_revision.and(self.fleet.specs.document());
+        let expected = proposal.expected.or(checked_spec.map(|spec| spec.revision()));
         let mut warnings =
             check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
         // Start a rollout if the spec needs one. Its controller commits the spec later.
-        let staged = |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
+        let staged_response = |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
             let mut response = rollouts.apply_response(current, rollout, written);
             response.warnings = warnings.into_iter().map(Into::into).collect();
             Ok(Applied::Staged(response.into()))
         };
-        let analysis = match rollouts.delivery(text, &intent, proposal.options).await? {
+        let last_wave_plan = match rollouts.delivery(text, &intent, proposal.options).await? {
             Delivery::InProgress(current, rollout) => {
-                return staged(&current, &rollout, None, warnings);
+                return staged_response(&current, &rollout, None, warnings);
             }
             Delivery::Waves(current, new) => {
                 let last_wave = self.fleet.promoted_rollout();
@@ -153,7 +153,7 @@ impl Changes {
                     let ending = RolloutEnding::interrupted_by(author);
                     store.interrupt_last_wave(&last_wave, author, &ending).await;
                 }
-                return staged(
+                return staged_response(
                     &current,
                     &rollout,
                     written,
@@ -176,7 +176,7 @@ impl Changes {
         written.warnings.extend(warnings);
 
         // A single load balancer has no canary, so the controller analyses the committed spec.
-        if let Some(plan) = analysis
+        if let Some(plan) = last_wave_plan
             && let Err(failure) = store
                 .start_last_wave(plan, written.header.stamp, intent)
                 .await

@@ -44,10 +44,7 @@ impl SpecFiles {
     }
 
     /// Resolves the files of the spec `text` from `contents`, which is keyed by file name, or else from the fleet's
-    /// stored files.
-    ///
-    /// # Errors
-    /// Fails if the spec or one of its files is invalid, or if the content of a file is unavailable.
+    /// attachments. Fails if the spec or one of its files is invalid, or if the content of a file is unavailable.
     pub(crate) fn resolve(
         &self,
         text: &str,
@@ -68,11 +65,12 @@ impl SpecFiles {
             }
             contents.insert(name, list);
         }
-        let (mut texts, mut digests, mut errors) = (Attachments::default(), Vec::new(), Vec::new());
+        let (mut attachments, mut new_digests, mut errors) = (Attachments::default(), Vec::new(), Vec::new());
         let mut add_error = |name: &str, message: String| {
             let diagnostic = Diagnostic::new(format!("files.{name}"), message);
             errors.push(loaded.locate(diagnostic));
         };
+        // Find each attachment's content, and collect the digests that the text does not have yet.
         for (name, entry) in &file_entries {
             let SpecFile::Kept(stored) = entry else {
                 continue;
@@ -97,10 +95,11 @@ impl SpecFiles {
                 continue;
             };
             if stored.sha256 != Some(digest) {
-                digests.push((name.as_str(), digest));
+                new_digests.push((name.as_str(), digest));
             }
-            texts.insert(digest, content);
+            attachments.insert(digest, content);
         }
+        // Any content that is left matches no entry.
         for name in contents.keys() {
             let message =
                 "content was sent for this file, but the spec has no entry for it with `from`";
@@ -109,16 +108,16 @@ impl SpecFiles {
         if !errors.is_empty() {
             return Err(Failure::InvalidSpec(Diagnostics(errors)));
         }
-        if texts.total_bytes() > Attachments::MAX_BYTES {
-            let (bytes, max_bytes) = (texts.total_bytes(), Attachments::MAX_BYTES);
+        if attachments.total_bytes() > Attachments::MAX_BYTES {
+            let (bytes, max_bytes) = (attachments.total_bytes(), Attachments::MAX_BYTES);
             return Err(Failure::invalid(
                 "files",
                 format!("the files total {bytes} bytes, which exceeds the limit of {max_bytes}"),
             ));
         }
-        specs.register_files(&texts);
-        let text = block_in_place(|| with_digests(&text, &digests))?;
-        Ok(ResolvedSpec { text, texts })
+        specs.register_files(&attachments);
+        let text = block_in_place(|| with_digests(&text, &new_digests))?;
+        Ok(ResolvedSpec { text, texts: attachments })
     }
 
     /// Applies `edits` to the spec `text` on another thread. The outer error is the parse deadline; the inner one rejects the edits.
@@ -140,7 +139,8 @@ impl SpecFiles {
         self.resolve(&edited, edited_contents(edits))
     }
 
-    /// Converts the address lists of `loaded` that HAProxy cannot read as they are. `contents` are the files that the caller sent.
+    /// Converts the changed address lists of `loaded` that HAProxy cannot read as they are, and returns their names and
+    /// new contents. `contents` are the files that the caller sent.
     fn converted_lists(
         &self,
         loaded: &LoadedSpec,

@@ -1,6 +1,5 @@
-//! Updates the rollout record, which is a field of the overrides document.
-//!
-//! Spec commits and rollout transitions both depend on this module, so it never writes the spec.
+//! Updates the rollout record, which is a field of the overrides document. Spec commits and rollout transitions both
+//! depend on this module, so it never writes the spec.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,7 +35,6 @@ impl RolloutEnding {
     }
 }
 
-/// Updates the rollout record.
 #[derive(Clone)]
 pub(crate) struct RolloutStore {
     pub(crate) fleet: Fleet,
@@ -85,14 +83,14 @@ impl RolloutStore {
             let mut rollout = rollout.clone();
             change(&mut rollout);
             rollout.renew(now_ms());
-            let files = self.fleet.overrides.document();
+            let document = self.fleet.overrides.document();
             Ok(Some(OverridesUpdate {
                 overrides: Overrides {
                     rollout: Some(Arc::new(rollout)),
                     ..stored.clone()
                 },
                 comment: comment.to_owned(),
-                files: files
+                files: document
                     .map(|stored| stored.attachments().clone())
                     .unwrap_or_default(),
             }))
@@ -152,6 +150,7 @@ impl RolloutStore {
             return Ok(None);
         };
         let digest = Digest::of(spec.as_bytes());
+        // `spec` is the base of the stored candidate, so writing it would revive that candidate.
         if rollout.patch_for(digest).is_some() {
             let rewrite = |stored: &Overrides| -> Result<Option<OverridesUpdate>, Failure> {
                 let mut overrides = stored.clone();
@@ -167,6 +166,7 @@ impl RolloutStore {
             }
             return Ok(None);
         }
+        // Any other spec ends the canary, unless it is the candidate itself.
         let active = self.fleet.overrides.unexpired();
         Ok(current.and_then(|current| {
             let rollout = active.rollout_for(current)?;
@@ -257,8 +257,7 @@ impl RolloutStore {
         }
     }
 
-    /// Records `revision_id`, which was committed without a canary, as a last wave. The leader then analyses it under
-    /// `plan`.
+    /// Records `revision_id`, committed without a canary, as a last wave that the leader analyses under `plan`.
     pub(crate) async fn start_last_wave(
         &self,
         plan: RolloutPlan,

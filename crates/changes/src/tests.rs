@@ -36,6 +36,7 @@ backends:
       - {name: s1, address: 192.0.2.1, port: 80}
 ";
 
+/// Returns [`BASE`] with a `maxconn`, by which the tests recognise the candidate.
 fn candidate() -> String {
     BASE.replace("name: web,", "name: web, maxconn: 77,")
 }
@@ -124,10 +125,10 @@ async fn add_server(changes: &Changes) -> Result<(), Failure> {
 }
 
 async fn abort(changes: &Changes) {
-    let (author, note) = (Author::named("ada"), AuditContext::default());
+    let (author, audit) = (Author::named("ada"), AuditContext::default());
     let aborted = changes
         .rollouts
-        .abort(author, "a test".to_owned(), "", &note);
+        .abort(author, "a test".to_owned(), "", &audit);
     aborted.await.unwrap();
     assert_eq!(spec(changes), BASE);
     let overrides = changes.fleet.overrides.unexpired();
@@ -216,6 +217,7 @@ fn past_deadline<T>(call: impl Future<Output = T>) -> T {
         .max_blocking_threads(1);
     builder.build().unwrap().block_on(async {
         let (release, released) = mpsc::channel::<()>();
+        // Occupy the only blocking thread.
         tokio::task::spawn_blocking(move || released.recv());
         let (result, ()) =
             tokio::join!(biased; call, tokio::time::advance(Duration::from_secs(60)));

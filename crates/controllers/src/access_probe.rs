@@ -38,7 +38,8 @@ pub struct AccessLoop {
     zones: Arc<dyn ZoneLookup>,
     /// The keys that the leader listed in the last round, or `None` if this node was the leader.
     requested: Option<BTreeSet<String>>,
-    /// The result of the last probe for each requested key, and when the next probe is due.
+    /// For each requested key: whether the last probe succeeded (`None` before the first), and when the next probe is
+    /// due.
     results: BTreeMap<String, (Option<bool>, Instant)>,
 }
 
@@ -77,21 +78,21 @@ impl AccessLoop {
 
     /// Probes the resources in `keys` that are due.
     async fn probe_requested(&mut self, keys: &BTreeSet<String>, view: &View) {
-        let count = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
+        let to_u32 = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         let position = view.live().position(|member| member.is_self).unwrap_or(0);
         let (now, mut due) = (Instant::now(), Vec::new());
         let mut results = BTreeMap::new();
         for (resource, probe) in self.required.current() {
             let key = resource.key();
             if keys.contains(&key) {
-                let first = (None, now + STAGGER * count(position));
-                let result = self.results.remove(&key).unwrap_or(first);
+                let unprobed = (None, now + STAGGER * to_u32(position));
+                let result = self.results.remove(&key).unwrap_or(unprobed);
                 due.extend((result.1 <= now).then(|| (key.clone(), probe.clone())));
                 results.insert(key, result);
             }
         }
         let outcomes = join_all(due.iter().map(|(_, probe)| self.probe(probe, view))).await;
-        let next = Instant::now() + MIN_INTERVAL.max(INTERVAL_PER_NODE * count(view.live_count()));
+        let next = Instant::now() + MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
         for ((key, _), has_access) in due.into_iter().zip(outcomes) {
             results.insert(key, (Some(has_access), next));
         }
@@ -102,7 +103,7 @@ impl AccessLoop {
         let access = Some(access.take(NodeReport::MAX_ACCESS).collect());
         if view
             .local_member()
-            .is_none_or(|own| own.report.access != access)
+            .is_none_or(|local| local.report.access != access)
         {
             self.cluster.update_report(|report| report.access = access);
         }

@@ -27,17 +27,14 @@ pub(crate) enum CandidateEffect {
     Ends(CanaryEnding),
 }
 
-/// A canary that has to end, with the reason.
 pub(crate) struct CanaryEnding {
     rollout: Arc<Rollout>,
     reason: String,
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the candidate, before they turn the fleet's spec `current` into `next`.
-    ///
-    /// The overrides then contain both candidates, so each canary switches to the edited candidate when it stores
-    /// `next`.
+    /// Applies `edits` to the candidate, before they turn the fleet's spec `current` into `next`. The overrides then
+    /// contain both candidates, so each canary switches to the edited candidate when it stores `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -59,12 +56,12 @@ impl SpecWriter {
         if edited == text && next == current.body() {
             return Ok(CandidateEffect::Continues);
         }
-        let edited = block_in_place(|| rollout.with_edit((current.body(), next), &edited));
+        let edited_rollout = block_in_place(|| rollout.with_edit((current.body(), next), &edited));
         let rewrite = |overrides: &mut Overrides| {
             if let Some(stored_rollout) = &mut overrides.rollout {
                 Arc::make_mut(stored_rollout)
                     .changes
-                    .clone_from(&edited.changes);
+                    .clone_from(&edited_rollout.changes);
             }
         };
         let comment = format!("{} in the canary's spec", intent.comment);
@@ -91,11 +88,8 @@ impl SpecWriter {
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
     }
 
-    /// Validates the result of applying `edits` to the candidate `text`, against the spec `next`. Returns the edited
-    /// text and the files of both candidates.
-    ///
-    /// # Errors
-    /// Returns the reason why the edits cannot be applied to the candidate.
+    /// Validates `edited`, the result of applying `edits` to the candidate `text`, against the spec `next`. Returns the
+    /// edited text and the files of both candidates, or the reason why the edits cannot be applied.
     async fn validate_candidate(
         &self,
         text: &str,
@@ -114,20 +108,20 @@ impl SpecWriter {
         if edited.text == next {
             return Err("the fleet's spec is now identical to the canary's".to_owned());
         }
-        let change = block_in_place(|| SpecPatch::between(next, &edited.text));
-        if change.size() > SpecPatch::MAX_BYTES {
+        let patch = block_in_place(|| SpecPatch::between(next, &edited.text));
+        if patch.size() > SpecPatch::MAX_BYTES {
             return Err("the canary's spec would differ too much from the fleet's spec".to_owned());
         }
         let validated =
             self.validator
                 .validate(&edited.text, SpecOrigin::Stored, Stopwatch::default());
         let mut files = validated.await.map_err(rejection)?.files;
-        let before = self
+        let previous_candidate = self
             .validator
             .files
             .resolve(text, HashMap::new())
             .map_err(rejection)?;
-        for (digest, file) in before.texts.iter() {
+        for (digest, file) in previous_candidate.texts.iter() {
             files.insert(digest, Arc::clone(file));
         }
         Ok((edited.text, files))

@@ -14,8 +14,6 @@ use super::SpecWriter;
 
 impl SpecWriter {
     /// Converts the deny lists among `edits` to plain CIDRs, and returns a warning for each list with skipped lines.
-    ///
-    /// # Errors
     /// Rejects a list that has lost most of its networks, unless the edit allows that.
     pub(crate) fn convert_deny_lists(
         &self,
@@ -33,14 +31,15 @@ impl SpecWriter {
             let Some(previous) = previous.filter(|_| is_deny_list) else {
                 continue;
             };
+            // `force` skips the guard against lockouts.
             let list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
                 false => lists.guard().parse_deny_list(&edit.content, previous),
             });
-            let objection = block_in_place(|| {
+            let shrink_warning = block_in_place(|| {
                 list.shrink_warning(NetworkList::leading_networks(previous).count())
             });
-            if let Some(reason) = objection.filter(|_| !edit.allow_shorter) {
+            if let Some(reason) = shrink_warning.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
                 let problem = format!(
                     "{name} is a deny list, and {reason}{}; keeping the previous list. If the new list \

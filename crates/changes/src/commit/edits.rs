@@ -59,6 +59,7 @@ impl SpecWriter {
             });
         }
         let _lock = self.edit_lock.lock().await;
+        // The previous holder of the lock may have committed this call in its batch.
         let mut written = receiver.try_recv().ok();
         if written.is_none() && can_batch {
             written = self.commit_batch(&intent.author, edits).await;
@@ -115,9 +116,9 @@ impl SpecWriter {
         expected: Option<Revision>,
         intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        let mut attempts = MAX_ATTEMPTS;
+        let mut attempts_left = MAX_ATTEMPTS;
         loop {
-            attempts -= 1;
+            attempts_left -= 1;
             self.fleet.require_leader()?;
             let current = self.fleet.specs.document();
             let expect = match (&current, expected) {
@@ -140,7 +141,7 @@ impl SpecWriter {
                 .commit(spec, CommitCause::Edits(edits), expect, intent.clone())
                 .await
             {
-                Err(error) if error.is_conflict() && expected.is_none() && attempts > 0 => {}
+                Err(error) if error.is_conflict() && expected.is_none() && attempts_left > 0 => {}
                 written => return written,
             }
         }

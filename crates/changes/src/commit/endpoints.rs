@@ -12,8 +12,7 @@ use hafleet_model::spec::Backend;
 use hafleet_model::{Endpoints, Spec};
 use hafleet_state::Fleet;
 
-/// Copies the static servers that the spec `text` replaces with discovery into the endpoints. A failure does not stop
-/// the commit.
+/// Copies the static servers that the spec `text` replaces with discovery into the endpoints. Failures are only logged.
 pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &str) {
     let (Some(before), Ok(after)) = (fleet.specs.newest(), fleet.specs.read_text(text)) else {
         return;
@@ -33,11 +32,11 @@ pub(crate) async fn retain_static_servers(fleet: &Fleet, text: &str, author: &st
     }
 }
 
-/// Returns `endpoints` with copies of the static servers that discovery replaces, or `None` if there is nothing to
-/// copy.
+/// Returns `endpoints` with copies of the static servers that discovery replaces, or `None` if there are none.
 fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Option<Endpoints> {
     let copies = after.backends.iter().filter_map(|backend| {
         let existing = endpoints.for_backend(&backend.name);
+        // No copies are needed without sources, or once a source has found servers.
         if backend.sources.is_empty()
             || existing
                 .iter()
@@ -108,9 +107,9 @@ mod tests {
              {name: spare, address: 192.0.2.3, port: 80, backup: true}]",
         );
         let source = "sources: [{file: {path: /etc/app.json}}]";
-        let discovered = Endpoints::default();
+        let no_endpoints = Endpoints::default();
         let copied =
-            with_static_servers(&static_spec, &spec_with_backend(source), &discovered).unwrap();
+            with_static_servers(&static_spec, &spec_with_backend(source), &no_endpoints).unwrap();
         assert_eq!(names(&copied), ["a", "b"]);
         assert_eq!(
             with_static_servers(&static_spec, &spec_with_backend(source), &copied),
@@ -119,22 +118,22 @@ mod tests {
 
         let mixed = format!("servers: [{{name: a, address: 192.0.2.1, port: 80}}], {source}");
         let copied =
-            with_static_servers(&static_spec, &spec_with_backend(&mixed), &discovered).unwrap();
+            with_static_servers(&static_spec, &spec_with_backend(&mixed), &no_endpoints).unwrap();
         assert_eq!(names(&copied), ["b"]);
     }
 
     #[test]
     fn nothing_is_copied_unless_discovery_replaces_servers() {
         let static_spec = spec_with_backend("servers: [{name: a, address: 192.0.2.1, port: 80}]");
-        let discovered = Endpoints::default();
+        let no_endpoints = Endpoints::default();
         assert_eq!(
-            with_static_servers(&static_spec, &spec_with_backend("servers: []"), &discovered),
+            with_static_servers(&static_spec, &spec_with_backend("servers: []"), &no_endpoints),
             None
         );
         let source = spec_with_backend("sources: [{file: {path: /etc/app.json}}]");
-        assert_eq!(with_static_servers(&source, &source, &discovered), None);
+        assert_eq!(with_static_servers(&source, &source, &no_endpoints), None);
         // A source has already discovered servers.
-        let mut discovered = with_static_servers(&static_spec, &source, &discovered).unwrap();
+        let mut discovered = with_static_servers(&static_spec, &source, &no_endpoints).unwrap();
         for server in discovered.backends.values_mut().flatten() {
             server.source = "file".to_owned();
         }

@@ -94,11 +94,11 @@ impl SpecWriter {
             Some((current, edits)) => self.edit_candidate(current, text, edits, &intent).await?,
             None => CandidateEffect::None,
         };
-        let is_same = |current: &Arc<Document>| {
+        let is_unchanged = |current: &Arc<Document>| {
             current.body() == text
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
         };
-        let written = if let Some(current) = current.filter(is_same) {
+        let written = if let Some(current) = current.filter(is_unchanged) {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
@@ -183,8 +183,7 @@ impl SpecWriter {
             .await
     }
 
-    /// Stores `rollout` and its candidate's `files` in the overrides, provided that the spec still has the revision
-    /// `expected`.
+    /// Stores `rollout` and its candidate's `files` in the overrides, if the spec still has the revision `expected`.
     pub(crate) async fn store_candidate(
         &self,
         rollout: &Arc<Rollout>,
@@ -198,8 +197,8 @@ impl SpecWriter {
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
             expect_spec(expected, &newest)?;
             let mut overrides = stored.clone();
-            let is_different = |before: &Arc<Rollout>| before.given != rollout.given;
-            if stored.rollout.as_ref().is_some_and(is_different) {
+            let has_other_candidate = |before: &Arc<Rollout>| before.given != rollout.given;
+            if stored.rollout.as_ref().is_some_and(has_other_candidate) {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));

@@ -26,6 +26,7 @@ backends:
   servers: [{name: d, address: 10.0.0.4, port: 80}]
 ";
 
+/// Builds an edit of `path`, which is `BACKEND` or `BACKEND/SERVER`. `fields` is a JSON object, or empty.
 fn edit(action: Action, path: &str, fields: &str) -> v1::SpecEdit {
     let (backend, server) = path.split_once('/').unwrap_or((path, ""));
     v1::SpecEdit {
@@ -112,26 +113,26 @@ fn several_edits_are_one_change() {
 
 #[test]
 fn repeated_edit_is_idempotent_and_invalid_edit_is_rejected() {
-    let same = r#"{"address": "10.0.0.1", "port": 80}"#;
+    let same_fields = r#"{"address": "10.0.0.1", "port": 80}"#;
     let edits = [
-        edit(Action::Add, "app/a", same),
+        edit(Action::Add, "app/a", same_fields),
         edit(Action::Remove, "app/gone", ""),
     ];
     assert_eq!(apply_to_spec(&edits).unwrap(), None);
     let error_message = |edits: &[v1::SpecEdit]| apply_to_spec(edits).unwrap_err().to_string();
-    let other = r#"{"address": "10.0.0.1", "port": 81}"#;
-    let conflict = error_message(&[edit(Action::Add, "app/a", other)]);
+    let other_port = r#"{"address": "10.0.0.1", "port": 81}"#;
+    let conflict = error_message(&[edit(Action::Add, "app/a", other_port)]);
     assert!(
         conflict.contains("`port` is 80, not 81; use `hafleet server set`"),
         "{conflict}"
     );
-    let misspelled = error_message(&[edit(Action::Set, "appp/a", other)]);
+    let misspelled = error_message(&[edit(Action::Set, "appp/a", other_port)]);
     assert!(misspelled.contains("did you mean \"app\""), "{misspelled}");
     let unknown = error_message(&[edit(Action::Add, "app/z", r#"{"prot": 1}"#)]);
     assert!(unknown.contains("prot"), "{unknown}");
     assert!(error_message(&[edit(Action::Add, "app/z", "[")]).contains("JSON"));
-    let bad = r#"{"address": "10.0.0.1", "port": 0}"#;
-    assert!(apply_to_spec(&[edit(Action::Add, "app/z", bad)]).is_err());
+    let invalid_port = r#"{"address": "10.0.0.1", "port": 0}"#;
+    assert!(apply_to_spec(&[edit(Action::Add, "app/z", invalid_port)]).is_err());
 }
 
 #[test]
@@ -227,6 +228,7 @@ fn run_load_balancer_edits(mut text: String, edit: &dyn Fn(Action, &str, &str) -
             Ok(Some(edited_text)) => text = edited_text,
             other => panic!("{step:?} of\n{text}\n{other:?}"),
         }
+        // Default values, such as `balance: roundrobin`, must not be written into the text.
         assert!(!text.contains("roundrobin"), "{text}");
     }
 }

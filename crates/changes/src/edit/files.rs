@@ -30,10 +30,10 @@ impl<'t> FilesSection<'t> {
     fn find(text: &'t str) -> Option<Self> {
         let (mut offset, mut start) = (0, None);
         for line in text.split_inclusive('\n') {
-            let is_inside = line.starts_with([' ', '\t', '#']) || line.trim().is_empty();
+            let continues_section = line.starts_with([' ', '\t', '#']) || line.trim().is_empty();
             match start {
                 None if line.trim_end() == "files:" => start = Some(offset),
-                Some(_) if !is_inside => break,
+                Some(_) if !continues_section => break,
                 _ => {}
             }
             offset += line.len();
@@ -47,10 +47,8 @@ impl<'t> FilesSection<'t> {
     }
 }
 
-/// Parses the `files` entries of `text`, which must be a valid spec.
-///
-/// # Errors
-/// Fails if the entries use YAML syntax that cannot be parsed separately from the spec.
+/// Parses the `files` entries of the valid spec `text`. Fails if their YAML syntax cannot be parsed separately from the
+/// spec.
 pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_VALUES).ok()?;
@@ -62,10 +60,7 @@ pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     entries.ok_or_else(|| unsupported_syntax("`files` cannot be parsed separately"))
 }
 
-/// Returns `text` with an entry `name` whose content is stored outside the text.
-///
-/// # Errors
-/// Fails if the text cannot be edited in place.
+/// Returns `text` with an entry `name` whose content is an attachment. Fails if the text cannot be edited in place.
 pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = entries(text)?;
     if let Some(SpecFile::Kept(_)) = entries.get(name) {
@@ -78,6 +73,7 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
         return Ok(text);
     }
     if FilesSection::find(text).is_none() && !is_flow(text) && entries.is_empty() {
+        // Replace an empty `files: {}`, if any, with a block-style section at the end.
         let without_files = patch_yaml(text, |text| {
             text.set(&Route::default(), FILES, &Value::Null)
         });
@@ -91,10 +87,7 @@ pub(crate) fn with_entry(text: &str, name: &str) -> Result<String, Failure> {
     })
 }
 
-/// Returns `text` without the entry `name`.
-///
-/// # Errors
-/// Fails if the text cannot be edited in place.
+/// Returns `text` without the entry `name`. Fails if the text cannot be edited in place.
 pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     let entries = entries(text)?;
     if !entries.contains_key(name) {
@@ -103,6 +96,7 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     if let Some(text) = patch_json(text, |files| drop(files.shift_remove(name))) {
         return Ok(text);
     }
+    // Removing the only entry removes the whole section.
     match (entries.len(), FilesSection::find(text)) {
         (1, Some(section)) => Ok([section.before, section.after].concat()),
         (1, None) => patch_yaml(text, |text| {
@@ -112,10 +106,8 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// Returns `text` with the `sha256` field of each named entry set to its digest.
-///
-/// # Errors
-/// Fails if the text cannot be edited in place.
+/// Returns `text` with the `sha256` field of each named entry set to its digest. Fails if the text cannot be edited in
+/// place.
 pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<String, Failure> {
     if digests.is_empty() {
         return Ok(text.to_owned());
@@ -136,6 +128,7 @@ pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<Str
             text.set(&entry, SHA256, &digest.to_string().into())
         })
     })?;
+    // Parse the result to verify that every patch took effect.
     let entries = entries(&patched)?;
     let has_digest = |(name, digest): &(&str, Digest)| {
         let stored = entries.get(*name).and_then(SpecFile::attachment_digest);

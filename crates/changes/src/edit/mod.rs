@@ -27,10 +27,7 @@ use text::{SpecText, format_flow};
 type Fields = Map<String, Value>;
 
 /// Applies `edits` to `text`, whose parsed form is `spec`, and verifies the result with `parse`. Returns `None` if
-/// nothing changes.
-///
-/// # Errors
-/// Fails if an edit is invalid or the text cannot be edited in place.
+/// nothing changes. Fails if an edit is invalid or the text cannot be edited in place.
 pub(crate) fn apply_edits(
     text: &str,
     spec: &Spec,
@@ -91,6 +88,7 @@ fn merge(source: &mut Value, before: &Value, after: &Value) {
     }
 }
 
+/// Implements [`apply_edits`]. With `use_excerpts`, only the lines around each edited item are parsed and patched.
 fn try_apply_edits(
     text: &str,
     spec: &Spec,
@@ -106,6 +104,7 @@ fn try_apply_edits(
     // File edits are applied afterwards; see `files`.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         let root = Route::default();
+        // An edit names a load balancer, a backend, or a server of a backend.
         if !edit.load_balancer.is_empty() {
             let change = ItemEdit::parse(edit, &edit.load_balancer)?;
             let list = &mut desired.load_balancers;
@@ -144,6 +143,7 @@ fn try_apply_edits(
             }
         }
     }
+    // Verify that the edited text parses to the edited spec.
     if desired == *spec {
         return Ok(None);
     }
@@ -177,21 +177,21 @@ impl Excerpt {
         lines: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
-        let last = position.map_or(list.len(), |index| usize::max(index + 1, 2));
-        let first = last.checked_sub(2).filter(|_| last <= list.len())?;
-        let lines = lines(first..last)?;
+        let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
+        let start_index = end_index.checked_sub(2).filter(|_| end_index <= list.len())?;
+        let lines = lines(start_index..end_index)?;
         let head = format!("{}:\n", T::LIST);
-        let mut ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
+        let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = match lines.start.checked_sub(1) {
-            Some(before) => ends.nth(before)?,
+            Some(before) => line_ends.nth(before)?,
             None => 0,
         };
-        let end = ends.nth(lines.len() - 1)?;
+        let end = line_ends.nth(lines.len() - 1)?;
         Some(Self {
             before: text.get(..start)?.to_owned(),
             text: SpecText {
                 text: format!("{head}{}", text.get(start..end)?),
-                skipped_items: first,
+                skipped_items: start_index,
                 is_json: false,
             },
             after: text.get(end..)?.to_owned(),
@@ -337,6 +337,7 @@ impl<'a> ItemEdit<'a> {
                     Err(Failure::invalid(T::FIELD, problem))
                 }
             },
+            // The item is missing, so `index_of` fails and suggests a similar name.
             (Action::Set, None) => index_of(list, self.name).map(drop),
             (Action::Set | Action::Put, Some((index, item))) => {
                 let changed = self.merged_with(item)?;

@@ -85,6 +85,7 @@ impl SpecText {
             return self.set(parent, name, &Value::Array(vec![item.clone()]));
         }
         let Some(last) = (item_count - self.skipped_items).checked_sub(1) else {
+            // The list is empty, so there is no item whose style could be copied.
             let value = to_yaml(&Value::Array(vec![item.clone()]))?;
             return self.patch(list, Op::Replace(value));
         };
@@ -114,26 +115,27 @@ impl SpecText {
         Ok(())
     }
 
-    /// Removes the item at `index` from the list `name` of `parent`. `is_last` means that the list becomes empty.
+    /// Removes the item at `index` from the list `name` of `parent`.
     pub(super) fn remove(
         &mut self,
         parent: &Route<'_>,
         name: &'static str,
         index: usize,
-        is_last: bool,
+        becomes_empty: bool,
     ) -> Result<(), Failure> {
         if self.is_json {
             return Ok(());
         }
         let list = parent.with_key(name);
-        if is_last && name == LoadBalancer::LIST {
+        // An empty `load_balancers` list is omitted; other lists become `[]`.
+        if becomes_empty && name == LoadBalancer::LIST {
             return self.patch(list, Op::Remove);
         }
         if let Some((start, end)) = flow_span(&self.document()?, &list) {
             let index = index - self.skipped_items;
             return self.edit_flow_list((start, end), |items| drop(items.remove(index)));
         }
-        if is_last {
+        if becomes_empty {
             return self.patch(list, Op::Replace(to_yaml(&Value::Array(Vec::new()))?));
         }
         self.patch(list.with_key(index - self.skipped_items), Op::Remove)
@@ -255,6 +257,7 @@ pub(super) fn format_flow(value: &Value) -> String {
             format!("[{}]", items.join(", "))
         }
         Value::String(text) if text.chars().all(is_plain) => {
+            // Strings such as `true` or `80` need quotes to remain strings.
             let parsed_value = spec::parse_yaml(text, 1);
             match parsed_value.is_ok_and(|parsed_value| parsed_value == *value) {
                 true => text.clone(),
@@ -265,7 +268,6 @@ pub(super) fn format_flow(value: &Value) -> String {
     }
 }
 
-/// Parses a YAML fragment without validating it as a spec.
 fn parse_fragment(part: &str) -> Result<Value, Failure> {
     spec::parse_yaml(part, MAX_VALUES).map_err(|error| unsupported_syntax(&error.to_string()))
 }

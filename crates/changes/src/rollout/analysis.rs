@@ -29,8 +29,7 @@ impl Rollouts {
         }
     }
 
-    /// Fetches the traffic baselines of `nodes`. The baseline is empty for a node that is unreachable or runs an older
-    /// agent.
+    /// Fetches the traffic baselines of `nodes`. An unreachable node or an older agent has an empty baseline.
     pub(crate) async fn baselines(&self, nodes: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Baseline> {
         let baselines = nodes.iter().map(|node| self.baseline(node));
         let baselines = join_all(baselines).await.into_iter();
@@ -80,7 +79,8 @@ impl Rollouts {
             EligibleNode {
                 node: id.clone(),
                 version: report.data_plane.version.clone().unwrap_or_default(),
-                // A drained node's clients are about to leave.
+                // Drained nodes score lowest, because their clients are about to leave. The added 1 ranks idle nodes
+                // above them.
                 coverage: match drained.contains_key(id) {
                     true => 0,
                     false => coverage.get(id).map_or(1, |coverage| coverage + 1),

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 pub struct RolloutOutcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl RolloutOutcomes {
-    /// The outcomes, as metric label values.
+    /// The released metric label values: promoted, rolled back after a regression, and ended for any other reason.
     const ALL: [&str; 3] = ["promoted", "taken_back", "given_up"];
 
     /// Records the outcome of `rollout`, given the fleet's `spec` and `overrides` after it ended.

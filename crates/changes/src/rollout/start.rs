@@ -31,9 +31,7 @@ pub(crate) struct NewRollout {
 
 impl Rollouts {
     /// Starts a canary that runs `spec` on the nodes of `new_rollout`. The fleet's spec must have the revision
-    /// `expected`, if given.
-    ///
-    /// Returns the rollout, the write of the overrides, and warnings for the caller.
+    /// `expected`, if given. Returns the rollout, the write of the overrides, and warnings for the caller.
     pub(crate) async fn start(
         &self,
         spec: &str,
@@ -68,9 +66,9 @@ impl Rollouts {
                     .caveats(&candidate.spec, &accepted.unwrap_or_default()),
             );
         }
-        let change = block_in_place(|| SpecPatch::between(base.body(), spec));
-        if change.size() > SpecPatch::MAX_BYTES {
-            let (bytes, max_bytes) = (change.size(), SpecPatch::MAX_BYTES);
+        let patch = block_in_place(|| SpecPatch::between(base.body(), spec));
+        if patch.size() > SpecPatch::MAX_BYTES {
+            let (bytes, max_bytes) = (patch.size(), SpecPatch::MAX_BYTES);
             let problem = format!(
                 "{bytes} bytes differ from the fleet's spec, but a canary allows at most {max_bytes}; \
                  split the change into smaller parts"
@@ -78,15 +76,16 @@ impl Rollouts {
             return Err(Failure::invalid("spec", problem));
         }
         retain_static_servers(&self.fleet, spec, &new_rollout.provenance.author).await;
-        let before = self.fleet.rollout();
+        let previous_rollout = self.fleet.rollout();
         let NewRollout {
             nodes,
             plan,
             provenance,
         } = new_rollout;
         let mut rollout = Rollout {
-            given: change.makes,
-            changes: vec![change],
+            // `given` is the digest of the candidate as submitted; `makes` is the digest of the patch's result.
+            given: patch.makes,
+            changes: vec![patch],
             nodes,
             plan,
             provenance,
@@ -111,7 +110,7 @@ impl Rollouts {
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
-        if let Some((before, _)) = before.filter(|(before, _)| !before.has_same_candidate(&rollout))
+        if let Some((before, _)) = previous_rollout.filter(|(before, _)| !before.has_same_candidate(&rollout))
         {
             warnings.push(Diagnostic::new("", canary_ended_message(&before)));
         }

@@ -41,6 +41,7 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     }
 }
 
+/// Returns a canary's state and error. `Silent` means unreachable, and `Apart` that it runs a local configuration.
 fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::State, String) {
     use v1::rollout_node::State;
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
@@ -103,7 +104,6 @@ pub(crate) fn rollback_message(rollback: RollbackRecord) -> v1::TakenBack {
 /// The progress of the wave that the leader is analysing.
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutStatus {
-    /// The digest of the candidate.
     pub(crate) spec: Digest,
     /// All canaries, even while the wave is suspended.
     pub(crate) nodes: BTreeSet<NodeId>,

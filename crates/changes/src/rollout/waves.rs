@@ -96,6 +96,7 @@ impl Rollouts {
         if !options.can_follow {
             return Err(Failure::ClientLacksRollouts);
         }
+        // A candidate that failed or was aborted needs `--again`. `tried` is the released name of the last rollback.
         let rollback = self.fleet.overrides.newest().value.tried.clone();
         let rejected = rollback.filter(|rollback| rollback.does_harm || rollback.is_aborted);
         if let Some(rollback) =
@@ -146,9 +147,7 @@ impl Rollouts {
         waves.iter().map(ToString::to_string).collect()
     }
 
-    /// Returns the rollout plan for replacing `current` with `spec`. The `rollout` rules of `current` take precedence
-    /// over those of `spec`.
-    ///
+    /// Returns the rollout plan for replacing `current` with `spec`. The `rollout` rules of `current` take precedence.
     /// Returns `None` if neither spec has rules, or if the change does not affect clients.
     fn rollout_plan(
         &self,
@@ -230,13 +229,13 @@ impl Rollouts {
         written.await.map(drop)
     }
 
-    /// Pauses the rollout with the reason `paused`, or resumes it if `paused` is `None`.
+    /// Pauses the rollout, or resumes it if `pause_reason` is `None`.
     pub(crate) async fn set_paused(
         &self,
         author: &str,
         comment: &str,
         expected_digest: &str,
-        paused: Option<&str>,
+        pause_reason: Option<&str>,
         audit: &AuditContext,
     ) -> Result<WriteResult, Failure> {
         self.fleet.require_leader()?;
@@ -250,7 +249,7 @@ impl Rollouts {
         };
         let change = |rollout: &mut Rollout| {
             if let Some(plan) = &mut rollout.plan {
-                plan.paused = paused.map(ToOwned::to_owned);
+                plan.paused = pause_reason.map(ToOwned::to_owned);
             }
         };
         let written = self.store.update_rollout(author, comment, verify, change);
@@ -345,6 +344,7 @@ fn expect_same_wave(stored: &Rollout, expected: &Rollout) -> Result<(), Failure>
     }
 }
 
+/// Fails unless `expected` is empty or is the digest of the rollout's candidate.
 pub(crate) fn expect_digest(rollout: &Rollout, expected: &str) -> Result<(), Failure> {
     let expected: Option<Digest> = optional("expected_digest", expected)?;
     match expected.is_none_or(|expected| rollout.given == expected) {

@@ -132,8 +132,8 @@ impl Changes {
         }
     }
 
-    /// Describes the certificates that the fleet would order for `candidate`. Names are resolved only if the caller may
-    /// apply the spec.
+    /// Describes the certificates that the fleet would order for `candidate`. Only callers who may apply it get DNS
+    /// lookups.
     async fn certificate_orders(
         &self,
         candidate: &RenderedSpec,

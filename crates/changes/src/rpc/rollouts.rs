@@ -111,8 +111,8 @@ pub async fn get(
         if !rollout.paused {
             rollout.waits.clone_from(&status.wait_reason);
         }
-        let wave = || analysis_message(status.progress.assessment.clone());
-        response.analysis.get_or_insert_with(wave);
+        let wave_analysis = || analysis_message(status.progress.assessment.clone());
+        response.analysis.get_or_insert_with(wave_analysis);
     }
     Ok(Response::new(v1::GetRolloutResponse {
         rollout: Some(rollout),

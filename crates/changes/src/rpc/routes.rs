@@ -14,7 +14,6 @@ use super::specs::audit_proposal;
 use crate::apply::Changes;
 use crate::validate::no_haproxy;
 
-/// Handles `GetRoute`.
 pub async fn get<A: Admin>(
     changes: &Changes,
     client: &InProcessClient<A>,
@@ -32,6 +31,7 @@ pub async fn get<A: Admin>(
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
     let mut candidate = match request.spec.as_str() {
+        // An empty `spec` refers to the stored spec.
         "" => changes
             .local
             .renderer

@@ -146,7 +146,7 @@ pub async fn edit(
 ) -> RpcResult<v1::WriteSpecResponse> {
     let (audit, author, mut request) = received(request)?;
     changes.fleet.require_leader()?;
-    let skipped = changes.writer.convert_deny_lists(&mut request.edits)?;
+    let skipped_line_warnings = changes.writer.convert_deny_lists(&mut request.edits)?;
     let edits: Arc<[v1::SpecEdit]> = request.edits.into();
     audit.set_subject(describe_edits(&edits));
     let expected = optional("expected_revision", &request.expected_revision)?;
@@ -161,7 +161,7 @@ pub async fn edit(
             intent.with_preparation_time(request.spent),
         )
         .await?;
-    written.warnings.extend(skipped);
+    written.warnings.extend(skipped_line_warnings);
     Ok(written.into_response(&audit))
 }
 

@@ -94,8 +94,8 @@ impl Validator {
         })
     }
 
-    /// Validates `candidate`, the rendered form of `spec`, and runs its tests with the local HAProxy. A witness
-    /// delegates to another node.
+    /// Validates `candidate`, the rendered `spec`, and runs its tests with the local HAProxy. A witness asks another
+    /// node.
     pub(crate) async fn check_with_haproxy(
         &self,
         candidate: &RenderedSpec,
@@ -158,8 +158,7 @@ impl Validator {
         candidate.port_conflicts(&self.renderer.inspector, newest)
     }
 
-    /// Rejects `candidate`, the rendered form of `spec`, if it binds a new port that another process is using on any
-    /// node.
+    /// Rejects `candidate`, the rendered `spec`, if it binds a new port that another process is using on any node.
     pub(crate) async fn check_port_conflicts(
         &self,
         candidate: &RenderedSpec,

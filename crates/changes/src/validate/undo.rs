@@ -12,10 +12,8 @@ use hafleet_state::{Fleet, Permit, parse_with_timeout};
 const MAX_REVISIONS: usize = 10;
 const MAX_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`.
-///
-/// # Errors
-/// Fails if `spec` undoes a change newer than `base_revision`, by any author, or if the parse deadline passes.
+/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. Fails if `spec`
+/// undoes an *unseen* revision (one newer than `base_revision`), by any author, or if the parse deadline passes.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -37,6 +35,7 @@ fn is_relevant(revision: &Document, author: &str, base_revision: Option<Revision
         || revision.header().author != author
 }
 
+/// Walks back from `revision`, and checks whether `spec` undoes the change from each parent to its child.
 fn search_history(
     fleet: &Fleet,
     mut revision: Arc<Document>,
@@ -56,8 +55,8 @@ fn search_history(
     for count in 1..=MAX_REVISIONS {
         let parent = revision.header().parent.map(|parent| parent.revision);
         // The last step covers all remaining unseen revisions at once.
-        let skips = count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
-        let parent = if skips { base_revision } else { parent };
+        let skips_to_base = count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
+        let parent = if skips_to_base { base_revision } else { parent };
         let Some(parent) = parent.and_then(|parent| fleet.revision(Some(parent)).ok()) else {
             break;
         };
@@ -66,7 +65,7 @@ fn search_history(
         };
         let paths = proposed.undoes((&before, &after), &current);
         if !paths.is_empty() {
-            let text = describe(&revision, skips, &paths);
+            let text = describe(&revision, skips_to_base, &paths);
             if is_unseen(&revision) {
                 return Err(Failure::WouldUndo(text));
             }

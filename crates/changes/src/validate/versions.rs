@@ -139,10 +139,7 @@ impl Validator {
         }
     }
 
-    /// Validates `spec` with the HAProxy of `member`.
-    ///
-    /// # Errors
-    /// Returns the reason why the node gave no verdict.
+    /// Validates `spec` with the HAProxy of `member`. The error is the reason why the node gave no verdict.
     async fn check_on_node(&self, member: &Member, spec: &str) -> Result<Verdict, String> {
         let unreachable = || "the node's agent is unreachable".to_owned();
         let peer = Peer::new(&self.fleet.cluster, &member.report.id);
@@ -250,11 +247,13 @@ mod tests {
         let message =
             "frontends[0].raw[0]: HAProxy 3.4.7 on lb2 rejects the spec: unknown keyword 'x'";
         assert_eq!(errors.to_string(), message);
+        // The rejection is only a warning if the node is behind, or if the check is not strict.
         for (is_behind, is_strict) in [(true, true), (false, false)] {
             let mut warnings = local_warnings();
             merge_checks(&mut warnings, vec![rejection(is_behind)], is_strict).unwrap();
             assert_eq!(warnings[1].to_string(), message);
         }
+        // A warning that the local HAProxy also reported is not repeated.
         let mut warnings = local_warnings();
         let others = [
             Verdict::Accepted([local_warnings(), vec![error()]].concat()),

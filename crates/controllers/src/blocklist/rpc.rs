@@ -30,8 +30,8 @@ pub async fn block(
     request: Request<v1::BlockNetworksRequest>,
 ) -> RpcResult<v1::WriteBlocksResponse> {
     let remote_ip = caller(&request)?.remote.ip();
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.networks.join(" "));
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.networks.join(" "));
     let networks = parse_client_networks(&request.networks)?;
     check_size(&networks, &request.comment)?;
     let ttl = parse_duration(request.lasting)?;
@@ -55,7 +55,7 @@ pub async fn block(
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("block {}", abridged(&networks, 1));
     blocklist
-        .change_blocks(&intent, &summary, &note, |blocked, now_ms| {
+        .change_blocks(&intent, &summary, &audit, |blocked, now_ms| {
             let expiry = |ttl: Duration| {
                 let ms = i64::try_from(ttl.as_millis()).unwrap_or(i64::MAX);
                 now_ms.saturating_add(ms)
@@ -80,17 +80,18 @@ pub async fn unblock(
     blocklist: &BlocklistHandle,
     request: Request<v1::UnblockNetworksRequest>,
 ) -> RpcResult<v1::WriteBlocksResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.networks.join(" "));
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.networks.join(" "));
     let networks = parse_client_networks(&request.networks)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let summary = format!("unblock {}", abridged(&networks, 1));
     blocklist
-        .change_blocks(&intent, &summary, &note, |blocked, _| {
+        .change_blocks(&intent, &summary, &audit, |blocked, _| {
             let before = blocked.len();
             for network in &networks {
                 blocked.remove(network);
             }
+            // Fail if another block still covers some of the unblocked addresses.
             let mut overlapping = networks.iter().filter_map(|network| {
                 // Networks are ordered by their first address, so a narrower one directly follows.
                 let narrower = blocked.range(network..).next().map(|(other, _)| *other);
@@ -134,6 +135,7 @@ pub async fn list(
 /// Parses CIDRs. A single IPv6 address is widened to the prefix within which its client can choose any other address.
 fn parse_client_networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     if texts.is_empty() {
+        // This fails with the standard error for a missing field.
         required::<Network>("networks", "")?;
     }
     let mut networks = Vec::new();
@@ -168,14 +170,13 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
 
 impl BlocklistHandle {
     /// Applies `change` to the active blocks, writes the result as the leader, and waits briefly for the nodes to apply
-    /// it.
-    ///
-    /// `change` receives the blocks and the current time by this node's clock, and returns whether it modified them.
+    /// it. `change` receives the blocks and the current time by this node's clock, and returns whether it modified
+    /// them.
     async fn change_blocks(
         &self,
         intent: &WriteIntent,
         summary: &str,
-        note: &AuditContext,
+        audit: &AuditContext,
         change: impl Fn(&mut BTreeMap<Network, Provenance>, i64) -> Result<bool, Failure>,
     ) -> RpcResult<v1::WriteBlocksResponse> {
         self.fleet.require_leader()?;
@@ -212,10 +213,10 @@ impl BlocklistHandle {
         drop(lock);
         match written {
             Some(written) => Ok(self
-                .with_node_statuses(WriteResult::from(written).into_response(note))
+                .with_node_statuses(WriteResult::from(written).into_response(audit))
                 .await),
             None => {
-                self.unchanged_response(latest.as_deref(), intent, note)
+                self.unchanged_response(latest.as_deref(), intent, audit)
                     .await
             }
         }
@@ -225,7 +226,7 @@ impl BlocklistHandle {
         &self,
         current: Option<&Document>,
         intent: &WriteIntent,
-        note: &AuditContext,
+        audit: &AuditContext,
     ) -> RpcResult<v1::WriteBlocksResponse> {
         let Some(current) = current else {
             let known_nodes = self.fleet.view().known_count();
@@ -237,7 +238,7 @@ impl BlocklistHandle {
             }));
         };
         let written = WriteResult::confirm_existing(&self.fleet.cluster, current, &intent.author);
-        let response = written.await.into_response(note);
+        let response = written.await.into_response(audit);
         Ok(self.with_node_statuses(response).await)
     }
 
@@ -303,9 +304,9 @@ impl BlocklistHandle {
             }
         });
         let conflicts = self.fleet.open_conflicts(DocumentKind::Blocks).into_iter();
-        let header = self.fleet.blocks.document();
+        let document = self.fleet.blocks.document();
         v1::ListBlocksResponse {
-            revision: header.map(|document| document.header().clone().into()),
+            revision: document.map(|document| document.header().clone().into()),
             networks: networks.collect(),
             nodes: node.into_iter().collect(),
             conflicts: conflicts.map(Into::into).collect(),

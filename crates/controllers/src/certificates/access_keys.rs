@@ -17,8 +17,8 @@ pub async fn put(
     credentials: &Credentials,
     request: Request<v1::PutAccessKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.access_key_id.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.access_key_id.as_str());
     let id: CertificateName = required("access_key_id", &request.access_key_id)?;
 
     let is_valid_id = (16..=128).contains(&id.as_str().len())
@@ -46,20 +46,20 @@ pub async fn put(
     });
     let intent = WriteIntent::new(author, request.comment, false);
     let written = writer.write(&id, &change, &intent).await?;
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveAccessKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.access_key_id.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.access_key_id.as_str());
     let id = required("access_key_id", &request.access_key_id)?;
     let intent = WriteIntent::new(author, request.comment, false);
     let change = CertificateChange::RemoveAccessKey;
     let written = writer.write(&id, &change, &intent).await?;
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn list(

@@ -1,7 +1,7 @@
-//! The last wave: the candidate has become the fleet's spec, and no node is left on the old one.
+//! The last wave: the candidate has become the fleet's spec, and no node is left on the old spec.
 //!
-//! Each node that has just received it compares its traffic with its own history. The leader restores the previous revision if these
-//! analyses fail, or if an HAProxy rejects the spec or stops.
+//! Each node that has just received the spec compares its traffic with its own history. The leader restores the
+//! previous revision if these analyses fail, or if an HAProxy rejects the spec or stops.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,6 @@ use crate::rollout_store::RolloutEnding;
 /// The time by which the nodes' analyses may exceed `settle`.
 const GRACE_PERIOD: Duration = Duration::from_secs(35);
 
-/// The state of the last wave on this leader.
 pub(super) struct LastWave {
     spec: Digest,
     /// The verdict that led to the promotion, until it is stored.
@@ -55,6 +54,7 @@ impl LastWave {
         }
     }
 
+    /// Polls the monitored HAProxy processes, and returns the first reason to roll back `revision`.
     async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
         let (request, nodes) = (poll::process_only(), self.processes.keys());
         let parts =
@@ -83,7 +83,6 @@ impl LastWave {
 }
 
 impl RolloutController {
-    /// Checks the last wave once, if there is one.
     pub(super) async fn watch_last_wave(&mut self) -> Result<(), Failure> {
         let (rollouts, author) = (&self.rollouts, self.author());
         let promoted = rollouts.fleet.promoted_rollout();
@@ -94,10 +93,11 @@ impl RolloutController {
             return Ok(());
         };
         self.last_wave.take_if(|wave| wave.spec != rollout.given);
-        let new = || LastWave::new(&self.view.borrow(), &rollout, None);
-        let wave = self.last_wave.get_or_insert_with(new);
+        let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
+        let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
         let stored = rollouts.fleet.overrides.unexpired().rollout;
+        // The spec has been written, but the overrides do not record the promotion yet.
         if stored.is_some_and(|stored| stored.promoted().is_none()) {
             let verify = |stored: &Rollout| match stored.has_same_candidate(&rollout) {
                 true => Ok(()),
@@ -119,6 +119,7 @@ impl RolloutController {
         let Some(plan) = &rollout.plan else {
             return Ok(());
         };
+        // Roll back after any failure. Otherwise complete the rollout once the analyses have a conclusion.
         let failure = wave.check_processes(&self.rollouts, revision).await;
         let (elapsed, settle) = (wave.started_at.elapsed(), plan.rules.settle.duration());
         let conclusion = match rollouts.assess_revision(revision, &plan.accept) {

@@ -67,7 +67,6 @@ enum RollbackCause {
 }
 
 impl RolloutController {
-    /// Creates the controller, which is idle until this node becomes the leader.
     pub fn new(rollouts: Rollouts) -> Self {
         let cluster = &rollouts.fleet.cluster;
         Self {
@@ -121,6 +120,7 @@ impl RolloutController {
                     .await?;
             }
         }
+        // The action is stored. After a failed write, it stays pending for the next round.
         if let Some(wave) = &mut self.wave {
             wave.action = None;
         }
@@ -136,29 +136,27 @@ impl RolloutController {
 
     async fn start_wave(&self, rollout: Arc<Rollout>) -> Wave {
         let rollouts = &self.rollouts;
-        let spec = rollouts.fleet.rollout().map(|(_, spec)| spec);
-        let scope = Arc::new(rollouts.scope_of(&spec.unwrap_or_default()));
+        let candidate = rollouts.fleet.rollout().map(|(_, candidate)| candidate);
+        let scope = Arc::new(rollouts.scope_of(&candidate.unwrap_or_default()));
         let mut baselines = rollouts.baselines(&rollout.nodes).await;
         let coverage = scope.coverage(&baselines);
         let mut canaries = Vec::from_iter(rollout.nodes.iter().cloned());
         canaries.sort_by_key(|node| std::cmp::Reverse(coverage.get(node)));
         let drained = rollouts.fleet.overrides.unexpired().nodes;
-        let poll = Poller::new(&self.view.borrow(), &canaries, &drained);
-        baselines.retain(|node, _| poll.canaries.contains(node));
+        let poller = Poller::new(&self.view.borrow(), &canaries, &drained);
+        baselines.retain(|node, _| poller.canaries.contains(node));
         Wave {
             canary: Canary::new(scope, verdict::rules(&rollout), baselines),
             rollout,
-            poll,
+            poll: poller,
             started_at: Instant::now(),
             action: None,
             wait_reason: String::new(),
         }
     }
 
-    /// Restarts or rolls back a rollout that has had no nodes for too long.
-    ///
-    /// A rollout has no nodes while its sources are polled and while it is suspended. It stays in that state if the
-    /// leader fails then.
+    /// Restarts or rolls back a rollout that has had no nodes for too long. A rollout has no nodes while its sources
+    /// are polled and while it is suspended, and stays in that state if the leader fails then.
     async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
@@ -203,8 +201,8 @@ impl RolloutController {
                 Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
             overrides.roll_back(reason.to_owned(), now_ms());
-            if let Some(rollback) = &mut overrides.tried {
-                rollback.does_harm = cause == RollbackCause::Candidate;
+            if let Some(rollback_record) = &mut overrides.tried {
+                rollback_record.does_harm = cause == RollbackCause::Candidate;
             }
         };
         self.write(expected, reason, change).await

@@ -15,7 +15,7 @@ use hafleet_state::PartError;
 
 use crate::rollout::Rollouts;
 
-/// The maximum number of canaries that are polled, and likewise of peers.
+/// The maximum number of polled canaries, and of polled *peers*: the nodes on the old spec.
 const MAX_NODES: usize = 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +27,6 @@ pub(super) struct Poller {
     pub(super) canaries: BTreeSet<NodeId>,
     peers: BTreeSet<NodeId>,
     pub(super) interval: Duration,
-    /// Whether all canaries ran the new spec at the last poll.
     all_ran: bool,
 }
 
@@ -146,6 +145,7 @@ pub(super) fn observation(
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
+    // `tries` is the released name of a node's canary state.
     let canary = member.and_then(|member| member.report.tries);
     canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }

@@ -18,7 +18,6 @@ use crate::rollout::waves::Advance;
 /// The minimum time for which a manual canary is analysed.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
-/// Returns the parameters with which `rollout` is analysed.
 pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
     let manual = RolloutPlan::new(RolloutRules::default());
     let plan = rollout.plan.as_ref().unwrap_or(&manual);
@@ -28,7 +27,8 @@ pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
     };
     AnalysisRules {
         min_duration: settle,
-        // If the fleet already has a critical problem, this change may be the fix, so it does not wait for more traffic.
+        // `known` holds the critical problems that predate the rollout. This change may be their fix, so it does not
+        // wait for more traffic.
         timeout: match plan.known.is_empty() {
             true => plan.rules.patience.duration().max(settle),
             false => settle,
@@ -39,7 +39,7 @@ pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
 }
 
 impl RolloutController {
-    /// Extends `rollout` so that this leader can analyse its wave from the beginning.
+    /// Extends the deadline of `rollout` so that this leader can analyse its wave from the beginning.
     pub(super) async fn extend(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         if rollout.paused().is_some() || !rollout.needs_renewal(now_ms()) {
             return Ok(());
@@ -66,13 +66,14 @@ impl RolloutController {
             }
         };
         let critical = self.rollouts.problems.critical();
-        let critical: Vec<_> = critical.difference(&plan.known).cloned().collect();
+        let new_problems: Vec<_> = critical.difference(&plan.known).cloned().collect();
         // A stored conclusion means that the wave has already paused for it, and an admin has resumed the rollout.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
-        let (reason, conclusion) = if !critical.is_empty() {
-            let reason = format!("there are new critical problems: {}", critical.join(", "));
+        // Pause for new critical problems that outlast the timeout, or for approval. Otherwise advance.
+        let (reason, conclusion) = if !new_problems.is_empty() {
+            let reason = format!("there are new critical problems: {}", new_problems.join(", "));
             if progress.elapsed < rules(rollout).timeout {
                 wave.wait_reason = reason;
                 return Ok(());

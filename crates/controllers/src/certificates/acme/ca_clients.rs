@@ -20,8 +20,8 @@ pub(super) struct CaCache {
 }
 
 impl CaCache {
-    /// Clears the errors by which CAs paused issuance of `name`. A user who requests a renewal may have lifted the
-    /// pause.
+    /// Clears the errors by which CAs paused issuance of `name`, which carry a link for unpausing. A user who requests
+    /// a renewal may have lifted the pause.
     pub(super) fn clear_pause(&self, name: &str) {
         let mut last_errors = self.last_errors.lock();
         last_errors.retain(|(_, certificate), error| certificate != name || error.link.is_none());
@@ -40,10 +40,10 @@ pub(super) struct CaClients {
 impl CaClients {
     pub(super) fn new(account: &AcmeAccount, loaded: &LoadedSpec, cache: &Arc<CaCache>) -> Self {
         let files = loaded.spec.acme_ca_files().into_iter();
-        let texts = files.filter_map(|(name, file)| Some((name, Arc::clone(file.text()?))));
+        let roots = files.filter_map(|(name, file)| Some((name, Arc::clone(file.text()?))));
         Self {
             account: Arc::new(account.clone()),
-            trust_roots: Arc::new(texts.collect()),
+            trust_roots: Arc::new(roots.collect()),
             cache: Arc::clone(cache),
         }
     }
