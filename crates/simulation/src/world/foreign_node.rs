@@ -74,7 +74,7 @@ fn document(
             digest: Digest::of(body.as_bytes()),
         },
         parent,
-        author: "somebody".to_owned(),
+        author: "another fleet".to_owned(),
         comment: String::new(),
         written_at_ms: 0,
         origin: Some(origin),

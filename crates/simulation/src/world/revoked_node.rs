@@ -42,7 +42,7 @@ impl World<'_> {
             kind: DocumentKind::Spec,
             stamp: pushed_revision_id(),
             parent: None,
-            author: "nobody of the fleet".to_owned(),
+            author: "revoked node".to_owned(),
             comment: String::new(),
             written_at_ms: 0,
             origin: None,
