@@ -23,7 +23,6 @@ pub struct Violation {
 /// The maximum duration of an election: two request rounds and a stall too short to be detected.
 const MAX_ELECTION_DURATION: Millis = 4_000;
 
-/// A write that was acknowledged to its client.
 #[derive(Debug, Clone)]
 struct AcknowledgedWrite {
     kind: DocumentKind,
@@ -47,7 +46,7 @@ pub(crate) struct InvariantChecker {
     acknowledged: Vec<AcknowledgedWrite>,
     /// The node that came from another fleet, and the revisions that it wrote there.
     foreign_revisions: Option<(usize, BTreeSet<RevisionId>)>,
-    /// Each node's spec lineage at its last check.
+    /// Each node's spec lineage (newest revision and ancestors) at its last check.
     lineages: BTreeMap<usize, BTreeSet<RevisionId>>,
     has_rollouts: bool,
     pub(crate) rollouts: RolloutChecker,
@@ -81,7 +80,6 @@ impl InvariantChecker {
         self.implausible_term_nodes.insert(node);
     }
 
-    /// Records the revisions that `node` wrote in another fleet.
     pub(crate) fn record_foreign_revisions(
         &mut self,
         node: usize,
@@ -214,8 +212,8 @@ impl InvariantChecker {
         let mut committed = committed.map(|write| write.revision_id);
         let lost = committed
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // Foreign revisions that the node adopted before the fleet had an identity count as its own, whatever forced
-        // writes follow.
+        // A foreign revision that was already in the lineage is legitimate: the node adopted it before the fleet had an
+        // ID.
         let mut adopted = lineage.intersection(foreign_revisions);
         match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
             (Some(lost), Some(foreign)) if node != *foreign_node => Err((
@@ -370,7 +368,7 @@ impl InvariantChecker {
     }
 }
 
-/// Returns the IDs of the newest revision and its ancestors.
+/// Returns the lineage: the IDs of the newest revision and its ancestors.
 fn lineage(documents: &Documents, kind: DocumentKind) -> BTreeSet<RevisionId> {
     let newest = documents.newest(kind).map(|newest| newest.revision_id());
     let ancestry = newest.map_or_else(Vec::new, |newest| documents.ancestry(kind, newest));

@@ -28,7 +28,6 @@ pub struct DiskFaults {
     pub is_full: bool,
 }
 
-/// The stored revisions of one document.
 #[derive(Debug, Clone, Default)]
 struct DocumentTables {
     history: BTreeMap<(u64, u64), HistoryRecord>,
@@ -119,7 +118,7 @@ impl MemoryStorage {
         });
     }
 
-    /// Discards the unsynced data if a [`DurabilityBug`] was injected.
+    /// Discards the data that an injected [`DurabilityBug`] loses in a power failure.
     pub fn lose_power(&self) {
         let state = &mut *self.state.lock();
         let Some(FaultySync { bug, synced, .. }) = &state.faulty_sync else {
@@ -129,6 +128,7 @@ impl MemoryStorage {
             DurabilityBug::Terms => state.content.term = synced.term,
             DurabilityBug::Revisions => state.content.documents.clone_from(&synced.documents),
             DurabilityBug::Generations => state.content.generation = 0,
+            // This bug loses conflicts in `apply` instead.
             DurabilityBug::Conflicts => {}
         }
     }
@@ -183,7 +183,9 @@ fn transaction_error(reason: &str) -> StoreError {
 }
 
 impl DocumentTables {
+    /// Applies `change` as the real store does. `stamp` is the stored name of a revision ID, `origin` of a fleet ID.
     fn apply(&mut self, change: &StoreChange) {
+        // Revisions on the losing branch of a fork become conflicts.
         for (revision_id, reason) in &change.lost {
             let is_lost = |record: &HistoryRecord| record.stamp == *revision_id;
             if !self
@@ -199,6 +201,7 @@ impl DocumentTables {
                 self.insert_conflict(header, *reason, change.now_ms);
             }
         }
+        // Ancestors of the new revision enter the history, with their headers if those are known.
         for revision_id in &change.between {
             let conflict = self.conflicts.remove(revision_id);
             let existing = self.history.get(&history_key(*revision_id));
@@ -216,6 +219,7 @@ impl DocumentTables {
             self.insert_conflict(document.header().clone(), *reason, change.now_ms);
             self.insert_body(document);
         }
+        // Enforce the retention limits.
         for revision_id in &change.trimmed {
             self.history.remove(&history_key(*revision_id));
             self.bodies.remove(revision_id);
@@ -305,8 +309,8 @@ impl Storage for MemoryStorage {
         self.read(|state| state.origin)
     }
 
-    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
-        self.write(|state| state.origin = origin)
+    fn set_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        self.write(|state| state.origin = fleet_id)
     }
 
     fn highest_term(&self) -> Result<Term, StoreError> {
@@ -465,7 +469,7 @@ impl BlockDevice {
         state.unsynced.clear();
     }
 
-    /// Restores power and uses `rng` to decide which unsynced writes reached the disk.
+    /// Restores power. Each unsynced write reached the disk with a 50% chance, and 10% of those are torn.
     pub fn restore_power(&self, rng: &mut Rng) {
         let mut state = self.state.lock();
         let mut durable = std::mem::take(&mut state.synced);

@@ -16,7 +16,7 @@ use hafleet_model::{Digest, NodeId, RevisionId, Term};
 
 use crate::publication::NAME;
 
-/// A bug that can be injected into a simulation.
+/// A bug that can be injected into a simulation. In variant names, `Trial` means rollout and `Origin` fleet ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Flaw {
     /// A term is claimed and promised before it is durable.
@@ -144,12 +144,10 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether a joining node fetches the revocation lists before it accepts documents.
     pub(crate) fn checks_revocations(self) -> bool {
         !self.injects(Flaw::NewcomerNotVetted)
     }
 
-    /// Returns the view that the write state machine receives.
     pub(crate) fn view_for_write(self, view: &Arc<View>) -> Arc<View> {
         if !self.injects(Flaw::MajorityOfLive) {
             return Arc::clone(view);
@@ -235,7 +233,6 @@ impl FlawInjector {
         }
     }
 
-    /// Returns whether an edit of the spec is also applied to the candidate.
     pub(crate) fn edits_candidate(self) -> bool {
         !self.injects(Flaw::TrialNotEdited)
     }
@@ -245,12 +242,10 @@ impl FlawInjector {
         !self.injects(Flaw::TrialPromotedOverAny)
     }
 
-    /// Returns whether a rollout is rolled back before the spec that it was based on is restored.
     pub(crate) fn rolls_back_before_restore(self) -> bool {
         !self.injects(Flaw::TrialWayNotMade)
     }
 
-    /// Returns whether a wave is observed before the next one starts.
     pub(crate) fn observes_waves(self) -> bool {
         !self.injects(Flaw::TrialNotWatched)
     }
@@ -260,7 +255,6 @@ impl FlawInjector {
         wave == 0 || !self.injects(Flaw::TrialNotLedOn)
     }
 
-    /// Returns whether the leader removes finished rollouts from the overrides.
     pub(crate) fn removes_finished_rollouts(self) -> bool {
         !self.injects(Flaw::TrialNotEnded)
     }
@@ -270,7 +264,6 @@ impl FlawInjector {
         has_quorum || self.injects(Flaw::LeaseNotAwaited)
     }
 
-    /// Returns whether a leader asks a quorum to confirm its term.
     pub(crate) fn confirms_terms(self) -> bool {
         !self.injects(Flaw::TermNotConfirmed)
     }

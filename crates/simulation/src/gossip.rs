@@ -13,7 +13,6 @@ use crate::plan::Millis;
 /// How long a node may go without a heartbeat before its peers start to query each other about it.
 const SUSPICION_TIMEOUT: Millis = 2_000;
 
-/// One node's gossip state.
 #[derive(Debug)]
 pub(crate) struct Gossip {
     local_index: usize,
@@ -21,6 +20,7 @@ pub(crate) struct Gossip {
     local_entry: GossipEntry,
     /// How long a peer may go without a heartbeat before it is considered dead.
     detection_timeout: Millis,
+    /// Keyed by node index and generation.
     peers: BTreeMap<(usize, u64), PeerState>,
 }
 

@@ -19,6 +19,7 @@ pub(crate) fn generate_faults(
     if !seed.is_multiple_of(HOST_FAULTS_EVERY) {
         return actions;
     }
+    // The arbitrary constant gives these faults their own random sequence.
     let mut rng = Rng::new(seed ^ 0x4a2d);
     for _ in 0..rng.between(1, 4) {
         let at = rng.between(from, until);
@@ -26,12 +27,12 @@ pub(crate) fn generate_faults(
         let node = rng.index(nodes);
         match rng.between(0, 3) {
             0 => {
-                let from = 1 << node;
-                let to = match rng.chance(50) {
-                    true => !from,
+                let from_mask = 1 << node;
+                let to_mask = match rng.chance(50) {
+                    true => !from_mask,
                     false => 1 << rng.index(nodes),
                 };
-                actions.push((at, Action::ClosePorts { from, to }));
+                actions.push((at, Action::ClosePorts { from: from_mask, to: to_mask }));
                 actions.push((end, Action::OpenPorts));
             }
             1 => {

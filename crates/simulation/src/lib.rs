@@ -1,16 +1,8 @@
-//! Deterministic simulation testing of whole fleets.
-//!
-//! A seed determines a [`Plan`](wave_plan::Plan): the fleet size and a schedule of faults and client requests. [`run`]
-//! executes the plan. It drives the production state machines of `hafleet_cluster::machines` and the pure logic of
-//! `hafleet-dns` from a single event queue, with a simulated network, disk and clock. The invariants of ARCHITECTURE.md
-//! are checked after every step. [`search`] runs many seeds in parallel, and [`shrink`] minimises a plan that causes a
+//! A seed determines a [`Plan`]: the fleet size and a schedule of faults and client requests. [`run`] executes the
+//! plan. It drives the production state machines of `hafleet_cluster::machines` and the pure logic of `hafleet-dns`
+//! from a single event queue, with a simulated network, disk and clock. The invariants of ARCHITECTURE.md are checked
+//! after every step. [`search`] runs many seeds in parallel, and [`shrink`] minimises a plan that causes a
 //! [`Violation`].
-//!
-//! Some parts are models rather than production code: gossip spreads the real facts with chitchat's measured detection
-//! times, a connection is three states and a timestamp, and Route 53 behaves as documented.
-//!
-//! A seed gives the same simulation on every machine, because there is no external input and all randomness comes from
-//! [`rng`].
 
 mod checker;
 pub mod disk;
@@ -40,7 +32,6 @@ pub use world::{Report, run};
 
 use plan::Plan;
 
-/// Runs the simulation of one seed.
 pub fn simulate(seed: u64) -> Report {
     run(&Plan::from_seed(seed), false)
 }

@@ -38,7 +38,6 @@ pub(crate) struct Machine {
     /// The start and end of the period in which the disk is unresponsive.
     pub(crate) disk_hang: Option<(Millis, Millis)>,
     pub(crate) reaches_route53: bool,
-    /// Whether the revocation list is stored on the disk.
     pub(crate) has_revocation_list: bool,
     /// Whether the disk is full. A power failure does not reset this.
     pub(crate) is_disk_full: bool,

@@ -29,10 +29,10 @@ impl Network {
             Action::Partition {
                 from,
                 to,
-                is_bidirectional: is_both_ways,
+                is_bidirectional: is_bidirectional,
             } => {
                 self.partition(*from, *to);
-                if *is_both_ways {
+                if *is_bidirectional {
                     self.partition(*to, *from);
                 }
             }

@@ -42,6 +42,7 @@ pub(crate) enum Packet {
 /// An RPC to a peer.
 #[derive(Debug, Clone)]
 pub(crate) enum Request {
+    /// Requests a promise for `term`, and the peer's newest revision of each document.
     Heads {
         term: Term,
     },
@@ -58,7 +59,6 @@ pub(crate) enum Request {
     Conflicts {
         kind: DocumentKind,
     },
-    /// Fetches the peer's revocation list.
     Revocations,
     /// Queries which leader the peer can reach.
     ReachableLeader,

@@ -1,5 +1,5 @@
 //! Generates the schedule of faults and client requests from a seed. The schedule is a plain list, built before the
-//! simulation starts, so that it can be shrunk.
+//! simulation starts, so that it can be shrunk. `seed ^ CONSTANT` gives a feature its own random sequence.
 
 use std::fmt;
 
@@ -13,7 +13,6 @@ use crate::rollouts::{self, RolloutCommand};
 /// A duration in milliseconds, or a time since the start of the simulation.
 pub type Millis = u64;
 
-/// The maximum fleet size.
 pub const MAX_NODES: usize = 9;
 
 /// A fault or a client request. Nodes are given by index, and sets of nodes as bit sets.
@@ -39,7 +38,6 @@ pub enum Action {
         /// Whether packets to the leader are dropped.
         drops_incoming: bool,
     },
-    /// All partitions heal.
     Heal,
     SetNetworkQuality(NetworkQuality),
     /// A node loses power, either immediately or during a later disk write.
@@ -360,6 +358,7 @@ fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>)
     let mut rng = Rng::new(seed ^ 0x150);
     let at = after + rng.between(1_000, 15_000);
     let direction = rng.between(0, 3);
+    // 0 and 1 block one direction each; 2 and 3 block both.
     let action = Action::IsolateLeader {
         drops_outgoing: direction != 0,
         drops_incoming: direction != 1,
@@ -455,6 +454,7 @@ impl ActionGenerator {
         }
     }
 
+    /// Schedules a random fault from `at` to `until`. The width of each match arm is the fault's weight.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));

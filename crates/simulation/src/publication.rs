@@ -169,7 +169,7 @@ fn node_evidence(
     probe: impl Fn(&NodeId) -> bool,
 ) -> BTreeMap<NodeId, NodeObservation> {
     let members = view.members.iter();
-    let evidence = members.map(|member| {
+    let observation = members.map(|member| {
         let id = member.report.id.clone();
         let is_live = member.liveness.is_live();
         let run_probe = || match probe(&id) {
@@ -177,7 +177,7 @@ fn node_evidence(
             false => ProbeResult::Failed,
         };
         let probe = (!is_live).then(run_probe);
-        let evidence = NodeObservation {
+        let observation = NodeObservation {
             addresses: BTreeMap::from([(NodeAddress::Public, member.report.data_address)]),
             weight: 1,
             is_live,
@@ -186,9 +186,9 @@ fn node_evidence(
             is_drained: false,
             probe,
         };
-        (id, evidence)
+        (id, observation)
     });
-    evidence.collect()
+    observation.collect()
 }
 
 fn published_nodes(

@@ -28,6 +28,7 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
+    /// Returns a number from `low` to `high`, inclusive.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.next_u64() % (high.saturating_sub(low) + 1)
     }

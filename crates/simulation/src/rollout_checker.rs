@@ -1,4 +1,5 @@
-//! Checks the rollout invariants, I15 to I19.
+//! Checks the rollout invariants, I15 to I19. In a simulated spec, a rollout adds the line `try ID` and an edit `edit
+//! ID`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +36,7 @@ pub(crate) struct RolloutChecker {
     rollouts: BTreeMap<u64, ObservedRollout>,
     /// For each write ID, the client's command and the rollout that was active when the leader received it.
     commands: BTreeMap<u64, (RolloutCommand, Option<u64>)>,
-    /// When each canary was rolled back, replaced or promoted.
+    /// When each rollout was rolled back, replaced or promoted.
     ended_at: BTreeMap<u64, Millis>,
     faults_end_at: Millis,
     /// The highest revisions of the spec and of the overrides that a leader held when it committed a write.
@@ -59,7 +60,6 @@ impl RolloutChecker {
         }
     }
 
-    /// Records a command that the leader has received.
     pub(crate) fn record_command(
         &mut self,
         id: u64,

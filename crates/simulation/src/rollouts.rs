@@ -23,7 +23,6 @@ pub enum RolloutCommand {
     },
     /// Appends a line to the spec.
     Edit,
-    /// Makes the candidate the spec.
     Promote,
     /// Rolls the candidate back.
     Abort,
@@ -77,6 +76,7 @@ pub(crate) fn generate_commands(
             5..=9 => RolloutCommand::Edit,
             10 => RolloutCommand::Promote,
             11 => RolloutCommand::Abort,
+            // Without `may_force`, these values fall through to `Replace`.
             12 | 13 if may_force => RolloutCommand::Force,
             _ => RolloutCommand::Replace {
                 variant: rng.between(1, SPEC_VARIANTS),

@@ -78,7 +78,6 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
 ];
 
-/// Runs `seed` and returns the explanation of its violation, if any.
 fn failure_report(seed: u64) -> Option<String> {
     let plan = Plan::from_seed(seed);
     let violation = run(&plan, false).violation?;
@@ -152,5 +151,6 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
         ..Plan::from_seed(0)
     };
     let report = run(&plan, false);
+    // Only the majority's write is acknowledged and committed.
     assert_eq!((report.violation, report.acknowledged), (None, (1, 1)));
 }

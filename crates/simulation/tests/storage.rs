@@ -51,6 +51,7 @@ fn terms_and_generations_are_monotonic() {
         assert_eq!(storage.raise_term(Term(7)).unwrap(), Term(7));
         assert_eq!(storage.raise_term(Term(3)).unwrap(), Term(7));
         assert_eq!(storage.highest_term().unwrap(), Term(7));
+        // A generation is the given wall-clock time, or the previous generation plus one if that is higher.
         assert_eq!(storage.begin_generation(&node("a"), 100).unwrap(), 100);
         assert_eq!(storage.begin_generation(&node("a"), 5).unwrap(), 101);
         storage.raise_generation(500).unwrap();
@@ -140,6 +141,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
 fn term_is_promised_to_only_one_leader() {
     let leader = |name: &str| NodeId::new(name).unwrap();
     for storage in implementations() {
+        // `promise` returns the requested term if it is granted, and a higher term otherwise.
         let promise = |term, name: &str| storage.promise(Term(term), &leader(name)).unwrap();
         assert_eq!(promise(3, "a"), Term(3));
         assert_eq!(promise(3, "a"), Term(3));
@@ -220,7 +222,6 @@ fn real_store_survives_power_failure_at_any_sync() {
     }
 }
 
-/// Appends a revision after the newest one.
 fn append(documents: &Documents, body: &str) -> Result<RevisionId, StoreError> {
     let appended = documents.append(KIND, |newest| {
         let sequence = newest.map_or(0, |newest| newest.revision.sequence) + 1;

@@ -102,7 +102,7 @@ impl NodeProcess {
         })
     }
 
-    /// Executes a client's command as the leader's API would.
+    /// Executes a client's command as the leader's API would: updates the overrides first, and then writes the spec.
     pub(crate) fn execute_command(&mut self, id: u64, command: &RolloutCommand, now: Millis) {
         let stored = self.overrides();
         let Some(spec) = self.documents.newest(DocumentKind::Spec) else {
@@ -130,8 +130,8 @@ impl NodeProcess {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
                 let candidate = format!("{body}\ntry {id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
-                let started = new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
-                overrides.rollout = Some(Arc::new(started));
+                let rollout_with_candidate = new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
+                overrides.rollout = Some(Arc::new(rollout_with_candidate));
                 None
             }
             (RolloutCommand::Edit, rollout, candidate) => {
@@ -166,6 +166,7 @@ impl NodeProcess {
                 let kind = DocumentKind::Overrides;
                 return self.begin_conditional_write(id, (kind, Expect::Any), body, true);
             }
+            // There is no active rollout to promote or abort.
             (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
         };
         self.rollout_state.pending_spec = new_spec.map(|body| PendingSpec {
@@ -174,14 +175,14 @@ impl NodeProcess {
             expect,
             needs_commit: matches!(command, RolloutCommand::Replace { .. }),
         });
-        // A node that missed the end of a rollout would resume it when an earlier spec is restored.
-        let is_replicated = !matches!(command, RolloutCommand::Replace { .. })
+        // Before an earlier spec is restored, a quorum must store the end of its rollout, or a node could resume it.
+        let may_skip_overrides_write = !matches!(command, RolloutCommand::Replace { .. })
             || !injector.rolls_back_before_restore()
             || self
                 .rollout_state
                 .overrides_id
                 .is_none_or(|revision_id| self.is_committed(revision_id));
-        match overrides == *stored && is_replicated {
+        match overrides == *stored && may_skip_overrides_write {
             true => self.write_pending_spec(id, true),
             false => self.write_overrides(id, &overrides),
         }
@@ -198,7 +199,6 @@ impl NodeProcess {
         write::replication_status(&self.view, &stored, &holders).is_committed
     }
 
-    /// Records which nodes have stored a write of the overrides.
     pub(super) fn record_overrides_write(&mut self, receipt: &WriteReceipt) {
         if receipt.header.kind == DocumentKind::Overrides {
             let nodes = receipt.stored_by.iter().cloned().collect();

@@ -1,4 +1,4 @@
-//! Fetches missing revisions and conflicts from peers.
+//! Fetches missing revisions and conflicts from peers. `index` selects a document in [`KINDS`].
 
 use std::sync::Arc;
 
@@ -27,7 +27,6 @@ impl NodeProcess {
         self.start_conflict_sync();
     }
 
-    /// Returns whether an injected flaw suppresses `fetch`.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
         let missing = || self.documents.missing(fetch.kind()).unwrap_or_default();

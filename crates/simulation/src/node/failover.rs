@@ -42,6 +42,7 @@ impl NodeProcess {
             return;
         };
         let action = match reply {
+            // A peer grants its promise by responding to `Heads`.
             Ok(Response::Heads(_)) => succession.on_promise(id, true),
             Ok(Response::Leader(leader)) => {
                 succession.on_leader_response(id, Ok(injector.reported_leader(leader)))

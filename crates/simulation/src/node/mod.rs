@@ -105,7 +105,7 @@ pub(crate) struct ProcessConfig {
     pub(crate) fleet: FleetName,
     pub(crate) clock: Clock,
     pub(crate) detection_timeout: Millis,
-    /// A number that identifies this process among all processes of all nodes.
+    /// A number that identifies this process among those of all nodes. Unlike the generation, it is never stored.
     pub(crate) epoch: u64,
     pub(crate) injector: FlawInjector,
     pub(crate) has_revocation_list: bool,
@@ -162,6 +162,7 @@ fn to_duration(millis: Millis) -> Duration {
     Duration::from_millis(millis)
 }
 impl NodeProcess {
+    /// Starts an agent on `storage`. Returns `None` if the index gives no valid node ID.
     pub(crate) fn start(
         process_config: ProcessConfig,
         storage: &Arc<dyn Storage>,
@@ -211,6 +212,7 @@ impl NodeProcess {
             process_config.detection_timeout,
         );
         Ok(Some(Self {
+            // The epoch keeps call IDs unique across restarts.
             next_call: process_config.epoch << 32,
             config: process_config,
             id,
@@ -256,6 +258,7 @@ impl NodeProcess {
 
     /// Updates the membership view, gossips any changes and starts all work that is due.
     pub(crate) fn refresh(&mut self, now: Millis) {
+        // The first three nodes are the seeds.
         let seeds = (0..self.config.nodes.min(3)).map(|index| {
             let is_decommissioned = self.config.is_replacement && index > 0;
             let address = address(if is_decommissioned {
@@ -365,7 +368,6 @@ impl NodeProcess {
         self.effects.push(Effect::Refresh);
     }
 
-    /// Returns the index of the node that this node considers the leader.
     pub(crate) fn leader(&self) -> Option<usize> {
         index_of(self.view.leadership.leader.as_ref()?)
     }
@@ -446,6 +448,7 @@ impl NodeProcess {
                 self.on_conflict_sync_reply(reply)
             }
             PendingCall::Revocations(id) => self.on_revocations_reply(id, reply),
+            // Only timeouts arrive here; responses go to `on_cloud_reply`.
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
             PendingCall::Succession(attempt, id) => self.on_succession_reply(attempt, &id, reply),

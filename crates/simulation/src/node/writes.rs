@@ -1,4 +1,5 @@
-//! Drives the leader's write protocol: collect heads, append locally, and push to peers.
+//! Drives the leader's write protocol: collect each peer's newest revisions (*heads*), append locally, and push to
+//! peers. `index` selects a document in [`KINDS`].
 
 use std::sync::Arc;
 
@@ -29,7 +30,6 @@ pub(super) struct ActiveWrite {
 }
 
 impl NodeProcess {
-    /// Starts a write without a precondition.
     pub(crate) fn begin_write(&mut self, id: u64, kind: DocumentKind, body: String, force: bool) {
         self.begin_conditional_write(id, (kind, Expect::Any), body, force);
     }
@@ -89,13 +89,14 @@ impl NodeProcess {
         }
     }
 
-    /// Gives the fleet an identity, as `Cluster::ensure_origin` does.
+    /// Rewrites the spec if it has no fleet ID (`origin`) yet, as the real leader does. `writes[0]` is the spec's
+    /// write.
     pub(super) fn ensure_origin(&mut self) {
         let is_due =
             self.is_leader() && self.writes[0].is_none() && self.view.can_generate_origin();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let without_origin = spec.filter(|spec| is_due && spec.header().origin.is_none());
-        if let Some(spec) = without_origin {
+        let without_fleet_id = spec.filter(|spec| is_due && spec.header().origin.is_none());
+        if let Some(spec) = without_fleet_id {
             self.begin_write(
                 INTERNAL_WRITE_ID,
                 DocumentKind::Spec,

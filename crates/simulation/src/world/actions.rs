@@ -8,6 +8,7 @@ use crate::node::{NodeProcess, ProcessConfig};
 use crate::plan::{Action, LastNode, NetworkQuality};
 
 impl World<'_> {
+    /// Starts the process of `node`, unless it is already running or is not due to join yet.
     pub(super) fn start(&mut self, node: usize) -> StepResult {
         if self.machines[node].process.is_some() {
             return Ok(());
@@ -19,9 +20,9 @@ impl World<'_> {
         if is_last && self.plan.late_join_at.is_some_and(|at| self.now() < at) {
             return Ok(());
         }
-        let hangs_until = self.machines[node].hangs_until();
-        if hangs_until > self.now() {
-            self.schedule_at(hangs_until, Event::Start(node));
+        let disk_hang_ends_at = self.machines[node].hangs_until();
+        if disk_hang_ends_at > self.now() {
+            self.schedule_at(disk_hang_ends_at, Event::Start(node));
             return Ok(());
         }
         let mut rng = self.rng.split();
@@ -63,6 +64,7 @@ impl World<'_> {
                 }
                 Ok(())
             }
+            // Only an invalid node ID gives `None`, and all simulated IDs are valid.
             Ok(None) => Ok(()),
             Err(error)
                 if self.machines[node].is_disk_full || self.machines[node].has_lost_power() =>
@@ -95,6 +97,7 @@ impl World<'_> {
         self.log(|| format!("-- {action}"));
         self.network.apply(action);
         match action {
+            // The network has already applied these.
             Action::Partition { .. }
             | Action::Heal
             | Action::SetNetworkQuality(_)
@@ -114,6 +117,7 @@ impl World<'_> {
                     .as_ref()
                     .and_then(NodeProcess::leader);
                 let to = known_leader.unwrap_or(*node);
+                // A write is lost if the leader is unreachable or unresponsive.
                 if to != *node && !self.network.is_connected(*node, to) {
                     return Ok(());
                 }
@@ -165,6 +169,7 @@ impl World<'_> {
                     .as_ref()
                     .filter(|process| process.is_leader());
                 let epoch = leader.map(NodeProcess::epoch);
+                // A leader hands over first and exits later.
                 if let Some(epoch) = epoch {
                     self.schedule_after(HANDOVER_DELAY, Event::Leave(*node, epoch));
                     return self.step(*node, |process| process.hand_over(now));
@@ -207,12 +212,12 @@ impl World<'_> {
         let Some(leader) = self.machines.iter().position(is_leader) else {
             return;
         };
-        let leader = 1 << leader;
+        let leader_mask = 1 << leader;
         if drops_outgoing {
-            self.network.partition(leader, !leader);
+            self.network.partition(leader_mask, !leader_mask);
         }
         if drops_incoming {
-            self.network.partition(!leader, leader);
+            self.network.partition(!leader_mask, leader_mask);
         }
     }
 

@@ -15,7 +15,6 @@ const FOREIGN_TERM: Term = Term(20);
 const FOREIGN_REVISIONS: u64 = 3;
 
 impl World<'_> {
-    /// Writes the other fleet's documents to the disk of the last node.
     pub(super) fn prepare_foreign_node(&mut self) -> StepResult {
         let last = self.plan.nodes - 1;
         let machine = &self.machines[last];
@@ -38,7 +37,7 @@ impl World<'_> {
 fn write_foreign_documents(
     storage: Arc<dyn Storage>,
     clock: Clock,
-    origin: FleetId,
+    fleet_id: FleetId,
 ) -> Result<BTreeSet<RevisionId>, StoreError> {
     storage.raise_term(FOREIGN_TERM)?;
     storage.establish()?;
@@ -47,7 +46,7 @@ fn write_foreign_documents(
     for kind in [DocumentKind::Spec, DocumentKind::Endpoints] {
         for sequence in 1..=FOREIGN_REVISIONS {
             let appended = documents.append(kind, |parent| {
-                let document = document(kind, sequence, parent, origin);
+                let document = document(kind, sequence, parent, fleet_id);
                 document.ok_or_else(|| StoreError::Damaged {
                     path: "memory".into(),
                     reason: "digest mismatch".to_owned(),
@@ -56,7 +55,7 @@ fn write_foreign_documents(
             revisions.insert(appended?.revision_id());
         }
     }
-    documents.set_origin(Some(origin))?;
+    documents.set_origin(Some(fleet_id))?;
     Ok(revisions)
 }
 
@@ -64,7 +63,7 @@ fn document(
     kind: DocumentKind,
     sequence: u64,
     parent: Option<RevisionId>,
-    origin: FleetId,
+    fleet_id: FleetId,
 ) -> Option<Document> {
     let body = format!("tried alone, {sequence}");
     let header = Header {
@@ -77,7 +76,7 @@ fn document(
         author: "another fleet".to_owned(),
         comment: String::new(),
         written_at_ms: 0,
-        origin: Some(origin),
+        origin: Some(fleet_id),
         kept: Vec::new(),
     };
     Document::new(header, body).ok()

@@ -86,7 +86,6 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Sends the clone's gossip to a random node.
     pub(super) fn gossip_as_clone(&mut self, mut clone: ClonedNode) -> StepResult {
         let node = clone.entry.node;
         let process = self.machines[node].process.as_ref();

@@ -426,7 +426,7 @@ impl<'p> World<'p> {
                     Ok(receipt) => {
                         let now = self.now();
                         self.log(|| {
-                            let stamp = receipt.header.stamp;
+                            let revision_id = receipt.header.stamp;
                             let status = if receipt.committed {
                                 "committed"
                             } else {
@@ -436,7 +436,7 @@ impl<'p> World<'p> {
                             for id in &receipt.stored_by {
                                 let _ = write!(holders, " {id}");
                             }
-                            format!("write {id} is {status} as {stamp} by{holders}")
+                            format!("write {id} is {status} as {revision_id} by{holders}")
                         });
                         self.update_digest(receipt.header.stamp.revision.sequence);
                         self.checker

@@ -14,7 +14,6 @@ const PUSH_INTERVAL: Millis = 70;
 const PUSH_PERIOD: Millis = 20_000;
 const BODY: &str = "what somebody wants whom the fleet has thrown out";
 
-/// Returns the ID of the revision that the revoked node pushes.
 pub(crate) fn pushed_revision_id() -> RevisionId {
     RevisionId {
         revision: Revision::new(Term(40), 1),

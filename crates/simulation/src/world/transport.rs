@@ -142,7 +142,7 @@ impl World<'_> {
                     LinkState::Connected
                 }
                 (LinkState::Unreachable { .. }, ..) => link.state.clone(),
-                // A dead connection looks healthy until its keep-alive times out.
+                // A dead connection looks healthy until its keep-alive times out, which is equally likely on each tick.
                 (LinkState::Connected, ..)
                     if self.rng.chance(100 - 100 * TICK / KEEP_ALIVE_TIMEOUT) =>
                 {
