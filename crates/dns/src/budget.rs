@@ -48,16 +48,15 @@ impl Budget {
         Self::with_rate(interval, interval * burst)
     }
 
-    fn with_rate(interval: Duration, burst: Duration) -> Self {
+    fn with_rate(interval: Duration, burst_duration: Duration) -> Self {
         Self(Arc::new(Mutex::new(State {
-            rate: RateQuota::new(interval, burst),
+            rate: RateQuota::new(interval, burst_duration),
             full_at: None,
             last_request: None,
             spacing: None,
         })))
     }
 
-    /// Changes the rate to `per_second` requests per second (at least one).
     pub fn set_rate(&self, per_second: u16) {
         let second = Duration::from_secs(1);
         self.0.lock().rate = RateQuota::new(second / u32::from(per_second.max(1)), second);

@@ -133,6 +133,7 @@ mod tests {
         NodeId::new(text).unwrap()
     }
 
+    /// Returns which of the nodes n1 to n6 exceed `CAPACITY`, given the previously published and the draining nodes.
     fn excluded_nodes(extra_fields: &str, previous: &[&str], draining: &[&str]) -> Vec<String> {
         let nodes = nodes();
         let draining: BTreeSet<_> = draining.iter().map(|node| id(node)).collect();

@@ -95,9 +95,9 @@ pub fn is_checkable(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => {
             let [first, second, ..] = v4.octets();
-            let is_shared = first == 100 && (64..128).contains(&second);
+            let is_carrier_grade_nat = first == 100 && (64..128).contains(&second);
             let is_internal =
-                v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_shared;
+                v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_carrier_grade_nat;
             !is_internal && !v4.is_unspecified() && !v4.is_multicast() && !v4.is_broadcast()
         }
         IpAddr::V6(v6) => {

@@ -182,6 +182,7 @@ impl RecordSetBuilder<'_> {
             kinds.filter_map(|kind| node.addresses.get(kind)).copied()
         });
         let values: BTreeSet<_> = addresses
+            // `moving` is the spec's name for VIPs.
             .chain(self.published.moving.iter().copied())
             .filter(matches_type)
             .map(|address| address.to_string())

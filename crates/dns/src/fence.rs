@@ -93,7 +93,7 @@ impl fmt::Display for Ownership {
             leader,
             sequence,
             nonce,
-            ca_fingerprint: authority,
+            ca_fingerprint: ca_fingerprint,
         } = self;
         write!(
             f,
@@ -101,7 +101,7 @@ impl fmt::Display for Ownership {
             term.0
         )?;
         // This field comes last, because older agents ignore trailing fields.
-        match authority {
+        match ca_fingerprint {
             Some(fingerprint) => write!(f, ",authority={fingerprint}"),
             None => Ok(()),
         }

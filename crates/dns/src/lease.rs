@@ -132,8 +132,8 @@ mod tests {
         }
     }
 
-    fn lease_after(claimant: &Claimant, ownership: &Ownership, secs: u64) -> Lease {
-        evaluate_lease(claimant, Some(ownership), Duration::from_secs(secs), TTL)
+    fn lease_after(claimant: &Claimant, ownership: &Ownership, unchanged_secs: u64) -> Lease {
+        evaluate_lease(claimant, Some(ownership), Duration::from_secs(unchanged_secs), TTL)
     }
 
     #[test]

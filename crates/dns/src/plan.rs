@@ -109,12 +109,12 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
         .filter(|set| set.key.record_type.as_str() == "NS");
     let mut ancestors: Vec<_> = ns_sets
         .map(|set| set.key.name.as_str())
-        .filter(|cut| {
-            name.strip_suffix(cut)
+        .filter(|ns_name| {
+            name.strip_suffix(ns_name)
                 .is_some_and(|prefix| prefix.is_empty() || prefix.ends_with('.'))
         })
         .collect();
-    ancestors.sort_by_key(|cut| cut.len());
+    ancestors.sort_by_key(|ns_name| ns_name.len());
     // The shortest is the zone's apex.
     ancestors.get(1).copied()
 }
@@ -334,6 +334,7 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
     max_characters: usize,
 ) -> (Vec<Vec<T>>, Vec<T>) {
     let (mut batches, mut too_large): (Vec<Vec<T>>, Vec<T>) = Default::default();
+    // The totals of the last batch. They start at the maximum, so that the first name opens a batch.
     let (mut changes, mut characters) = (usize::MAX, usize::MAX);
     for name in names {
         let (name_changes, name_characters) = batch_cost(&name.borrow().changes);
@@ -361,6 +362,7 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
 /// Truncates `changes` to fit in one batch with the fence, keeping at least one change. The changes must be independent
 /// of each other.
 pub fn truncate_to_batch(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
+    // The records and characters reserved for replacing the ownership record.
     const FENCE_COST: (usize, usize) = (2, 1024);
     while changes.len() > 1 {
         let (records, characters) = batch_cost(changes);

@@ -132,7 +132,7 @@ fn routing_change_deletes_before_creating() {
 }
 
 #[test]
-fn release_deletes_all_records() {
+fn release_deletes_all_records_and_owned_names_are_found() {
     let sets = [ownership(1).record("www.test"), a_record("192.0.2.1")];
     let released = release_changes("www.test", &current_from(&sets), &fleet()).unwrap();
     assert_eq!(released.changes, sets.map(Change::Delete));

@@ -34,7 +34,6 @@ impl Change {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangeId(pub String);
 
-/// The propagation status of an accepted batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeStatus {
     /// Some name servers may still serve the old records.

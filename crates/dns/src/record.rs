@@ -35,7 +35,6 @@ pub enum RecordType {
     Other(String),
 }
 
-/// The content of a record set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecordData {
     /// Values in zone file notation.
@@ -49,7 +48,6 @@ pub enum RecordData {
     Alias { zone: String, target: String },
 }
 
-/// The routing policy of a record set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RoutingPolicy {
     /// The only set with its name and type.

@@ -70,7 +70,7 @@ fn unreachable_agent_and_failed_probe_remove_a_node() {
 }
 
 #[test]
-fn node_with_live_agent_and_dead_haproxy_is_removed() {
+fn non_serving_node_is_removed_unless_a_probe_leaves_doubt() {
     let down = NodeObservation {
         is_serving: false,
         ..healthy()

@@ -77,6 +77,8 @@ impl ZoneView {
     /// # Errors
     /// Fails if the record would shadow a wildcard, or if `name` is in a delegated zone.
     pub(super) fn check_shadowing(&self, name: &str) -> Result<BTreeSet<String>, ChallengeError> {
+        // Walk up to the closest existing ancestor. `hidden` is the highest name that the record would create
+        // implicitly.
         let (mut ancestor, mut hidden) = (name, None);
         loop {
             if !self.has_read(ancestor) {

@@ -148,6 +148,7 @@ impl ChallengeZone {
                     tracing::debug!(%error, "cannot query all name servers");
                     return false;
                 }
+                // The propagation timeout has passed, so unreachable name servers are ignored.
                 Err(_) => {}
             }
         }
@@ -295,7 +296,6 @@ impl ChallengeZone {
     }
 }
 
-/// The retry state of one write.
 struct Retries {
     backoff: Backoff,
     remaining: u32,

@@ -9,8 +9,8 @@ const HERITAGE: &str = "heritage=hafleet";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChallengeOwner {
     pub fleet: FleetName,
-    /// The fingerprints of the fleet's trusted root CAs, as in [`Claimant`](crate::evaluate_lease::Claimant). New markers
-    /// contain the first.
+    /// The fingerprints of the fleet's root CAs, as in [`Claimant`](crate::lease::Claimant). New markers contain the
+    /// first.
     pub ca_fingerprints: Vec<String>,
 }
 

@@ -75,7 +75,6 @@ impl Default for CheckReconciler {
 }
 
 impl CheckReconciler {
-    /// Returns the IDs of the existing checks, or `None` while they are unknown.
     pub(super) fn ids(&self) -> Option<&BTreeMap<CheckKey, String>> {
         self.ids.as_ref()
     }

@@ -24,7 +24,6 @@ use crate::provider::Change;
 use crate::record::{RecordData, RecordSet};
 use crate::service::{NodeObservation, NodeSelection, select_nodes};
 
-/// The inputs to the decisions for one zone.
 pub(super) struct DecisionContext<'a> {
     pub(super) input: &'a PublicationInput,
     pub(super) spec_names: &'a [PublishedName],
@@ -63,7 +62,6 @@ pub(super) struct Decision {
     pub(super) held_back: Vec<String>,
 }
 
-/// The action to take for one name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     Skip,
@@ -107,7 +105,6 @@ impl Decision {
     }
 }
 
-/// The decisions for all names in a zone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Decisions {
     pub(super) names: Vec<Decision>,
@@ -157,6 +154,7 @@ impl DecisionContext<'_> {
         let wait_reason = self.missing_primary_check(published, &selection, &checks);
         let main_name = crate::record::normalize_name(&published.name);
         let mut serving = node_addresses(&selection.published, nodes);
+        // `moving` is the spec's name for VIPs, which are always allowed.
         serving.extend(published.moving.iter().map(ToString::to_string));
         let allowed = AllowedAddresses {
             serving,
@@ -285,14 +283,15 @@ impl DecisionContext<'_> {
         let lease = self.lease(&current, state);
         let mut held_back: Vec<_> = describe_lease_conflict(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
-        let has_vanished = current.ownership_record.is_none() && state.has_written();
-        let may_write = lease.may_write() && (self.input.claimant.has_quorum || !has_vanished);
+        let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
+        let may_write = lease.may_write() && (self.input.claimant.has_quorum || !is_ownership_deleted);
         if lease.may_write() && !may_write {
             held_back.push(
                 "the ownership record was deleted, and only a leader with a quorum can recreate it"
                     .to_owned(),
             );
         }
+        // Compute the changes, and drop them if they have to wait or were recently rejected.
         let fleet = &self.input.claimant.fleet;
         let diff = plan::diff_records(&name, &current, &desired, fleet);
         let changes = match diff {

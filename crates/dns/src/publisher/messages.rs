@@ -5,7 +5,6 @@ use hafleet_model::spec::Drift;
 
 use crate::lease::Lease;
 
-/// Describes an external change to a name's records, and the response to it.
 pub(super) fn describe_drift(drift: Drift) -> String {
     let response = match drift {
         Drift::Report => "not reverting them, because `drift` is `report`",
@@ -21,7 +20,6 @@ pub(super) fn describe_delegation(subzone: &str) -> String {
     )
 }
 
-/// Describes repeated external changes.
 pub(super) fn describe_repeated_drift(times: usize) -> String {
     format!(
         "records are repeatedly modified externally (reverted {times} times within an hour); check \

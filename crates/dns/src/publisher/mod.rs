@@ -112,6 +112,7 @@ impl Publisher {
         let all_zones_open = self.are_all_zones_open();
         let no_names = Vec::new();
         let mut rival_lease = None;
+        // Without a quorum, another leader's lease in any zone blocks takeovers in all zones (invariant I21).
         if !input.claimant.has_quorum {
             let leases = self.reconcilers.iter_mut().map(|(zone, reconciler)| {
                 reconciler.longest_lease(

@@ -1,4 +1,5 @@
-//! The state that a leader keeps for each name between rounds: the observed ownership, its own writes, and rejections.
+//! A leader's state for each DNS name: the observed ownership record (the TXT record that identifies the last writer),
+//! the leader's own writes, and the provider's rejections.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,8 +13,9 @@ use crate::record::RecordSet;
 /// The maximum number of rejections recorded per name.
 const MAX_REJECTIONS: usize = 8;
 
-/// `CONTESTED_REPAIR_COUNT` repairs within this time indicate that another program manages the same records.
+/// The period in which repairs are counted.
 const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
+/// This many repairs within `REPAIR_WINDOW` indicate that another program manages the same records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
 #[derive(Debug, Clone, Default)]
@@ -59,8 +61,8 @@ impl NameState {
         change: None,
     };
 
-    /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether this
-    /// shows that one of this leader's unresolved writes was applied.
+    /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether the
+    /// read shows that one of this leader's unconfirmed writes was applied.
     pub(super) fn observe(&mut self, ownership: Option<&Ownership>, started: Instant) -> bool {
         if self.observed.as_ref() != ownership || self.observed_since.is_none() {
             self.observed = ownership.cloned();
@@ -109,7 +111,6 @@ impl NameState {
         }
     }
 
-    /// Records that an external modification was reverted.
     pub(super) fn record_repair(&mut self) {
         let now = Instant::now();
         self.repairs.push(now);
@@ -167,7 +168,6 @@ impl NameState {
         self.suspended_until = Some(until);
     }
 
-    /// Returns whether writes that change only the ownership record are suspended.
     pub(super) fn is_suspended(&self, now: Instant) -> bool {
         self.suspended_until.is_some_and(|until| now < until)
     }
@@ -175,9 +175,9 @@ impl NameState {
     /// Returns the provider's reason if it recently rejected `sets`.
     pub(super) fn rejection(&self, sets: &[RecordSet], now: Instant) -> Option<&str> {
         let mut rejections = self.rejections.iter();
-        let refused =
-            rejections.find(|(refused, _, until)| now < *until && are_same_sets(refused, sets));
-        refused.map(|(_, reason, _)| reason.as_str())
+        let rejection =
+            rejections.find(|(rejected, _, until)| now < *until && are_same_sets(rejected, sets));
+        rejection.map(|(_, reason, _)| reason.as_str())
     }
 
     /// Returns whether a recent rejection requires removals to be sent separately from other changes.
@@ -214,7 +214,6 @@ impl NameState {
         self.last_write.is_some()
     }
 
-    /// Returns the time at which this leader's last write was sent.
     pub(super) fn last_write_at(&self) -> Option<Instant> {
         self.last_write.as_ref().map(|(_, sent_at)| *sent_at)
     }
@@ -274,7 +273,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn read_recognises_any_unresolved_attempt() {
+    async fn read_recognises_any_unconfirmed_write() {
         let mut state = NameState::default();
         state.observe(Some(&ownership(1)), Instant::now());
         state.record_attempt(Some(ownership(1)), ownership(2));

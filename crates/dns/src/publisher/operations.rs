@@ -178,10 +178,12 @@ impl ZoneReconciler {
             ownership: Some(next.clone()),
             ..current.clone()
         };
+        // The diffs are computed only for their errors: an invalid ownership record, or foreign record sets.
         if current.ownership_record.is_some() {
             plan::diff_records(name, &current, &[], &input.claimant.fleet)?;
         }
         plan::diff_records(name, &adopted, &[], &input.claimant.fleet)?;
+        // Invalidate the cached records, so that the next round reads the zone.
         self.records = None;
         let batch = plan::with_fence(name, &current, Vec::new(), &next).changes;
         let spec_names = spec_names

@@ -149,7 +149,6 @@ impl ZoneReconciler {
         owners.any(|ownership| input.claimant.owns(ownership))
     }
 
-    /// Returns the client that reads the zone.
     pub(super) fn provider(&self) -> &Arc<dyn Provider> {
         self.clients.reader()
     }
@@ -165,7 +164,6 @@ impl ZoneReconciler {
         self.rng.random_range(0.0..1.0)
     }
 
-    /// Returns a fresh nonce for one write attempt.
     pub(super) fn nonce(&mut self) -> u64 {
         self.rng.next_u64()
     }
@@ -180,12 +178,12 @@ impl ZoneReconciler {
         let is_degraded = input.nodes.values().any(|node| !node.is_live);
         self.degraded_since = is_degraded.then(|| self.degraded_since.unwrap_or_else(Instant::now));
         self.is_unfinished = false;
-        let is_fresh = self.is_read_due(input);
-        if is_fresh {
+        let is_read_due = self.is_read_due(input);
+        if is_read_due {
             self.read().await?;
         }
         self.decide(input, spec_names, all_zones_open);
-        if !is_fresh && self.depends_on_other_writer() {
+        if !is_read_due && self.depends_on_other_writer() {
             self.read().await?;
             self.decide(input, spec_names, all_zones_open);
         }
@@ -395,7 +393,6 @@ struct PendingChange {
 }
 
 impl PendingChanges {
-    /// Starts tracking an accepted change.
     pub(super) fn track(&mut self, id: ChangeId) {
         self.pending.push(PendingChange {
             id,
@@ -428,6 +425,7 @@ impl PendingChanges {
                     state.record_status(&pending.id, status);
                 }
                 if status == ChangeStatus::InSync {
+                    // Marks the change for removal below.
                     pending.polls = MAX_POLLS;
                 }
             }

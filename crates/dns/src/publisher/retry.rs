@@ -46,7 +46,6 @@ impl RetryState {
         self.pending.as_ref().map(|(at, error)| (*at, error))
     }
 
-    /// Returns whether requests must still be delayed at `now`.
     pub(super) fn is_backing_off(&self, now: Instant) -> bool {
         self.last_failure().is_some_and(|(at, _)| now < at)
     }

@@ -122,6 +122,7 @@ impl ZoneReconciler {
             }
         }
         for (decision, error) in denied {
+            // If the client wrote nothing in this round, the denial concerns the whole zone rather than one name.
             if !self.authorized.contains(provider.identity()) {
                 return Err(error);
             }
@@ -276,7 +277,7 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend(until);
         }
-        // A removal or renewal will be retried unchanged, so keep it isolated from other names.
+        // A removal or renewal will be retried unchanged, so keep it in a separate batch (level 2).
         state.isolation_level = if is_ownership_only || decision.is_removal() {
             2
         } else {

@@ -25,10 +25,10 @@ pub(super) fn request(zone: &Name) -> Message {
 pub(super) struct Transfer {
     initial_soa: Option<SOA>,
     has_final_soa: bool,
+    /// The TTL and values of each set.
     sets: BTreeMap<RecordKey, (u32, BTreeSet<String>)>,
 }
 
-/// An invalid zone transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TransferError {
     #[error("the zone transfer does not start with the SOA record")]

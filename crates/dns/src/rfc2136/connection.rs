@@ -97,7 +97,6 @@ pub struct UpdateKey {
     name: String,
 }
 
-/// An invalid TSIG key configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The key name is not a valid domain name.

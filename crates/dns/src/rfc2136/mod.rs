@@ -254,7 +254,6 @@ impl Provider for NameServer {
     }
 }
 
-/// Parses `name` as a fully qualified domain name.
 fn parse_fqdn(name: &str) -> Result<Name, String> {
     Name::from_ascii(format!("{}.", normalize_name(name)))
         .map_err(|error| format!("{name:?}: {error}"))

@@ -39,6 +39,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
         let records = wire_records(&name, set)?;
         match change {
             Change::Delete(_) => {
+                // With a TTL of 0, these require that the set exists with exactly these values (RFC 2136 section
+                // 2.4.2).
                 message.add_pre_requisites(records.into_iter().map(|mut record| {
                     record.ttl = 0;
                     record

@@ -119,9 +119,9 @@ impl Route53 {
             .iter()
             .filter(|zone| normalize_name(zone.name()) == normalize_name(name))
             .collect();
-        let bare_id = |bare_id: &str| bare_id.trim_start_matches("/hostedzone/").to_owned();
+        let strip_id_prefix = |strip_id_prefix: &str| strip_id_prefix.trim_start_matches("/hostedzone/").to_owned();
         match zones.as_slice() {
-            [zone] => Ok(bare_id(zone.id())),
+            [zone] => Ok(strip_id_prefix(zone.id())),
             [] => Err(ProviderError::InvalidZone {
                 what: name.to_owned(),
                 reason: "Route 53 has no hosted zone with this name".to_owned(),
@@ -132,7 +132,7 @@ impl Route53 {
                     .map(|zone| {
                         let is_private = zone.config().is_some_and(HostedZoneConfig::private_zone);
                         let kind = if is_private { "private" } else { "public" };
-                        format!("{} ({kind})", bare_id(zone.id()))
+                        format!("{} ({kind})", strip_id_prefix(zone.id()))
                     })
                     .collect();
                 Err(ProviderError::InvalidZone {

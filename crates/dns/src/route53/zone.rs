@@ -13,7 +13,6 @@ use crate::checks::{CheckSyncResult, DesiredCheck};
 use crate::provider::{Change, ChangeId, ChangeStatus, Provider, ProviderError, ZoneExcerpt};
 use crate::record::{RecordSet, normalize_name};
 
-/// A client for one hosted zone.
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
     api: ApiClient,

@@ -51,6 +51,7 @@ async fn start(sets: &[(&str, RecordType, &str)]) -> (Knot, SharedServer) {
     (knot, server)
 }
 
+/// Pads `number` to 43 characters, the length of a challenge digest.
 fn digest(number: usize) -> String {
     format!("{number:_>43}")
 }

@@ -75,7 +75,7 @@ async fn records_can_be_created_read_and_deleted() {
     server.change(&batch).await.unwrap();
     assert_eq!(count_written_sets(&server).await, 0);
 
-    // A CNAME conflicts with existing records of any type.
+    // A CNAME conflicts with records of any type, and the initial zone already has a record at this name.
     let conflicting = record_set("mail.example.com", RecordType::Cname, &["www.example.com"]);
     assert!(is_rejected(
         &server.change(&[Change::Create(conflicting)]).await
@@ -217,6 +217,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
+    // Knot allows this key to update the zone, but not to transfer it.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)

@@ -24,7 +24,7 @@ pub(crate) struct Harness {
 impl Harness {
     pub(crate) fn start(settings: &[(&str, &str)]) -> Self {
         let moto = Moto::start(settings);
-        let gate = FaultProxy::start(moto.address());
+        let proxy = FaultProxy::start(moto.address());
         let config = aws_sdk_route53::Config::builder()
             .behavior_version(BehaviorVersion::v2026_12_14())
             .region(Region::new("us-east-1"))
@@ -32,7 +32,7 @@ impl Harness {
             .endpoint_url(format!("http://{}", moto.address()))
             .build();
         Self {
-            gate,
+            gate: proxy,
             direct_client: Client::from_conf(config),
             budget: Budget::new(1000),
             _moto: moto,

@@ -111,12 +111,12 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
     let started = Instant::now();
     let leaders: Vec<_> = (1..=count)
         .map(|term| {
-            let access = FaultyClient::new(zone, rng.next_u64());
+            let client = FaultyClient::new(zone, rng.next_u64());
             let leader = Leader {
                 term,
                 is_last: term == count,
                 omits_name: term == count && omits_name(seed),
-                access,
+                access: client,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
                 faults_end_at: started + FAULT_DURATION,
             };
@@ -194,17 +194,17 @@ impl Leader {
     }
 
     fn inject_faults(&mut self, faults_ended: bool) {
-        let mut percent = |max: u8| self.rng.random_range(0..=max);
+        let mut random_up_to = |max: u8| self.rng.random_range(0..=max);
         let faults = Faults {
             are_reads_down: false,
-            is_down: percent(100) < 8,
+            is_down: random_up_to(100) < 8,
             are_checks_denied: false,
-            lost: percent(25),
-            late: percent(15),
-            throttled: percent(25),
-            stalls: percent(20),
-            delay: Duration::from_millis(u64::from(percent(200)) * 10),
-            busy: Duration::from_millis(u64::from(percent(100)) * 5),
+            lost: random_up_to(25),
+            late: random_up_to(15),
+            throttled: random_up_to(25),
+            stalls: random_up_to(20),
+            delay: Duration::from_millis(u64::from(random_up_to(200)) * 10),
+            busy: Duration::from_millis(u64::from(random_up_to(100)) * 5),
         };
         self.access.set_faults(match faults_ended {
             true => Faults {

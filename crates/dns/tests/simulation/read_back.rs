@@ -79,10 +79,10 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
 #[tokio::test(start_paused = true)]
 async fn name_below_a_delegation_is_reported() {
     let mut harness = Harness::new();
-    for cut in ["test", "eu.test"] {
+    for ns_name in ["test", "eu.test"] {
         let servers = ["ns.example.net.".to_owned()];
         harness.zone.put(RecordSet::simple(
-            cut,
+            ns_name,
             RecordType::Other("NS".into()),
             300,
             servers,

@@ -1,4 +1,5 @@
-//! Scripted rounds of the publisher, and the harness that the other simulation tests share.
+//! Scripted rounds of the publisher, and the harness that the other simulation tests share. `publication_input(leader,
+//! term)` has the nodes n1 to n3 (192.0.2.1 to .3) and the names `www.test`, `shop.test` and `each.test`.
 
 use std::sync::Arc;
 use std::time::Duration;

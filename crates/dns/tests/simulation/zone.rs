@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
+/// An address that makes the zone reject any batch that contains it.
 pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 
 /// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").
@@ -43,7 +44,6 @@ struct State {
 }
 
 impl Zone {
-    /// Denies all further writes to `name`.
     pub(crate) fn deny(&self, name: &str) {
         self.state().denied.insert(name.to_owned());
     }
@@ -86,7 +86,6 @@ impl Zone {
         self.state().records.insert(set.key.clone(), set);
     }
 
-    /// Returns the invariant violations so far.
     pub(crate) fn violations(&self) -> Vec<String> {
         self.state().violations.clone()
     }
