@@ -494,7 +494,7 @@ mod tests {
             "{rewritten}"
         );
         assert!(rewritten.contains(rollout), "{rewritten}");
-        overrides.roll_back("it is over".into(), 9);
+        overrides.roll_back("the rollout was aborted".into(), 9);
         assert!(!overrides.body().contains("rollout"));
     }
 
@@ -517,7 +517,7 @@ mod tests {
         assert!(overrides.rollout_for(patch.of).is_some());
         assert!(overrides.rollout_for(patch.makes).is_none());
         assert_eq!(overrides.clone().without_expired(10).rollout, None);
-        overrides.roll_back("it is over".into(), 9);
+        overrides.roll_back("the rollout was aborted".into(), 9);
         let rollback = overrides.tried.as_ref().unwrap();
         assert_eq!((rollback.spec, rollback.at_ms), (patch.makes, 9));
         assert_eq!(Overrides::parse(&overrides.body()), Ok(overrides));

@@ -183,7 +183,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         (Operation::Revert, _) => {
             let next = history[0].spec.clone();
             if next != state.spec && state.overrides.rollout_for(digest(&next)).is_some() {
-                state.overrides.roll_back("another was written".into(), 9);
+                state.overrides.roll_back("the spec was replaced".into(), 9);
                 state.started_by = None;
                 history.push(state.clone());
             }
@@ -256,6 +256,6 @@ fn promoted_rollout_has_no_canaries() {
     assert_eq!(rollout.patch_for(digest(OLD)), None);
     let mut overrides = overrides(10);
     overrides.rollout = Some(Arc::new(rollout));
-    overrides.roll_back("it is over".into(), 9);
+    overrides.roll_back("the rollout was aborted".into(), 9);
     assert_eq!((overrides.rollout, overrides.tried), (None, None));
 }

@@ -144,11 +144,11 @@ fn forbidden_addresses_are_filtered_out() {
     let forbidden = forbidden.map(|(address, port)| endpoint_at(address, address, port));
     let allowed = [
         endpoint_at("good", "192.0.2.1", 8080),
-        endpoint_at("old", "127.0.0.1", 80),
+        endpoint_at("loopback", "127.0.0.1", 80),
     ];
     let endpoints = endpoints_for("app", forbidden.into_iter().chain(allowed).collect());
     let effective = effective_spec(spec(), &endpoints, None, &agents);
     let servers = effective.backends[0].servers.iter();
     let names: Vec<_> = servers.map(|server| server.name.as_str()).collect();
-    assert_eq!(names, ["fixed", "good", "old"]);
+    assert_eq!(names, ["fixed", "good", "loopback"]);
 }
