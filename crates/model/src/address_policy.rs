@@ -12,8 +12,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The default ports, assumed in addition to the advertised one for agents that do not report theirs (0.2.0 and
-/// earlier).
+/// The ports assumed, besides the advertised one, for agents that do not report theirs (0.2.0 and earlier).
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
@@ -132,7 +131,6 @@ impl AgentPorts {
         warnings.collect()
     }
 
-    /// Decides whether `socket` may be used for an automatically added server.
     pub fn check(&self, socket: SocketAddr) -> AddressVerdict {
         let address = canonical_ip(socket.ip());
         if let Some(kind) = reserved_kind(address) {
@@ -189,13 +187,14 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Extracts the IPv4 address from a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056) address.
-/// Other addresses are returned unchanged.
+/// Extracts the IPv4 address, if any, from a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056)
+/// address.
 fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;
     };
     let (high, low) = match v6.segments() {
+        // `::` and `::1` only look like IPv4-compatible addresses.
         [0, 0, 0, 0, 0, 0, 0, 0 | 1] => return address,
         [0, 0, 0, 0, 0, 0 | 0xffff, high, low]
         | [0, 0, 0, 0, 0xffff, 0, high, low]

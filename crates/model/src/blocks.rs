@@ -26,15 +26,11 @@ pub struct Blocklist {
 }
 
 impl Blocklist {
-    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Parses a document body.
-    ///
-    /// # Errors
-    /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut blocks: Self = parse_body(DocumentKind::Blocks, Self::VERSION, body)?;
+        // Flattening also captures the format version.
         blocks.others.remove("version");
         blocks.check_count().map(|()| blocks)
     }
@@ -44,10 +40,6 @@ impl Blocklist {
         serialize_body(Self::VERSION, self)
     }
 
-    /// Checks the number of blocks.
-    ///
-    /// # Errors
-    /// Fails if there are more than [`MAX_BLOCKS`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         match self.networks.len() {
             0..=MAX_BLOCKS => Ok(()),
@@ -59,7 +51,6 @@ impl Blocklist {
         }
     }
 
-    /// Removes the blocks that have expired at `now_ms`.
     #[must_use]
     pub fn without_expired(mut self, now_ms: i64) -> Self {
         self.networks
@@ -67,8 +58,7 @@ impl Blocklist {
         self
     }
 
-    /// Translates the timestamps of expiring blocks to a clock that is `offset_ms` ahead, preserving their remaining
-    /// time.
+    /// Translates expiring blocks to a clock that is `offset_ms` ahead, preserving their remaining time.
     #[must_use]
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         for provenance in self.networks.values_mut() {

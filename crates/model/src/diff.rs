@@ -23,14 +23,14 @@ pub fn unified(old_name: &str, old: &str, new_name: &str, new: &str) -> String {
 
 /// Truncates `diff` to `max_lines` lines, and appends the number of omitted lines.
 pub fn truncate(diff: &str, max_lines: usize) -> String {
-    let more = diff.lines().count().saturating_sub(max_lines);
-    if more == 0 {
+    let omitted = diff.lines().count().saturating_sub(max_lines);
+    if omitted == 0 {
         return diff.to_owned();
     }
     let shown = diff.split_inclusive('\n').take(max_lines);
     let shown: String = shown.collect();
     // In a unified diff, a line that starts with a backslash is not content.
-    format!("{shown}\\ and {more} more lines\n")
+    format!("{shown}\\ and {omitted} more lines\n")
 }
 
 #[cfg(test)]

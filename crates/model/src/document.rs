@@ -11,7 +11,6 @@ use crate::attachments::Attachments;
 use crate::fleet_id::FleetId;
 use crate::revision::{Digest, Revision, RevisionId};
 
-/// The kinds of document that a fleet replicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DocumentKind {
@@ -64,7 +63,6 @@ impl fmt::Display for DocumentKind {
     }
 }
 
-/// The error returned when parsing an unknown [`DocumentKind`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("unknown document {found:?}: use spec, endpoints, overrides, secrets or blocks")]
 pub struct UnknownDocumentError {
@@ -86,6 +84,7 @@ impl FromStr for DocumentKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub kind: DocumentKind,
+    /// The revision ID, under its stored name.
     pub stamp: RevisionId,
     /// The revision that this one replaced; `None` for the first revision.
     pub parent: Option<RevisionId>,
@@ -93,10 +92,9 @@ pub struct Header {
     pub author: String,
     /// The author's description of the change. May be empty.
     pub comment: String,
-    /// When the leader accepted the write, in Unix milliseconds by its own clock. Informational only: it never orders
-    /// revisions.
+    /// When the leader accepted the write, in Unix milliseconds by its own clock. It never orders revisions.
     pub written_at_ms: i64,
-    /// The fleet in which the revision was written; `None` if it predates the fleet's ID.
+    /// The ID of the fleet in which the revision was written; `None` if the fleet had no ID yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<FleetId>,
     /// The digests of the revision's attachments. The revision is incomplete without them.
@@ -157,9 +155,9 @@ impl Document {
     }
 
     /// Creates a document by hashing `body` and building its header from the digest.
-    pub fn from_body(body: Arc<str>, header: impl FnOnce(Digest) -> Header) -> Self {
+    pub fn from_body(body: Arc<str>, build_header: impl FnOnce(Digest) -> Header) -> Self {
         let digest = Digest::of(body.as_bytes());
-        let mut header = header(digest);
+        let mut header = build_header(digest);
         header.stamp.digest = digest;
         Self {
             header,
@@ -177,7 +175,6 @@ impl Document {
         self
     }
 
-    /// Records the fleet that the document belongs to.
     #[must_use]
     pub fn with_fleet_id(mut self, fleet_id: FleetId) -> Self {
         self.header.origin = Some(fleet_id);
@@ -217,18 +214,15 @@ impl Document {
             .collect()
     }
 
-    /// Returns a shared handle to the body.
     pub fn shared_body(&self) -> Arc<str> {
         Arc::clone(&self.body)
     }
 }
 
-/// The error returned when a document body cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BodyError {
     #[error("the {kind} document is malformed: {reason}")]
     Malformed { kind: DocumentKind, reason: String },
-    /// The body has a format version that this build does not support.
     #[error(
         "the {kind} document has format version {found}, but this hafleet supports version {supported}: upgrade hafleet"
     )]

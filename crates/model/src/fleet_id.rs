@@ -14,7 +14,6 @@ crate::serde_as_text!(FleetId);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FleetId(u128);
 
-/// The number of random bits in an ID.
 const RANDOM_BITS: u32 = u128::BITS - u16::BITS;
 
 impl FleetId {

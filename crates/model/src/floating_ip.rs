@@ -56,7 +56,6 @@ impl FailoverOrder {
     }
 }
 
-/// The reason why an address moves to another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveReason {
     Unassigned,
@@ -185,6 +184,7 @@ fn assign<A: Ord + Clone>(
         .collect();
     let mut assignment = Holders::new();
     let mut counts: BTreeMap<&NodeId, usize> = BTreeMap::new();
+    // Keep addresses on holders that are still among the best hosts.
     for address in &addresses {
         let holder = holders.get(*address);
         let kept = best_hosts(address).into_iter().find(|(id, host)| {
@@ -195,6 +195,7 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
+    // Assign the remaining addresses.
     let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
         let loads = best_hosts(address).into_iter().map(|(id, host)| {
             let count = counts.get(id).copied().unwrap_or_default();
@@ -212,7 +213,7 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Each move narrows the gap between two nodes, so the loop terminates.
+    // Rebalance. Each move narrows the gap between two nodes, so the loop terminates.
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {
         let from = assignment.get(*address)?;
         let (from, from_count) = counts.get_key_value(from)?;

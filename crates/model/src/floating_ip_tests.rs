@@ -29,7 +29,7 @@ fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     holders.collect()
 }
 
-/// Returns the node numbers in the failover order of `address`, and the reason for its move.
+/// Returns the failover order of `address` (`"312"` is lb3, lb1, lb2), and why it moves (empty if it stays).
 fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();

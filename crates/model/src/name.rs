@@ -9,7 +9,6 @@ use schemars::JsonSchema;
 /// The maximum length of a fleet name or node ID, in bytes (that of a DNS label, RFC 1035 section 2.3.4).
 pub const MAX_NAME_LEN: usize = 63;
 
-/// The error returned for an invalid fleet name or node ID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{kind} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \

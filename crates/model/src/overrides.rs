@@ -22,7 +22,6 @@ use crate::rollout::{Promotion, RollbackRecord, Rollout};
 
 crate::serde_as_text!(ServerPath);
 
-/// The maximum number of entries in the document.
 pub const MAX_OVERRIDES: usize = 10_000;
 
 /// The number of removed nodes, and of dismissed conflicts, that are remembered. The oldest are evicted first, and an
@@ -78,7 +77,6 @@ pub enum AdminState {
 }
 
 impl AdminState {
-    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Ready => "ready",
@@ -131,7 +129,6 @@ pub struct ServerOverride {
     pub provenance: Provenance,
 }
 
-/// The reason why a node was removed from the fleet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RemovalReason {
@@ -146,7 +143,6 @@ pub enum RemovalReason {
 }
 
 impl RemovalReason {
-    /// Returns the name shown in status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Left => "left",
@@ -171,12 +167,12 @@ pub struct Removal {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dismissal {
     pub kind: DocumentKind,
+    /// The ID of the losing revision.
     pub stamp: RevisionId,
     #[serde(flatten)]
     pub provenance: Provenance,
 }
 
-/// The content of the overrides document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Overrides {
@@ -210,13 +206,8 @@ fn take_field<T: DeserializeOwned>(fields: &mut BTreeMap<String, Value>, key: &s
 }
 
 impl Overrides {
-    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Parses a document body.
-    ///
-    /// # Errors
-    /// Fails if the body is malformed, has an unsupported version, or has too many entries.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut overrides: Self = parse_body(DocumentKind::Overrides, Self::VERSION, body)?;
         overrides.others.remove("version");
@@ -226,10 +217,6 @@ impl Overrides {
         overrides.check_count().map(|()| overrides)
     }
 
-    /// Checks the number of entries.
-    ///
-    /// # Errors
-    /// Fails if there are more than [`MAX_OVERRIDES`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         let found =
             self.nodes.len() + self.servers.len() + self.removed.len() + self.dismissed.len();
@@ -319,7 +306,6 @@ impl Overrides {
         rollout.filter(|rollout| rollout.patch_for(spec).is_some())
     }
 
-    /// Removes the entries that have expired at `now_ms`.
     pub fn without_expired(mut self, now_ms: i64) -> Self {
         self.rollout
             .take_if(|rollout| !rollout.provenance.is_active(now_ms));
@@ -330,8 +316,7 @@ impl Overrides {
         self
     }
 
-    /// Translates the timestamps of expiring entries to a clock that is `offset_ms` ahead, preserving their remaining
-    /// time.
+    /// Translates expiring entries to a clock that is `offset_ms` ahead, preserving their remaining time.
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();

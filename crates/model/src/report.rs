@@ -25,7 +25,8 @@ crate::serde_as_text!(InstanceName);
 pub use capability::Capability;
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 
-/// The state that one node publishes about itself. Timestamps are in Unix milliseconds.
+/// The state that one node publishes about itself. Timestamps are in Unix milliseconds, and the field names are
+/// released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub id: NodeId,
@@ -56,12 +57,10 @@ pub struct NodeReport {
     pub sealing_key: Option<String>,
     /// Why the node cannot lead; `None` if it can.
     pub unfit: Option<String>,
-    /// Whether the node can access each resource that the leader cannot, by a digest of the resource. Absent before
-    /// 0.4.0.
+    /// Whether the node can access each resource that the leader cannot, by resource digest. Absent before 0.4.0.
     #[serde(default)]
     pub access: Option<BTreeMap<String, bool>>,
-    /// Whether the node is still discovering its peers after a start or a stall. It does not replace a lost leader
-    /// meanwhile.
+    /// Whether the node is still discovering its peers after a start or a stall, and so does not replace a lost leader.
     #[serde(default)]
     pub is_settling: bool,
     /// Whether the node has neither found a majority of its seeds nor been counted in a quorum by an established
@@ -71,7 +70,7 @@ pub struct NodeReport {
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
     #[serde(default)]
     pub is_stopping: bool,
-    /// The fleet whose documents the node holds, once a quorum has stored the fleet's ID.
+    /// The ID of the fleet whose documents the node holds, once a quorum has stored that ID.
     #[serde(default)]
     pub origin: Option<FleetId>,
     /// Whether the agent supports fleet IDs.
@@ -95,16 +94,14 @@ pub struct NodeReport {
     /// The local configuration that replaces the fleet's spec on this node. No spec counts as applied while it is set.
     #[serde(default)]
     pub own_configuration: Option<LocalConfiguration>,
-    /// The candidate that the node runs, or should run, as a canary. For older agents, a canary also reports a local
-    /// configuration.
+    /// The candidate that the node runs, or should run, as a canary. For older agents, a canary also sets
+    /// `own_configuration`.
     #[serde(default)]
     pub tries: Option<CanaryState>,
     /// Whether the agent supports rollouts.
     #[serde(default)]
     pub knows_rollouts: bool,
-    /// The progress in applying the endpoints document.
     pub endpoints: EndpointsState,
-    /// The state of the local HAProxy.
     pub data_plane: DataPlane,
     /// The backends in which the local HAProxy has servers that are not up.
     #[serde(default)]
@@ -163,8 +160,8 @@ pub struct NodeReport {
     pub troubles: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault that a node reports about its machine or, if it is the leader, about a part of the spec that it cannot
-/// fulfil.
+/// A fault of a node's machine or, on the leader, a part of the spec that it cannot fulfil. The variant names are
+/// released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
@@ -237,7 +234,6 @@ impl NodeCondition {
     }
 }
 
-/// The details of a VIP that a node holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VipOwnership {
     /// When the node acquired the VIP, in Unix milliseconds by its own clock.
@@ -272,7 +268,6 @@ impl ClockOffset {
     /// to fix the clock.
     const THRESHOLD_SECS: u64 = 5;
 
-    /// Returns whether an offset of `ahead_s` seconds should be reported.
     pub fn is_significant(ahead_s: i64) -> bool {
         ahead_s.unsigned_abs() >= Self::THRESHOLD_SECS
     }
@@ -446,7 +441,6 @@ pub enum ApplyMethod {
 }
 
 impl ApplyMethod {
-    /// Returns the name shown in status and plans.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Nothing => "nothing",
@@ -531,7 +525,6 @@ pub struct DegradedBackend {
 }
 
 impl DegradedBackend {
-    /// The maximum length of `down`.
     pub const MAX_LISTED_SERVERS: usize = 4;
 }
 
@@ -549,7 +542,6 @@ pub enum DataPlaneHealth {
 }
 
 impl DataPlaneHealth {
-    /// Returns the name shown in status.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Idle => "idle",
@@ -610,7 +602,6 @@ pub struct UncoveredHosts {
 }
 
 impl UncoveredHosts {
-    /// The maximum length of `hosts`.
     pub const MAX_LISTED_HOSTS: usize = 4;
 }
 

@@ -31,8 +31,7 @@ impl fmt::Display for Term {
     }
 }
 
-/// The version of a document, written as `TERM.SEQUENCE`. Revisions are totally ordered, by term and then by sequence
-/// number.
+/// The version of a document, written as `TERM.SEQUENCE`, and ordered by term and then by sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revision {
     /// The term of the leader that wrote the revision.

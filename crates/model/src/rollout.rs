@@ -104,8 +104,7 @@ pub struct RolloutPlan {
     /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// The critical problems that predate the rollout, by ID and subject. Any other critical problem prevents it from
-    /// advancing.
+    /// The critical problems that predate the rollout, by ID and subject. Any other one stops it from advancing.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<String>,
     /// The index of the current wave in `rules.waves`.
@@ -113,8 +112,7 @@ pub struct RolloutPlan {
     /// Why the rollout is waiting for a user; `None` while it advances automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
-    /// The spec revision that the candidate was promoted to. From then on it is only monitored, and there are no
-    /// canaries.
+    /// The spec revision that the candidate was promoted to. From then on it is only monitored, without canaries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
     /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
@@ -135,7 +133,6 @@ pub enum Verdict {
     Inconclusive,
 }
 
-/// A verdict and its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conclusion {
     pub verdict: Verdict,
@@ -220,7 +217,7 @@ impl Rollout {
         deadlines.is_some_and(|(needed, current)| needed.saturating_sub(current) > tolerance_ms)
     }
 
-    /// Returns when and why the rollout was paused.
+    /// Returns when (in Unix milliseconds, derived from the deadline) and why the rollout was paused.
     pub fn paused(&self) -> Option<(i64, &str)> {
         let reason = self.plan.as_ref()?.paused.as_deref()?;
         let timeout_ms = i64::try_from(PAUSE_TIMEOUT.as_millis()).ok()?;
@@ -258,8 +255,7 @@ impl Rollout {
         self.changes.is_empty()
     }
 
-    /// Returns the patch for the spec with digest `spec`, or `None` if the rollout does not apply to that spec or was
-    /// promoted.
+    /// Returns the patch for the spec with digest `spec`, unless the rollout does not apply to it or was promoted.
     pub fn patch_for(&self, spec: Digest) -> Option<&SpecPatch> {
         if self.promoted().is_some() {
             return None;
@@ -272,9 +268,9 @@ impl Rollout {
     pub fn with_edit(&self, (old, new): (&str, &str), candidate: &str) -> Self {
         let patch = self.patch_for(Digest::of(old.as_bytes())).cloned();
         let next = SpecPatch::between(new, candidate);
-        let changes = patch.filter(|patch| patch.of != next.of).into_iter();
+        let earlier_patch = patch.filter(|patch| patch.of != next.of).into_iter();
         Self {
-            changes: changes.chain([next]).collect(),
+            changes: earlier_patch.chain([next]).collect(),
             ..self.clone()
         }
     }
@@ -285,7 +281,6 @@ impl Rollout {
 pub struct RollbackRecord {
     /// The digest of the candidate as submitted.
     pub spec: Digest,
-    /// The canary nodes.
     pub nodes: BTreeSet<NodeId>,
     /// When the rollback happened, in Unix milliseconds by the leader's clock.
     pub at_ms: i64,

@@ -13,6 +13,7 @@ fn digest(text: &str) -> Digest {
     Digest::of(text.as_bytes())
 }
 
+/// Returns overrides in which lb3 is a manual canary for the change from `OLD` to `NEW`, until `until_ms`.
 fn overrides(until_ms: i64) -> Overrides {
     let provenance = Provenance {
         author: "ada (admin)".into(),
@@ -198,6 +199,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
 /// only on the pair that it holds, so checking every pair covers every delivery order.
 #[test]
 fn desired_config_is_correct_in_any_delivery_order() {
+    // Each base-5 number with five digits encodes one sequence of five operations.
     let histories = 5_usize.pow(5);
     for code in 0..histories {
         let operations = (0..5).map(|digit| OPERATIONS[code / 5_usize.pow(digit) % 5]);
@@ -240,6 +242,7 @@ fn promoted_rollout_has_no_canaries() {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
     };
+    // A manual canary has no plan, and so never counts as promoted.
     assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
     rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
     rollout.renew(0);
@@ -252,7 +255,7 @@ fn promoted_rollout_has_no_canaries() {
     );
     rollout.plan.as_mut().unwrap().promoted = Some(revision_id(2, NEW).revision);
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
-    // The previous spec is current again.
+    // Even if the previous spec becomes current again, no node runs the candidate.
     assert_eq!(rollout.patch_for(digest(OLD)), None);
     let mut overrides = overrides(10);
     overrides.rollout = Some(Arc::new(rollout));

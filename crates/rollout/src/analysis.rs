@@ -1,4 +1,5 @@
-//! The analysis of one change on one node, and the verdict over several nodes.
+//! The analysis of one change on one node, and the verdict over several nodes. A proxy's *references* are the counts
+//! that it is compared with. See [`Scope`] for gainers and donors, and [`crate::metric`] for evidence and scores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,8 +19,7 @@ const REQUIRED_SUCCESSES: u64 = 100;
 const MIN_REFERENCE_REQUESTS: u64 = 10;
 /// A score of at least this value prevents a pass.
 const SUSPICIOUS_SCORE: f64 = 3.0;
-/// A suspicious score delays the verdict until it has not risen for this long, even beyond `timeout` if that is
-/// shorter.
+/// A suspicious score delays the verdict until it has not risen for this long, even beyond a shorter `timeout`.
 const SUSPICION_SECONDS: f64 = 20.0;
 /// Clients with open connections stay with the old process for a moment after a reload.
 const RELOAD_SECONDS: f64 = 3.0;
@@ -63,7 +63,6 @@ impl AnalysisRules {
     }
 }
 
-/// The state of an analysis.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Assessment {
     /// There is no verdict yet. The text describes the missing evidence, and is empty if only time has to pass.
@@ -133,6 +132,7 @@ impl Analysis {
                 false => &BACKEND_METRICS,
             };
             for &metric in metrics {
+                // Negative infinity resets the score, and positive infinity raises it as fast as allowed.
                 let evidence = match metric {
                     Metric::Traffic | Metric::Latency if interval.is_partial => 0.0,
                     Metric::Traffic => {
@@ -174,6 +174,7 @@ impl Analysis {
 
     /// Returns all counts that `proxy` may be compared with. The most lenient reference applies.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
+        // The donors' sums come first: one each for the history, the recent period and every peer period.
         let mut references = vec![Counts::default(); 2 + peers.len()];
         let inherits = self.scope.gainers.contains(proxy);
         let donors = self.scope.donors.iter().filter(|_| inherits);
@@ -339,8 +340,7 @@ impl Analysis {
             .any(|test| test.score.0 >= SUSPICIOUS_SCORE / 2.0)
     }
 
-    /// Describes `test`, and any backend that lost its traffic at the same time, because that backend's route is the
-    /// likely cause.
+    /// Describes `test`, and any backend that lost its traffic at the same time, whose route is the likely cause.
     fn explain(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let starved = self.tests.iter().filter(|((metric, other), test)| {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
@@ -457,18 +457,18 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         .iter()
         .filter(|proxy| !first.is_excused(proxy));
     let changed = changed.map(|proxy| (proxy, totals.get(proxy).succeeded));
-    let lacking: Vec<_> = changed
+    let undersampled: Vec<_> = changed
         .filter(|entry| entry.1 < REQUIRED_SUCCESSES)
         .collect();
-    if let Some((proxy, successes)) = lacking.first() {
-        let others = match lacking.len() - 1 {
+    if let Some((proxy, successes)) = undersampled.first() {
+        let others = match undersampled.len() - 1 {
             0 => String::new(),
             count => format!(", and {count} more proxies lack requests"),
         };
         let reason = format!(
             "{proxy} had {successes} of the required {REQUIRED_SUCCESSES} successful requests{others}"
         );
-        return inconclusive(reason, lacking.iter().any(|entry| will_suffice(entry.1)));
+        return inconclusive(reason, undersampled.iter().any(|entry| will_suffice(entry.1)));
     }
     if analyses
         .iter()

@@ -94,6 +94,7 @@ pub(crate) struct ProxyBaseline {
 }
 
 impl ProxyBaseline {
+    /// Returns a baseline whose minimums start at their highest values.
     fn unbounded() -> Self {
         Self {
             min_rate: f64::MAX,
@@ -112,7 +113,6 @@ pub struct Baseline {
 }
 
 impl Baseline {
-    /// Encodes the baseline for another agent.
     pub fn to_json(&self) -> String {
         serde_json::to_string(&(self.seconds, Vec::from_iter(&self.proxies))).unwrap_or_default()
     }

@@ -19,7 +19,7 @@ use crate::metric::Metric;
 use crate::process::{Observation, ProcessCheck};
 use crate::scope::Scope;
 
-/// The bounds of a suspension. Within them, it lasts as long as the alarm took.
+/// The minimum and maximum length of a suspension. Within them, it lasts as long as the alarm took to appear.
 const SUSPENSION_SECONDS: (f64, f64) = (10.0, 60.0);
 /// Traffic at the start of a suspension is not used as a baseline, because the reload may still be in progress.
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
@@ -151,8 +151,8 @@ impl Canary {
         let (canaries, peers): (Vec<_>, Vec<_>) =
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
-        // If most peers are unreachable too, the leader's network is at fault. In a large wave, a single machine may
-        // fail by chance.
+        // If most peers are unreachable too, the leader's network is at fault. Under a tenth of a wave may fail by
+        // chance.
         let unreachable = canaries
             .iter()
             .filter(|entry| entry.1 == Observation::Unreachable);
@@ -230,6 +230,7 @@ impl Canary {
         node.servers_down = down.map(|backend| (since, backend));
     }
 
+    /// Suspends the wave at a new alarm, fails it at a confirmed one, and otherwise updates the assessment.
     fn check(&mut self, now: Duration) -> Option<CanaryAction> {
         let count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
@@ -289,6 +290,7 @@ impl Canary {
             if conclusion.verdict == Verdict::Passed || seconds >= self.rules.deadline());
     }
 
+    /// Retries once the suspension has produced a fresh baseline, or fails the wave if that takes too long.
     fn recover(&mut self, now: Duration) -> Option<CanaryAction> {
         let suspension = self.suspension.as_ref()?;
         if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.seconds {
@@ -315,7 +317,6 @@ impl Canary {
         Some(now.saturating_sub(started?.into_iter().max()?))
     }
 
-    /// Returns the state of the wave at `now`.
     pub fn progress(&self, now: Duration) -> CanaryProgress {
         let mut totals = Interval::default();
         let analyses = self

@@ -171,6 +171,7 @@ impl ProxyRow {
         let is_http = row.number("hrsp_5xx").is_some();
         let (responses, open) = (sum(&RESPONSE_COLUMNS), sum(&["scur"]));
         let connections = minus("conn_tot", &["dcon", "dses"]);
+        // `dcon` and `dses` are connections that a rule denied before any request. They count as rejected requests.
         let (requests, completed, routable) = match (is_http, is_frontend) {
             (true, true) => (
                 sum(&["req_tot", "dcon", "dses"]),
@@ -213,6 +214,7 @@ impl ProxyRow {
                 (true, true) => requests.saturating_sub(completed),
                 (true, false) => open,
             },
+            // `slim` is the connection limit, or 0 without one.
             is_saturated: is_frontend && (1..=open).contains(&sum(&["slim"])),
             servers: sum(&["act", "bck"]),
             mean_ms: sum(&["qtime", "ctime", "rtime"]),
@@ -271,8 +273,7 @@ impl Sample {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Interval {
     pub(crate) seconds: f64,
-    /// A new process started during the interval. The counts cover only that process, so no rates can be derived from
-    /// them.
+    /// Whether a new process started during the interval. The counts cover only that process, so they give no rates.
     pub(crate) is_partial: bool,
     pub(crate) proxies: BTreeMap<ProxyId, Counts>,
 }

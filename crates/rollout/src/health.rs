@@ -48,7 +48,7 @@ pub struct Incident {
     pub(crate) change: Option<Revision>,
     /// The latest requests that included failures.
     pub(crate) requests: Ratio,
-    /// The failures are 5xx responses from any source, rather than unanswered requests.
+    /// Whether the failures are 5xx responses from any source, rather than unanswered requests.
     #[serde(default)]
     pub(crate) counts_responses: bool,
 }
@@ -66,7 +66,7 @@ pub(crate) struct Detector {
     pub(crate) usual: Ratio,
     pub(crate) incident: Option<Incident>,
     score: Score,
-    /// The intervals since the score left zero, with their start and end times.
+    /// The intervals since the score left zero: start (Unix milliseconds), end (monotonic clock) and requests.
     window: VecDeque<(i64, Duration, Ratio)>,
 }
 
@@ -90,6 +90,7 @@ impl Detector {
             self.window
                 .push_back((interval.start_ms, interval.end, ratio));
         }
+        // Drop old intervals. Outside an incident, they become part of the usual failure ratio.
         while let Some(&(_, end, oldest)) = self.window.front() {
             let age = interval.end.saturating_sub(end);
             let is_needed = self.total().all - oldest.all < WINDOW_REQUESTS;
@@ -123,6 +124,7 @@ impl Detector {
             self.score = Score::default();
         }
         let requests = self.total();
+        // The failed fraction that an incident needs. It is lowest just after a change.
         let min_fraction = match (policy.counts_responses, policy.change) {
             (true, _) => 0.10,
             (false, None) => 0.05,
@@ -142,6 +144,8 @@ impl Detector {
         self.score.0 = self.score.0.min(THRESHOLD);
     }
 
+    /// Closes `incident` if failures are back to a quarter of its rate or near the usual rate, and otherwise refreshes
+    /// it.
     fn update(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();

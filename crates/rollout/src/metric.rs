@@ -93,7 +93,6 @@ pub(crate) fn poisson_evidence(count: f64, tolerated: f64, suspected: f64) -> f6
     count * (suspected / tolerated).ln() + tolerated - suspected
 }
 
-/// Accumulated evidence that a metric has become worse.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Score(pub(crate) f64);
 

@@ -53,7 +53,6 @@ struct ChangeAnalysis {
     has_begun: bool,
 }
 
-/// Monitors one node's traffic.
 #[derive(Debug, Default)]
 pub struct Monitor {
     sampler: Sampler,
@@ -85,6 +84,8 @@ impl Monitor {
             let open = both
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
+                // Prefer the unanswered requests unless 5xx responses are twice as frequent. Scaling gives an integer
+                // key.
                 let weight = if incident.counts_responses { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
             })
@@ -214,14 +215,14 @@ impl Monitor {
         let mut incidents = self.incidents();
         incidents.sort_by_key(|(.., incident)| Reverse(incident.requests.failed));
         let finished = self.change.as_ref().filter(|change| !change.is_running());
-        let mut answers = TrafficFailures {
+        let mut failures = TrafficFailures {
             watched: finished.map(|change| change.report.revision),
             ..TrafficFailures::default()
         };
         for (proxy, _, incident) in incidents.into_iter().take(MAX_REPORTED) {
             let list = match incident.counts_responses {
-                true => &mut answers.failing,
-                false => &mut answers.unanswered,
+                true => &mut failures.failing,
+                false => &mut failures.unanswered,
             };
             list.push(ProxyFailures {
                 name: proxy.name.to_string(),
@@ -232,23 +233,22 @@ impl Monitor {
                 change: incident.change,
             });
         }
-        answers
+        failures
     }
 
-    /// Returns the connection and latency metrics of the backends that have problems on this node, and of those in
-    /// `requested`.
+    /// Returns the performance of the backends that have problems on this node, and of those in `requested`.
     pub fn reports(&self, requested: &BTreeSet<&str>) -> Vec<BackendPerformance> {
         let backends = self.proxies.iter().filter(|(proxy, _)| !proxy.is_frontend);
-        let mut paces: Vec<_> = backends
+        let mut reports: Vec<_> = backends
             .map(|(proxy, health)| health.reachability.report(&proxy.name))
             .filter(|report| report.is_degraded() || requested.contains(report.backend.as_str()))
             .collect();
-        paces.sort_by_key(|report| {
+        reports.sort_by_key(|report| {
             let failed = report.failing_since_ms.map(|_| report.failed);
             Reverse((failed, report.times_ms.map(|(min_ms, _)| min_ms)))
         });
-        paces.truncate(MAX_REPORTED);
-        paces
+        reports.truncate(MAX_REPORTED);
+        reports
     }
 }
 
@@ -263,6 +263,7 @@ impl ChangeAnalysis {
     }
 
     fn observe(&mut self, now: Duration, interval: &Interval) {
+        // The first interval mixes both revisions, unless a reload has reset the counters.
         if std::mem::replace(&mut self.has_begun, true) || interval.is_partial {
             self.analysis.observe(interval, &[]);
         }
@@ -281,7 +282,8 @@ impl ChangeAnalysis {
 
     fn alarm(&self, alarm: &Suspect) -> TrafficAlarm {
         let names = self.analysis.scope.accepting_names(&alarm.proxy);
-        let count = if alarm.metric == Metric::Traffic {
+        // Only lost traffic can also be accepted through a frontend's name. The list must stay short for gossip.
+        let max_names = if alarm.metric == Metric::Traffic {
             4
         } else {
             1
@@ -289,7 +291,7 @@ impl ChangeAnalysis {
         // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, its traffic raises an alarm.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         TrafficAlarm {
-            names: names.take(count).map(str::to_owned).collect(),
+            names: names.take(max_names).map(str::to_owned).collect(),
             description: alarm.description.clone(),
             is_attributable: alarm.onset <= ONSET_SECONDS && !may_be_intended,
             is_outage: alarm.ratio.fraction() >= 0.9,
@@ -316,12 +318,13 @@ pub fn combine(
             let is_same = |other: &TrafficAlarm| {
                 other.is_attributable && other.names.first() == alarm.names.first()
             };
-            let witnesses = current
+            let agreeing_nodes = current
                 .iter()
                 .filter(|entry| entry.1.alarms.iter().any(is_same));
-            // One node among many may just have a misbehaving client.
+            // One node may just have a misbehaving client, so require an outage, over 3/4 of the traffic, or a second
+            // node.
             let is_certain =
-                alarm.is_outage || report.load * 4 > load * 3 || witnesses.count() >= 2;
+                alarm.is_outage || report.load * 4 > load * 3 || agreeing_nodes.count() >= 2;
             let is_accepted = alarm.names.iter().any(|name| accepted.contains(name));
             let reason = format!("on {id}, {}", alarm.description);
             if alarm.is_attributable && is_certain && !is_accepted {
@@ -330,6 +333,7 @@ pub fn combine(
             unconfirmed_alarm.get_or_insert(reason);
         }
     }
+    // A node is pending if it has no report, an older revision, or this revision without a conclusion.
     let is_pending = |report: Option<&ChangeReport>| {
         report
             .is_none_or(|report| (report.revision, report.conclusion.is_some()) < (revision, true))

@@ -37,7 +37,6 @@ pub struct ProcessCheck {
 }
 
 impl ProcessCheck {
-    /// Returns whether HAProxy has responded at least once.
     pub fn has_responded(&self) -> bool {
         self.has_responded
     }
@@ -63,6 +62,7 @@ impl ProcessCheck {
                 Some(format!("{node} could not apply the spec: {error}"))
             }
             Observation::HaproxyDown(error) => {
+                // An HAProxy that has never responded may still be starting.
                 let timeout = match self.has_responded {
                     true => HAPROXY_TIMEOUT,
                     false => AGENT_TIMEOUT,

@@ -62,6 +62,7 @@ impl Scope {
             new.proxies.get(*proxy).map(Definition::binds) != Some(definition.binds())
         });
         scope.rebound = rebound.map(|(proxy, _)| proxy.clone()).collect();
+        // Watch the backends of modified frontends. A name with `%[` is computed per request, and may be any backend.
         let (mut routed, mut is_dynamic) = (BTreeSet::new(), false);
         for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
             let frontends = frontends.iter().map(|name| ProxyId::new(true, name));
@@ -76,6 +77,7 @@ impl Scope {
             routed.insert(*backend);
             is_dynamic |= backend.contains("%[");
         }
+        // A backend that no route leads to gets no requests, so it is only watched.
         let affected = modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
             match proxy.is_frontend || is_dynamic || routed.contains(&*proxy.name) {
@@ -184,7 +186,7 @@ impl<'a> Outline<'a> {
             let lines = std::iter::once(section.header.clone()).chain(lines);
             let lines: Vec<_> = lines.filter(|words| !words.is_empty()).collect();
             let name = section.name().unwrap_or_default();
-            let kinds: &[bool] = match section.kind() {
+            let frontend_flags: &[bool] = match section.kind() {
                 "frontend" => &[true],
                 "backend" => &[false],
                 "listen" => {
@@ -197,7 +199,7 @@ impl<'a> Outline<'a> {
                 }
             };
             lines.iter().for_each(|words| self.add_line(name, words));
-            for is_frontend in kinds {
+            for is_frontend in frontend_flags {
                 let definition = Definition::Text(lines.clone());
                 self.proxies
                     .insert(ProxyId::new(*is_frontend, name), definition);

@@ -20,6 +20,7 @@ frontends:
 backends: [{name: big}, {name: small}, {name: green}]
 ";
 
+/// Returns the scope of replacing `from` with `to` in `SPEC`.
 fn scope(from: &str, to: &str) -> Scope {
     let load = |text: &str| spec::load(text).unwrap().spec;
     assert!(SPEC.contains(from));
@@ -34,6 +35,7 @@ fn frontend_change() -> Scope {
 #[derive(Default)]
 struct Haproxy {
     frontend: &'static str,
+    /// The columns of each row, by HAProxy's row type (0 is a frontend, 1 a backend) and proxy name.
     rows: BTreeMap<(u8, &'static str), BTreeMap<&'static str, u64>>,
 }
 
@@ -144,7 +146,8 @@ impl Node {
         }
     }
 
-    /// Runs a canary without peers. Returns the verdict, and the seconds until the first rollback.
+    /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Returns the verdict,
+    /// and the seconds until the first rollback.
     fn canary(
         &mut self,
         scope: Scope,
@@ -197,6 +200,7 @@ impl Node {
         self.monitor
             .begin(self.now, revision, Some(scope), StopAt::default());
         let accept = accept.iter().map(ToString::to_string).collect();
+        // The analysis of a revision times out after 30 s.
         for _ in 0..31 {
             self.run(1, traffic);
             let reports = [(&self.id, self.monitor.change_report())];

@@ -75,6 +75,7 @@ pub fn next_wave(
         .collect();
     for (index, wave) in waves.iter().enumerate().take(last).skip(from) {
         let mut nodes = extend(wave, &current, eligible);
+        // If the wave would cover every node, leave the worst canary on the old spec as the baseline.
         if nodes.len() >= eligible.len() {
             let others = eligible
                 .iter()
@@ -131,6 +132,7 @@ fn extend(wave: &Wave, current: &BTreeSet<NodeId>, eligible: &[EligibleNode]) ->
 mod tests {
     use super::*;
 
+    /// Returns lb1 to lbN. lb1 is the leader, and only lb5 runs another HAProxy version.
     fn fleet(nodes: usize) -> Vec<EligibleNode> {
         let eligible = |number| EligibleNode {
             node: NodeId::new(format!("lb{number}")).unwrap(),
@@ -146,6 +148,7 @@ mod tests {
         names.map(|name| NodeId::new(name).unwrap()).collect()
     }
 
+    /// Returns the canaries of each wave before the last, in a fleet of `nodes`.
     fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
         let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut waves = Vec::new();

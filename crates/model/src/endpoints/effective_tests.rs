@@ -28,6 +28,7 @@ fn effective(endpoints: &Endpoints, zone: Option<&str>) -> Spec {
     effective_spec(spec(), endpoints, zone, &AgentPorts::default())
 }
 
+/// Returns an endpoint at 192.0.2.1:8080 with weight 7.
 fn endpoint(name: &str, zone: &str) -> Endpoint {
     Endpoint {
         name: name.into(),

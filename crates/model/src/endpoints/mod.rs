@@ -1,9 +1,5 @@
-//! The endpoints document: the servers that discovery found for each backend, and the services defined in etcd.
-//!
-//! The body is versioned JSON:
-//! `{"version":1,"backends":{"app":[{"name":"i-1","address":"192.0.2.7","port":80,"weight":100,"source":"ec2
-//! …"}]},"services":[…]}`. The leader writes it, and each node merges it into the spec with [`effective_spec`] before
-//! rendering.
+//! The body is versioned JSON. The leader writes it, and each node merges it into the spec with [`effective_spec`]
+//! before rendering.
 
 mod effective;
 mod services;
@@ -58,13 +54,8 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
-    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
-    /// Parses a document body.
-    ///
-    /// # Errors
-    /// Fails if the body is malformed, has an unsupported version, or has too many servers.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let endpoints: Self = parse_body(DocumentKind::Endpoints, Self::VERSION, body)?;
         let found = endpoints.backends.values().map(Vec::len).sum();
@@ -114,7 +105,6 @@ pub struct Service {
     pub kind: ServiceKind,
 }
 
-/// The way in which traffic reaches a service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase")]
 pub enum ServiceKind {

@@ -99,11 +99,11 @@ impl UsedResources {
     fn from_spec(spec: &Spec) -> Self {
         let frontends = spec.frontends.iter();
         let matches = frontends.clone().map(|frontend| {
-            let plain = frontend
+            let simple_routes = frontend
                 .routes
                 .iter()
                 .filter(|route| route.matches_only_host_and_path());
-            let matches = plain.map(route_key);
+            let matches = simple_routes.map(route_key);
             (frontend.name.clone(), matches.collect())
         });
         let backends = spec.backends.iter().map(|backend| backend.name.clone());
@@ -162,16 +162,16 @@ fn route_key(route: &Route) -> RouteKey {
 /// Returns a sort key that orders exact hosts before wildcards before routes without a host, and longer patterns first.
 fn specificity(route: &Route) -> impl Ord + use<> {
     let (host, path) = route_key(route);
-    let (kind, length) = match &host {
+    let (host_rank, length) = match &host {
         Some(host) if host.starts_with('*') => (1, host.len()),
         Some(_) => (0, 0),
         None => (2, 0),
     };
-    (kind, Reverse(length), host, Reverse(path.len()), path)
+    (host_rank, Reverse(length), host, Reverse(path.len()), path)
 }
 
-/// Adds the service's route to the source's `frontend`, and also to its `tls_frontend` if the service has a
-/// certificate.
+/// Adds the service's route to the source's `frontend`, and to its `tls_frontend` if the service has a certificate.
+/// Returns the mode of the service's backend, or the reason why no frontend took the route.
 fn add_routes(
     spec: &mut Spec,
     source: &ServicesSource,

@@ -104,6 +104,7 @@ fn service_with_certificate_is_added_to_tls_frontend() {
 #[test]
 fn conflicting_services_are_skipped() {
     let services = [
+        // In order: a backend's name, a static route, a frontend's port, and one port for two services.
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
         tcp("port", 80),

@@ -45,13 +45,11 @@ enum Mover<A> {
 /// The reason why an address must not move yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HoldReason {
-    /// Another client moved the address a few seconds ago.
     #[error("another client has just moved it")]
     RecentlyMoved,
     /// Another leader may be renewing a DNS ownership record.
     #[error("the leader has no quorum, and does not hold the DNS ownership records")]
     DnsNotHeld,
-    /// Another leader is moving addresses.
     #[error("the leader has no quorum, and another leader is moving addresses")]
     Rival,
     /// The given lease TTL has not yet elapsed since the loss of the quorum or the last move.
@@ -77,6 +75,7 @@ impl<A: Clone + Eq> Fence<A> {
 
     /// Records the association that EC2 reports for the address `id`, and corrects it if it predates this leader's own move.
     pub fn observe(&mut self, id: &str, reported: &mut Option<A>, has_quorum: bool, now: Instant) {
+        // With a quorum, an earlier rival no longer matters.
         self.has_rival &= !has_quorum;
         let mover = match self.addresses.get(id) {
             None => Mover::Unknown,

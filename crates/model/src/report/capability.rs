@@ -40,6 +40,7 @@ impl Capability {
             .iter()
             .filter(|(capability, _)| *capability == self);
         groups.flat_map(|(_, fields)| *fields).any(|field| {
+            // An entry is `PATH`, `PATH: object` or `PATH: "literal"`. A bare path matches any value.
             let (path, expected) = field.split_once(": ").unwrap_or((field, ""));
             select(spec, path).into_iter().any(|value| match expected {
                 "" => true,
@@ -152,6 +153,7 @@ mod tests {
 
     #[test]
     fn spec_requires_the_capabilities_of_its_written_fields() {
+        // Each expectation is `[requires Spec02, requires Spec03]`.
         for (text, expected) in [
             (
                 "backends: [{name: a, servers: [{maxconn: 5}]}]",

@@ -73,8 +73,7 @@ pub struct BackendPerformance {
     pub failed: u64,
     /// Since when attempts have been failing steadily, in Unix milliseconds by the node's clock.
     pub failing_since_ms: Option<i64>,
-    /// The minimum and maximum of the recent mean response times, in milliseconds; `None` if there were too few
-    /// requests.
+    /// The minimum and maximum of the recent mean response times, in milliseconds; `None` with too few requests.
     pub times_ms: Option<(u64, u64)>,
 }
 

@@ -36,7 +36,6 @@ impl AccessKey {
         })
     }
 
-    /// Returns the stored form.
     pub fn encode(&self) -> Confidential {
         let entry = StoredEntry {
             access_key: StoredKey {

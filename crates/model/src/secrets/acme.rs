@@ -1,5 +1,4 @@
-//! The fleet's ACME state (RFC 8555): its account key, its registrations with CAs, and the certificates that they
-//! issued.
+//! The fleet's ACME state (RFC 8555): its account key, its CA registrations, and the issued certificates.
 
 use std::collections::BTreeMap;
 
@@ -99,8 +98,7 @@ impl AcmeAccount {
     /// The name under which the entry is stored among the certificates.
     pub const NAME: &str = "@acme";
 
-    /// Switches to the key of `new`. Each existing registration keeps its previous key until the rollover with its CA
-    /// completes.
+    /// Switches to the key of `new`. Each registration keeps its previous key until the rollover with its CA completes.
     pub fn rotate_key(&mut self, new: Self) {
         let accounts = self.registrations.values_mut();
         for registration in accounts.filter(|registration| registration.account.is_some()) {
@@ -114,7 +112,7 @@ impl AcmeAccount {
     /// Parses the output of [`Self::encode`]. Returns `None` for any other text.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let StoredEntry { acme } = serde_json::from_str::<StoredEntry<String>>(text).ok()?;
-        let issuers = acme.issuers.into_iter().map(|(directory, stored)| {
+        let registrations = acme.issuers.into_iter().map(|(directory, stored)| {
             let binding = stored.key_id.zip(stored.hmac_key);
             let registration = AcmeRegistration {
                 account: stored.account,
@@ -131,7 +129,7 @@ impl AcmeAccount {
         Some(Self {
             key: Confidential::new(acme.key),
             thumbprint: acme.thumbprint,
-            registrations: issuers.collect(),
+            registrations: registrations.collect(),
             issued: issued.collect::<Option<_>>()?,
             to_revoke: acme.to_revoke,
         })
@@ -139,7 +137,7 @@ impl AcmeAccount {
 
     /// Returns the stored form, which avoids PEM for the same reason as [`super::IntermediateCaKey`].
     pub(super) fn encode(&self) -> Confidential {
-        let issuers = self.registrations.iter().map(|(directory, registration)| {
+        let registrations = self.registrations.iter().map(|(directory, registration)| {
             let binding = registration.binding.as_ref();
             let stored = StoredRegistration {
                 account: registration.account.as_deref(),
@@ -154,7 +152,7 @@ impl AcmeAccount {
             acme: StoredAccount {
                 key: self.key.expose(),
                 thumbprint: self.thumbprint.as_str(),
-                issuers: issuers.collect(),
+                issuers: registrations.collect(),
                 issued: issued
                     .map(|(name, issued)| (name.to_string(), issued.clone()))
                     .collect(),

@@ -42,7 +42,6 @@ pub enum SecretsError {
         /// The 1-based column.
         column: usize,
     },
-    /// The body has a format version that this build does not support.
     #[error(
         "the secrets document has format version {found}, but this hafleet supports version {}: upgrade hafleet",
         Secrets::VERSION
@@ -87,7 +86,6 @@ struct Entry<T> {
 }
 
 impl Secrets {
-    /// The format version of the body.
     pub const VERSION: u32 = 1;
 
     /// Parses a decrypted document body.
@@ -281,6 +279,7 @@ pub struct IntermediateCaKey {
 
 #[derive(Serialize, Deserialize)]
 struct StoredEntry<T> {
+    /// The stored name of the intermediate CA.
     issuer: StoredKeyPair<T>,
 }
 
@@ -303,7 +302,6 @@ impl IntermediateCaKey {
         })
     }
 
-    /// Returns the stored form.
     fn encode(&self) -> Confidential {
         let entry = StoredEntry {
             issuer: StoredKeyPair {

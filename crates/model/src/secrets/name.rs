@@ -11,7 +11,6 @@ const MAX_LEN: usize = 128;
 /// another one.
 const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
-/// The error returned for an invalid [`CertificateName`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{found:?} is not a valid certificate name: use 1 to {MAX_LEN} characters from A-Z, a-z, 0-9, \
@@ -21,8 +20,7 @@ pub struct CertificateNameError {
     found: String,
 }
 
-/// The name of a fleet certificate. It follows the rules for certificate files, so that a bind refers to both in the
-/// same way.
+/// The name of a fleet certificate. It follows the rules for certificate files, so that a bind can refer to either.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CertificateName(String);
 

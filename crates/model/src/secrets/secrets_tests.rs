@@ -1,5 +1,6 @@
 use super::*;
 
+/// The leak checks search for the first characters of each base64 secret, such as `c2V` for this one.
 const KEY: &str = "-----BEGIN PRIVATE KEY-----\nc2VjcmV0\n-----END PRIVATE KEY-----\n";
 
 fn name(text: &str) -> CertificateName {

@@ -81,6 +81,7 @@ impl TryFrom<String> for PasswordHash {
 
     fn try_from(text: String) -> Result<Self, PasswordHashError> {
         let is_hash_char = |c: char| c.is_ascii_alphanumeric() || "$./=,".contains(c);
+        // A hash has at least a scheme, a salt and a digest.
         let parts = text.split('$').filter(|part| !part.is_empty());
         let is_hash = Self::SCHEME_PREFIXES
             .iter()

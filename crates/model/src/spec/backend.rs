@@ -75,7 +75,6 @@ impl Backend {
     pub const HASH_ALGORITHMS: [&'static str; 6] =
         ["source", "uri", "url_param", "hdr", "rdp-cookie", "hash"];
 
-    /// Creates a backend with default settings and no servers.
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         Self {
             name: name.into(),
@@ -105,8 +104,8 @@ impl Backend {
         Self::HASH_ALGORITHMS.contains(&algorithm)
     }
 
-    /// Returns whether the backend uses consistent hashing, which keeps a client on its server on all load balancers
-    /// for as long as that server exists.
+    /// Returns whether the backend uses consistent hashing, which keeps a client on the same server on all load
+    /// balancers.
     pub fn is_consistent(&self) -> bool {
         self.hash_type == Some(HashType::Consistent)
     }

@@ -177,7 +177,6 @@ impl AcmeDirectory {
         }
     }
 
-    /// Returns the staging directory URL, if the CA has one.
     pub fn staging(&self) -> Option<&str> {
         match self {
             Self::Known(KnownIssuer::LetsEncrypt) => {
@@ -195,7 +194,6 @@ impl AcmeDirectory {
         }
     }
 
-    /// Returns the contact URL for the account.
     pub fn contact(&self) -> Option<&str> {
         match self {
             Self::Known(_) => None,

@@ -98,7 +98,6 @@ impl Frontend {
         routes.chain(self.default_backend.as_deref())
     }
 
-    /// Creates a frontend with default settings and no binds.
     pub fn new(name: impl Into<String>, mode: Mode) -> Self {
         Self {
             name: name.into(),
@@ -232,7 +231,6 @@ pub enum ClientVerify {
 }
 
 impl ClientVerify {
-    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Required => "required",
@@ -267,7 +265,6 @@ pub enum TlsVersion {
 }
 
 impl TlsVersion {
-    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::V1_0 => "TLSv1.0",

@@ -47,7 +47,6 @@ pub enum Mode {
 }
 
 impl Mode {
-    /// Returns the HAProxy keyword.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Http => "http",

@@ -29,8 +29,7 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
     }
 }
 
-/// Returns the lines that define `servers` of the backend at index `backend`, excluding comments above them. Requires
-/// block-style lists.
+/// Returns the lines of `servers` in the block-style backend at index `backend`, excluding comments above them.
 pub fn server_line_range(
     text: &str,
     backend: usize,
@@ -54,8 +53,7 @@ pub fn server_line_range(
     Some(first.start..last.end)
 }
 
-/// Returns the lines that define `items` of the top-level `list`, excluding comments above them. Requires a block-style
-/// list.
+/// Returns the lines of `items` in the block-style top-level `list`, excluding comments above them.
 pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     find_items(&text.lines().collect::<Vec<_>>(), list, items)
 }
@@ -91,12 +89,12 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
     item_lines
 }
 
-/// Parses only the changed servers. Returns the spec and an upper bound on its value count, or `None` if this fast path
-/// does not apply.
+/// Parses only the changed servers. Returns the spec and an upper bound on its value count, if this fast path applies.
 fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     if text.len() > MAX_SPEC_BYTES || text.contains('\r') {
         return None;
     }
+    // Find the changed lines: those between the common prefix and the common suffix.
     let old: Vec<_> = previous.text.lines().collect();
     let new: Vec<_> = text.lines().collect();
     let is_equal = |(a, b): &(&&str, &&str)| a == b;
@@ -105,6 +103,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let backwards = old.iter().rev().zip(new.iter().rev()).take(max_suffix_len);
     let suffix_len = backwards.take_while(is_equal).count();
 
+    // Extend the range back to the first line of a server.
     let first = old.get(prefix_len..old.len() - suffix_len)?.first();
     let first = first.or_else(|| new.get(prefix_len))?;
     let (mut start, mut indent) = (prefix_len, indent_of(first));
@@ -135,6 +134,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         .rposition(is_continuation)
         .map_or(0, |last| last + 1);
 
+    // Parse both versions, and replace the servers only if the old lines match the previous spec.
     let list = ServerList::containing(&old, start, indent)?;
     let (old_servers, _) = parse_servers(
         old.get(start..old.len() - suffix_len + extra_lines)?,
@@ -154,8 +154,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         return None;
     }
     backend_servers.splice(old_range, new_servers);
-    // An empty block list parses as null, which is an error. Errors need line numbers, which only a full parse
-    // provides.
+    // An empty block list parses as null, which is an error. Only a full parse gives errors their line numbers.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
@@ -187,8 +186,8 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     const PLACEHOLDER: &str = "(left out)";
     // Without anchors, a backend's meaning does not depend on other lines.
-    let is_plain = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
-    if text.len() > MAX_SPEC_BYTES || !is_plain(text) || !is_plain(&previous.text) {
+    let is_supported = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
+    if text.len() > MAX_SPEC_BYTES || !is_supported(text) || !is_supported(&previous.text) {
         return None;
     }
     let (old, new) = (
@@ -226,6 +225,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     if parsed.len() != runs.len() || values > MAX_SPEC_VALUES {
         return None;
     }
+    // Expand each placeholder into the backends that it replaced.
     for (backend, run) in parsed.into_iter().zip(runs) {
         match (backend.name == PLACEHOLDER, run.is_empty()) {
             (true, false) => spec.backends.extend(run.into_iter().cloned()),

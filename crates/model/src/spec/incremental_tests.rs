@@ -160,7 +160,7 @@ fn diagnostics_are_located_after_incremental_load() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-    /// Deletes, copies, indents or edits a random range of lines.
+    /// Deletes (`kind` 0), copies (1), indents (2) or edits (3) a random range of lines.
     #[test]
     fn incremental_load_matches_full_load(at in 0..32_usize, length in 0..5_usize, to in 0..32_usize, kind in 0..4_u8, by in 0..5_usize) {
         let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();

@@ -49,8 +49,7 @@ impl LoadedSpec {
     }
 }
 
-/// Indexes the source positions in `text`. This costs as much as loading the spec and is rarely needed, so it is done
-/// lazily.
+/// Indexes the source positions in `text`. Call it lazily: it costs as much as loading the spec, and is rarely needed.
 fn index_positions(text: &str) -> Positions {
     parse_with_positions(text, MAX_SPEC_VALUES)
         .map_or_else(|_| Positions::default(), |root| root.value.positions())
@@ -155,12 +154,12 @@ pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
 
 /// Returns whether agents before 0.4.0 reject the valid spec `text`, because it has too many aliases, anchors or merge keys.
 pub fn needs_unlimited_aliases(text: &str) -> bool {
-    let mut released = budget(MAX_SPEC_VALUES);
-    released.max_aliases = 50_000;
-    released.max_anchors = 50_000;
-    released.max_merge_keys = 10_000;
-    released.enforce_alias_anchor_ratio = true;
-    text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, released).is_err()
+    let mut old_budget = budget(MAX_SPEC_VALUES);
+    old_budget.max_aliases = 50_000;
+    old_budget.max_anchors = 50_000;
+    old_budget.max_merge_keys = 10_000;
+    old_budget.enforce_alias_anchor_ratio = true;
+    text.contains(['&', '<']) && deserialize::<IgnoredAny>(text, old_budget).is_err()
 }
 
 /// Counts the YAML nodes in `value`, including keys and `value` itself.

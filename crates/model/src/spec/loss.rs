@@ -51,8 +51,8 @@ fn dns_names(spec: &Spec) -> BTreeSet<&str> {
     names.collect()
 }
 
-/// Describes the backends that stop receiving traffic. A backend survives if its name, one of its servers or one of its
-/// sources is still in use.
+/// Describes the backends that lose their traffic. A backend survives if its name, a server or a source is still in
+/// use.
 fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
     let is_unknown = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
     if is_unknown(before) || is_unknown(after) {
@@ -122,6 +122,7 @@ pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
         let remaining = after
             .get(&backend.name)
             .map(|after| active_addresses(after));
+        // A new address counts as a replacement for the removed ones.
         let remaining = remaining.filter(|remaining| {
             !remaining.is_empty() && remaining.is_subset(&active_addresses(backend))
         });

@@ -164,8 +164,7 @@ impl Spec {
     /// The spec format version that this build supports.
     pub const VERSION: u32 = 1;
 
-    /// Returns whether the specs differ at most in their servers and discovery sources, in which case they route
-    /// requests identically.
+    /// Returns whether the specs differ only in servers and discovery sources, and so route requests identically.
     pub fn eq_ignoring_servers(&self, other: &Self) -> bool {
         let without_servers = |spec: &Self| {
             let mut spec = spec.clone();

@@ -115,7 +115,7 @@ impl NetworkList {
     /// Names the lines that are not understood completely.
     pub fn convert(text: &str) -> Result<Option<String>, String> {
         let mut list = Self::default();
-        let mut is_plain = !text.starts_with('\u{feff}');
+        let mut is_haproxy_readable = !text.starts_with('\u{feff}');
         for (number, line) in numbered_lines(text) {
             let unindented = line.trim_start_matches([' ', '\t']);
             if let Ok(network) = unindented.parse::<Network>()
@@ -126,11 +126,11 @@ impl NetworkList {
             }
             match parse_line(line) {
                 Line::Empty => {
-                    is_plain &= unindented.is_empty() || line.starts_with('#');
+                    is_haproxy_readable &= unindented.is_empty() || line.starts_with('#');
                     list.push_comment(line);
                 }
                 Line::Networks(networks) => {
-                    is_plain = false;
+                    is_haproxy_readable = false;
                     list.push(&networks);
                 }
                 Line::Invalid if is_haproxy_only_syntax(unindented) => {
@@ -149,7 +149,7 @@ impl NetworkList {
         }
         match list.problems() {
             Some(problems) => Err(problems),
-            None => Ok((!is_plain).then_some(list.text)),
+            None => Ok((!is_haproxy_readable).then_some(list.text)),
         }
     }
 
@@ -163,8 +163,7 @@ impl NetworkList {
         })
     }
 
-    /// Returns why replacing a list of `previous_count` networks with this one needs the user's confirmation, if it
-    /// does.
+    /// Returns a warning if replacing a list of `previous_count` networks with this one needs the user's confirmation.
     pub fn shrink_warning(&self, previous_count: usize) -> Option<String> {
         match Self::leading_networks(&self.text).count() {
             0 if previous_count > 0 => Some(format!(

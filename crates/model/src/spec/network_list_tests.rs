@@ -87,9 +87,9 @@ fn list_that_haproxy_reads_is_not_converted() {
 
 #[test]
 fn list_that_loses_most_networks_causes_warning() {
-    let is_accepted = |before, now| {
-        let list = NetworkList::parse(&"192.0.2.1\n".repeat(now));
-        list.shrink_warning(before).is_none()
+    let is_accepted = |previous_count, count| {
+        let list = NetworkList::parse(&"192.0.2.1\n".repeat(count));
+        list.shrink_warning(previous_count).is_none()
     };
     assert!(is_accepted(0, 0) && is_accepted(0, 5) && is_accepted(9, 1) && is_accepted(11, 6));
     assert!(!is_accepted(1, 0) && !is_accepted(11, 5));

@@ -195,8 +195,7 @@ fn raw_lines<'a>(
     raw.map(move |(index, text)| (format!("{path}.raw[{index}]"), (section, text.as_str())))
 }
 
-/// Returns the address list files of access rules. HAProxy's errors quote invalid lines, so naming a file can disclose
-/// its content.
+/// Returns the address list files of access rules. HAProxy's errors quote invalid lines, which can disclose any file.
 fn list_files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     access.iter().enumerate().flat_map(move |(index, access)| {
         let fields = [
@@ -305,8 +304,7 @@ fn changed_files<'a>(
 /// The number of characters of a verbatim text that a diagnostic quotes.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first template variable that differs from `newest`, because the template can turn it into HAProxy
-/// directives.
+/// Reports the first template variable that differs from `newest`, because the template can turn it into directives.
 fn changed_template_input(spec: &Spec, newest: Option<&Spec>) -> Option<Diagnostic> {
     let newest = newest?;
     let variables = [

@@ -151,8 +151,8 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
              frontends: [{{name: web, binds: [{{port: 80}}], access: [{{deny_file: a.lst}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
         )
     };
-    let plain = text("", "192.0.2.1");
-    assert_eq!(proposal_errors(&plain, SpecPermission::Preview, None), []);
+    let without_lua = text("", "192.0.2.1");
+    assert_eq!(proposal_errors(&without_lua, SpecPermission::Preview, None), []);
     let newest = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
     assert_eq!(

@@ -5,7 +5,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::proposal::verbatim_texts;
 use super::{Backend, Diagnostic, Frontend, Route, Spec};
 
-/// The HAProxy directives that affect session persistence.
 const STICKY_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stick-table"];
 
 /// Warns about regressions that the traffic analysis cannot detect, and about intended effects that it may mistake for

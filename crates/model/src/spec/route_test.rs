@@ -1,4 +1,4 @@
-//! Routing tests: sample requests and their expected results.
+//! The `tests` section of a spec: sample requests and their expected routing results.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -78,7 +78,6 @@ impl RouteTest {
         }
     }
 
-    /// Returns whether the test specifies an expected result.
     pub fn has_expectation(&self) -> bool {
         self.backend.is_some()
             || self.status.is_some()
@@ -192,8 +191,9 @@ mod tests {
     }
 
     #[test]
-    fn invalid_test_is_rejected() {
+    fn only_valid_tests_are_accepted() {
         for (test, expected) in [
+            // An empty expectation means that the test is valid.
             ("{url: 'http://a/', backend: b}", ""),
             ("{url: 'http://a/', status: 403, from: 2001:db8::1}", ""),
             ("{url: 'http://a/'}", "no expected result"),

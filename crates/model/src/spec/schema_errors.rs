@@ -85,6 +85,7 @@ impl Repairs {
 
     /// Repairs the error at `path`. Returns `false` if that is not possible.
     fn repair(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
+        // serde quotes names in backticks: first the offending one, then the valid ones.
         let mut names = message.split('`').skip(1).step_by(2);
         let mut path = path.to_vec();
         if message.starts_with("unknown field") {
@@ -112,6 +113,7 @@ impl Repairs {
         let expected = message
             .rsplit_once("expected ")
             .map_or("", |(_, expected)| expected);
+        // Substitute any value of the expected type.
         let substitute = match expected {
             "u8" | "u16" | "u32" | "u64" => Some(json!(1)),
             "a string" => Some(json!("x")),
@@ -146,6 +148,7 @@ impl Repairs {
     fn record(&mut self, path: &[Segment]) {
         let item = path.get(..2).unwrap_or(path);
         self.changed_items.insert(format_path(item));
+        // Paths shorter than three segments cover a whole list or item, which others may refer to by name.
         self.affects_references |= path.len() < 3 || key(path.last()) == Some("name");
     }
 }
@@ -283,11 +286,11 @@ fn describe_type_error(path: &str, message: &str) -> String {
         }
         "a sequence" => {
             let item = value.filter(|value| !value.is_empty());
-            let is_plain = |item: &str| {
+            let needs_no_quotes = |item: &str| {
                 item.chars()
                     .all(|letter| letter.is_alphanumeric() || "._/-".contains(letter))
             };
-            let example = item.map(|item| match is_plain(item) {
+            let example = item.map(|item| match needs_no_quotes(item) {
                 true => format!("{name}: [{item}]"),
                 false => format!("{name}: [{}]", quote(item)),
             });
@@ -309,7 +312,7 @@ fn quote(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// Examples of structured fields, each with the name of its parent section.
+/// Examples of structured fields, each with the name of its parent section (empty at the top level).
 const FIELD_EXAMPLES: [(&str, &str); 26] = [
     ("", "global: {maxconn: 20000}"),
     ("", "defaults: {timeouts: {client: 30s}}"),

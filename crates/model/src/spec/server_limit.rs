@@ -36,7 +36,7 @@ impl ServerLimit {
     pub fn per_node(self) -> u32 {
         match self {
             Self::Each(limit) => limit,
-            // 0 would mean no limit.
+            // A result of 0 would mean no limit.
             Self::Fleet(FleetLimit {
                 fleet,
                 among: node_count,

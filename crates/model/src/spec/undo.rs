@@ -38,6 +38,7 @@ impl SpecItems {
                     match entry.get("name").and_then(Value::as_str) {
                         Some(name) => {
                             let path = format!("{path}[{name}]");
+                            // Record that the entry exists, independently of its fields.
                             self.0.insert((path.clone(), None), Value::Null);
                             self.add(path, entry);
                         }

@@ -1,6 +1,6 @@
 //! Suggestions for unknown fields: a synonym, an equivalent raw HAProxy line, or the most similar field name.
 
-/// A section, the names that users may try in it, and the suggestion for them.
+/// A table row: the section, the unknown names that users may write in it, and the field or raw line to suggest.
 type Suggestion = (&'static str, &'static [&'static str], &'static str);
 
 /// Maps the terms of HAProxy and other programs to spec fields.
@@ -274,6 +274,7 @@ fn most_similar<'a>(name: &str, fields: &[&'a str]) -> Option<&'a str> {
     let nearest = fields
         .iter()
         .max_by(|left, right| similarity(left).total_cmp(&similarity(right)));
+    // Below a Jaro-Winkler similarity of 0.7 (1 is identical), names are unlikely to be misspellings.
     nearest.copied().filter(|field| similarity(field) > 0.7)
 }
 

@@ -63,8 +63,7 @@ pub fn name_and_bind_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     validator.diagnostics
 }
 
-/// Returns whether the servers in `range` are valid, assuming that the others are. Server rules do not depend on the
-/// rest of the spec.
+/// Returns whether the servers in `range` are valid, assuming that the others are. No other part of the spec matters.
 pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let empty = Spec::default();
     let mut validator = Validator::new(&empty);
@@ -532,6 +531,7 @@ impl<'a> Validator<'a> {
         }
     }
 
+    /// Like [`Self::check_word`], but also allows non-ASCII characters.
     fn check_printable(&mut self, path: &str, text: &str) {
         if text.is_empty() || text.chars().any(|c| c.is_control() || c == ' ') {
             self.error(
@@ -559,7 +559,7 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// Returns the name among `known` that is closest to the misspelled `word`, if any is close.
+/// Returns the name among `known` that is closest to the misspelled `word`, if its similarity exceeds 0.7 out of 1.
 pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     // A comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;

@@ -19,6 +19,7 @@ fn errors(text: &str) -> Vec<Diagnostic> {
 #[test]
 fn each_rule_is_reported_at_its_path() {
     let cases = [
+        // An empty path means that the spec is valid.
         (
             spec_with(", maxconn: 5", ", raw: ['option forwardfor']"),
             "",
@@ -94,6 +95,7 @@ fn each_rule_is_reported_at_its_path() {
             ),
             "backends[0].servers[1].name",
         ),
+        // Closes the first backend, and adds a second one with the frontend's name.
         (spec_with("", "}\n- {name: web"), "backends[1].name"),
     ];
     for (text, path) in cases {

@@ -63,6 +63,7 @@ fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
     }
     mistakes.extend(port_conflicts(spec));
     mistakes.extend(elb_name_mistakes(spec));
+    // A path that ends in an index is a single `raw` line, as opposed to a whole text.
     let raw =
         verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
     mistakes.extend(raw.map(|(path, _)| {

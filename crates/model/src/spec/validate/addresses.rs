@@ -8,11 +8,12 @@ use crate::spec::MovingAddress;
 
 impl Validator<'_> {
     pub(super) fn check_addresses(&mut self) {
-        let (mut addresses, mut ids) = (BTreeMap::new(), BTreeMap::new());
-        let mut elastic = BTreeMap::new();
+        let (mut index_by_vip, mut index_by_router_id) = (BTreeMap::new(), BTreeMap::new());
+        let mut index_by_elastic_ip = BTreeMap::new();
         for (index, address) in self.spec.addresses.iter().enumerate() {
             let path = format!("addresses[{index}]");
             match (&address.ip, &address.elastic_ip) {
+                // A VIP is checked below.
                 (Some(_), None) => {}
                 (None, Some(name)) => {
                     self.check_elastic_ip(&path, name);
@@ -20,7 +21,7 @@ impl Validator<'_> {
                         let message = "`id` applies only to VIPs: remove it";
                         self.error(format!("{path}.id"), message);
                     }
-                    if let Some(first) = elastic.insert(name, index) {
+                    if let Some(first) = index_by_elastic_ip.insert(name, index) {
                         let message = format!("duplicate of addresses[{first}]: remove one of them");
                         self.error(format!("{path}.elastic_ip"), message);
                     }
@@ -41,17 +42,17 @@ impl Validator<'_> {
                      router in the network uses";
                 self.error(format!("{path}.id"), message);
             }
-            if let Some(first) = addresses.insert(ip, index) {
+            if let Some(first) = index_by_vip.insert(ip, index) {
                 let message = format!("duplicate of addresses[{first}]: remove one of them");
                 self.error(format!("{path}.ip"), message);
-            } else if let Some(first) = ids.insert((ip.is_ipv4(), id), index) {
+            } else if let Some(first) = index_by_router_id.insert((ip.is_ipv4(), id), index) {
                 let message = format!(
                     "{id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
                 );
                 self.error(format!("{path}.id"), message);
             }
         }
-        if addresses.len() > MovingAddress::MAX_VIPS {
+        if index_by_vip.len() > MovingAddress::MAX_VIPS {
             let message = format!("too many VIPs: use at most {}", MovingAddress::MAX_VIPS);
             self.error("addresses", message);
         }
@@ -92,8 +93,9 @@ mod tests {
     use crate::spec::load;
 
     #[test]
-    fn invalid_floating_ips_are_rejected() {
+    fn only_valid_floating_ips_are_accepted() {
         for (addresses, expected) in [
+            // An empty expectation means that the addresses are valid.
             (
                 "{ip: 192.0.2.10}, {ip: '2001:db8::10'}, {elastic_ip: eipalloc-0123456789abcdef0}",
                 "",

@@ -103,6 +103,7 @@ impl Validator<'_> {
     fn check_certificate_name(&mut self, path: &str, order: &CertificateOrder) {
         let name = order.name();
         if order.names.is_empty() && order.name.is_none() {
+            // The caller reports the empty list.
             return;
         }
         let is_reserved = [IntermediateCaKey::NAME, AcmeAccount::NAME].contains(&name);

@@ -95,6 +95,7 @@ fn each_error_is_reported_at_its_path() {
             "[]",
             "discovery.services.domain_suffix",
         ),
+        // `max_shrink` is only a valid filler.
         (
             "max_shrink: 50",
             "[{etcd: {prefix: a}}]",

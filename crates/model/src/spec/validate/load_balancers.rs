@@ -118,6 +118,7 @@ impl Validator<'_> {
             );
             self.error(path, message);
         }
+        // 0 means that the interval is not set.
         if ![0, 5, 60].contains(&log.interval) {
             let message = format!("{} is not allowed: use 5 or 60 minutes", log.interval);
             self.error(format!("{path}.interval"), message);

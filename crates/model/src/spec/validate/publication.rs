@@ -97,8 +97,8 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a record that publishes VIPs. A VIP fails over without a DNS change, so routing policies and health
-    /// checks do not apply.
+    /// Checks a record that publishes VIPs (`moving`). They fail over without DNS, so routing and health checks do not
+    /// apply.
     fn check_vip_record(&mut self, path: &str, record: &PublishedName) {
         let is_simple = record.routing == Routing::Simple && record.health_check.is_none();
         if record.addresses.len() > 1 || !is_simple {

@@ -344,8 +344,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a header name (RFC 9110, section 5.1), allowing only characters that HAProxy also accepts in sample fetch
-    /// arguments.
+    /// Checks a header name (RFC 9110, section 5.1), allowing only what HAProxy also accepts in sample fetch arguments.
     pub(super) fn check_header_name(&mut self, path: &str, name: &str) {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         if name.is_empty() || name.len() > 128 || !name.chars().all(is_name_char) {

@@ -43,8 +43,9 @@ mod tests {
     use crate::spec::{RolloutRules, load};
 
     #[test]
-    fn invalid_rollout_rules_are_rejected() {
+    fn only_valid_rollout_rules_are_accepted() {
         for (rollout, expected) in [
+            // An empty expectation means that the rules are valid.
             ("{}", ""),
             ("{waves: [2, lb3, [lb4, lb5], 25%, 100%], settle: 5s}", ""),
             ("{waves: []}", "the last wave must be 100%"),
