@@ -17,10 +17,10 @@
 //! when the node becomes leader, and drops it when the node loses leadership. In between, the caller repeats these
 //! steps:
 //!
-//! 1. Build a [`PublicationInput`] from the [`Claimant`](evaluate_lease::Claimant), a [`service::NodeObservation`] for each
+//! 1. Build a [`PublicationInput`] from the [`Claimant`](lease::Claimant), a [`service::NodeObservation`] for each
 //!    node, and the spec's `dns` section.
 //! 2. Call [`Publisher::run_round`] and inspect the [`RoundReport`](publisher::RoundReport). If it has a
-//!    [`superseding_term`](publisher::RoundReport::rival), this node must step down or claim a higher term.
+//!    [`rival`](publisher::RoundReport::rival), this node must step down or claim a higher term.
 //!    [`zone_errors`](publisher::RoundReport::zone_errors) shows whether this node can publish at all, and
 //!    [`names`](publisher::RoundReport::names) has the status of each name.
 //! 3. Wait until the input changes or [`next_round_in`](publisher::RoundReport::next_round_in) has elapsed.

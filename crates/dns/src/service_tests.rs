@@ -165,14 +165,14 @@ fn any_node() -> impl Strategy<Value = NodeObservation> {
 proptest! {
     /// Removals never leave a name without nodes, or with fewer than `min_published`.
     #[test]
-    fn published_nodes_are_never_emptied(nodes in prop::collection::vec(any_node(), 1..6), published in any::<u8>(), min_published in 0u32..4) {
+    fn published_nodes_are_never_emptied(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
-        let before: BTreeSet<_> = (0..nodes.len()).filter(|index| published >> index & 1 == 1).map(name).collect();
+        let before: BTreeSet<_> = (0..nodes.len()).filter(|index| previous_mask >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();
-        let service = select_nodes(&nodes, &before, min_published);
-        prop_assert!(before.is_empty() || !service.published.is_empty());
+        let selection = select_nodes(&nodes, &before, min_published);
+        prop_assert!(before.is_empty() || !selection.published.is_empty());
         let minimum = (min_published.max(1) as usize).min(before.len());
-        prop_assert!(service.published.len() >= minimum);
-        prop_assert!(service.published.is_disjoint(&service.draining));
+        prop_assert!(selection.published.len() >= minimum);
+        prop_assert!(selection.published.is_disjoint(&selection.draining));
     }
 }

@@ -54,7 +54,7 @@ async fn health_checks_never_delay_records() {
         ["id of each.test n2", "id of each.test n3"]
     );
     old.run_for(&n1_dead, SYNC_TIME).await;
-    assert!(old.client.take_calls().contains(&"drop_checks"));
+    assert!(old.client.take_calls().contains(&"prune_checks"));
 
     // A leader without access to health checks keeps the attached ones.
     new.client.set_faults(Faults {
@@ -80,7 +80,7 @@ async fn failed_check_sync_backs_off() {
     let input = with_checks(publication_input("a", 1));
     harness.run_for(&input, Duration::from_secs(3600)).await;
     let calls = harness.client.take_calls();
-    let attempts = calls.iter().filter(|call| **call == "keep_checks").count();
+    let attempts = calls.iter().filter(|call| **call == "sync_checks").count();
     assert!((8..=14).contains(&attempts), "{attempts} within an hour");
     harness.client.set_faults(Faults::default());
     harness.run_for(&input, Duration::from_secs(700)).await;
@@ -97,10 +97,10 @@ async fn new_leader_prunes_checks_that_its_spec_lacks() {
     new.run_for(&publication_input("b", 2), SYNC_TIME).await;
     let mut calls = new.client.take_calls();
     calls.retain(|call| *call != "status");
-    assert_eq!(calls, ["records", "change", "records", "drop_checks"]);
+    assert_eq!(calls, ["records", "change", "records", "prune_checks"]);
     assert_eq!(attached_check_ids(&zone), [""; 0]);
     new.run_for(&publication_input("b", 2), SYNC_TIME).await;
-    assert!(!new.client.take_calls().contains(&"drop_checks"));
+    assert!(!new.client.take_calls().contains(&"prune_checks"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,7 +139,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
         status_of(&round, "each.test")
             .held_back
             .iter()
-            .any(|why| why.contains("rejected the change"))
+            .any(|reason| reason.contains("rejected the change"))
     );
     harness.run_for(&next, Duration::from_secs(250)).await;
     let calls = harness.client.take_calls();

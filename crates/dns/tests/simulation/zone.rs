@@ -388,7 +388,7 @@ impl Provider for FaultyClient {
         _: &FleetName,
         desired: &[DesiredCheck],
     ) -> Result<CheckSyncResult, ProviderError> {
-        self.calls.lock().unwrap().push("keep_checks");
+        self.calls.lock().unwrap().push("sync_checks");
         if self.faults().are_checks_denied {
             return Err(ProviderError::Denied {
                 what: "checks".into(),
@@ -403,7 +403,7 @@ impl Provider for FaultyClient {
     }
 
     async fn prune_checks(&self, _: &FleetName, _: &BTreeSet<String>) -> Result<(), ProviderError> {
-        self.calls.lock().unwrap().push("drop_checks");
+        self.calls.lock().unwrap().push("prune_checks");
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use hafleet_model::rollout::{DesiredConfig, Rollout, RolloutPlan, SpecPatch, des
 use hafleet_model::spec::{RolloutRules, TimeSpan, Wave};
 use hafleet_model::{Digest, Document, DocumentKind, NodeId, Overrides, RevisionId};
 
-use hafleet_rollout::{EligibleNode, NextWave as Following, next_wave};
+use hafleet_rollout::{EligibleNode, NextWave, next_wave};
 
 use super::writes::INTERNAL_WRITE_ID;
 use super::{KINDS, NodeProcess, node_id};
@@ -279,7 +279,7 @@ impl NodeProcess {
         });
         let eligible: Vec<_> = eligible.collect();
         match next_wave(&plan.rules.waves, plan.wave + 1, &rollout.nodes, &eligible) {
-            Following::Wave(wave, nodes) => {
+            NextWave::Wave(wave, nodes) => {
                 let mut rollout = Rollout::clone(rollout);
                 rollout.nodes = nodes;
                 if let Some(plan) = &mut rollout.plan {
@@ -290,7 +290,7 @@ impl NodeProcess {
                 overrides.rollout = Some(Arc::new(rollout));
                 self.write_overrides(INTERNAL_WRITE_ID, &overrides);
             }
-            Following::All => {
+            NextWave::All => {
                 let target = (DocumentKind::Spec, Expect::Revision(spec.revision()));
                 self.begin_conditional_write(INTERNAL_WRITE_ID, target, candidate, false);
             }
