@@ -140,34 +140,34 @@ impl DailyChanges {
             0..32 => {
                 service.servers.remove(server_index);
                 service.servers.push(server);
-                "a server replaced"
+                "server replaced"
             }
             32..46 => {
                 service.servers.push(server);
-                "a server more"
+                "server added"
             }
             46..57 if service.servers.len() > MIN_SERVERS => {
                 service.servers.remove(server_index);
-                "a server less"
+                "server removed"
             }
             46..72 => {
                 service.servers[server_index].weight = amount;
-                "a weight"
+                "weight changed"
             }
             72..84 => {
                 match service.paths.iter().position(|path| path % 3 == amount % 3) {
                     Some(path) => drop(service.paths.remove(path)),
                     None => service.paths.push(amount),
                 }
-                "a route"
+                "route added or removed"
             }
             84..90 => {
                 service.server_maxconn = (amount > 20).then_some(amount * 10);
-                "a limit of servers"
+                "server maxconn changed"
             }
             90..92 => {
                 self.frontend_maxconn = 5_000 + amount;
-                "a limit of the frontend"
+                "frontend maxconn changed"
             }
             92..97 => {
                 let profile = BACKEND_PROFILES[amount as usize % BACKEND_PROFILES.len()];
@@ -178,11 +178,11 @@ impl DailyChanges {
                 } else {
                     custom
                 });
-                "a service more"
+                "service added"
             }
             97..99 => {
                 self.services.remove(service_index);
-                "a service less"
+                "service removed"
             }
             _ => {
                 self.timeout_secs = 30 + amount;

@@ -39,12 +39,12 @@ async fn write(fleet: &MemoryFleet, body: &str) {
 
 async fn run() {
     let mut fleet = MemoryFleet::start(SIZE, Timing::default()).await;
-    write(&fleet, "# everyone has this\n").await;
+    write(&fleet, "# before the crash\n").await;
 
     let id = fleet.kill(SIZE);
     fleet.wait_until_failure_detected(&id, TIMEOUT).await;
     fleet.start_node(SIZE).await;
-    write(&fleet, "# and this, who was away included\n").await;
+    write(&fleet, "# after the restart\n").await;
 
     // Partition a third of the fleet, including the leader.
     let leader = fleet.wait_until_converged(TIMEOUT).await;
@@ -73,7 +73,7 @@ async fn run() {
     fleet.network().heal();
     fleet.wait_until_converged(TIMEOUT).await;
     assert_eq!(leaders(&fleet).len(), 1);
-    write(&fleet, "# and this, on both sides\n").await;
+    write(&fleet, "# after the partition\n").await;
 
     fleet.kill_all();
     wait_until("all tasks have stopped", TIMEOUT, || {

@@ -13,7 +13,7 @@ use crate::reloads::{ReloadCounter, to_f64};
 
 /// The changes that may need a reload: settings that HAProxy reads only at startup, and backends that need a new
 /// template. The strings must match the descriptions that [`DailyChanges`] returns.
-const MAY_NEED_RELOAD: [&str; 2] = ["a timeout", "a service more"];
+const MAY_NEED_RELOAD: [&str; 2] = ["a timeout", "service added"];
 
 pub(super) fn measure(program: &Path) -> Vec<Measurement> {
     let current = count_reloads(&start_fleet(program));
