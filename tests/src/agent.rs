@@ -84,7 +84,6 @@ impl AgentSettings {
         self.home.join("data")
     }
 
-    /// Builds the command that starts the agent.
     pub fn command(&self) -> Command {
         let mut command = match self.launcher.split_first() {
             Some((launcher, arguments)) => {
@@ -186,7 +185,6 @@ impl Drop for Agent {
     }
 }
 
-/// Returns the last `lines` lines of the file `log`.
 pub fn log_tail(log: &Path, lines: usize) -> String {
     let text = fs::read(log)
         .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())

@@ -178,20 +178,14 @@ pub struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Checks the exit status.
-    ///
-    /// # Panics
-    /// Panics if the exit status is not `code`.
+    /// Asserts that the exit status is `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
-    /// Checks the standard error output.
-    ///
-    /// # Panics
-    /// Panics unless it contains all `fragments`.
+    /// Asserts that the standard error output contains all `fragments`.
     #[track_caller]
     pub fn expect_stderr(self, fragments: &[&str]) -> Self {
         for fragment in fragments {
@@ -203,10 +197,7 @@ impl CommandOutput {
         self
     }
 
-    /// Checks the exit status and the standard error output.
-    ///
-    /// # Panics
-    /// Panics unless the status is `code` and stderr contains all `fragments`.
+    /// Asserts that the exit status is `code` and that the standard error output contains all `fragments`.
     #[track_caller]
     pub fn expect_failure(self, code: i32, fragments: &[&str]) -> Self {
         self.expect_code(code).expect_stderr(fragments)

@@ -132,10 +132,11 @@ impl DailyChanges {
     /// Applies the change selected by `roll`, a number below 100, and returns its description.
     fn apply_change(&mut self, roll: u32) -> &'static str {
         let service_index = self.rng.random_range(0..self.services.len());
-        let amount = self.rng.random_range(1..100);
+        // One draw serves as the index, value or percentage that the change needs. More draws would alter the sequence.
+        let random = self.rng.random_range(1..100);
         let server = self.new_server();
         let service = &mut self.services[service_index];
-        let server_index = amount as usize % service.servers.len();
+        let server_index = random as usize % service.servers.len();
         match roll {
             0..32 => {
                 service.servers.remove(server_index);
@@ -150,29 +151,31 @@ impl DailyChanges {
                 service.servers.remove(server_index);
                 "server removed"
             }
+            // Also reached by 46..57 if the service has no server to spare.
             46..72 => {
-                service.servers[server_index].weight = amount;
+                service.servers[server_index].weight = random;
                 "weight changed"
             }
             72..84 => {
-                match service.paths.iter().position(|path| path % 3 == amount % 3) {
+                // Paths fall into three classes, each toggled separately, so a service has at most three extra routes.
+                match service.paths.iter().position(|path| path % 3 == random % 3) {
                     Some(path) => drop(service.paths.remove(path)),
-                    None => service.paths.push(amount),
+                    None => service.paths.push(random),
                 }
                 "route added or removed"
             }
             84..90 => {
-                service.server_maxconn = (amount > 20).then_some(amount * 10);
+                service.server_maxconn = (random > 20).then_some(random * 10);
                 "server maxconn changed"
             }
             90..92 => {
-                self.frontend_maxconn = 5_000 + amount;
+                self.frontend_maxconn = 5_000 + random;
                 "frontend maxconn changed"
             }
             92..97 => {
-                let profile = BACKEND_PROFILES[amount as usize % BACKEND_PROFILES.len()];
-                let uses_profile = amount > 10;
-                let custom = format!("health_check: {{type: http, path: /up/{amount}}}");
+                let profile = BACKEND_PROFILES[random as usize % BACKEND_PROFILES.len()];
+                let uses_profile = random > 10;
+                let custom = format!("health_check: {{type: http, path: /up/{random}}}");
                 self.add_service(if uses_profile {
                     profile.to_owned()
                 } else {
@@ -185,7 +188,7 @@ impl DailyChanges {
                 "service removed"
             }
             _ => {
-                self.timeout_secs = 30 + amount;
+                self.timeout_secs = 30 + random;
                 "a timeout"
             }
         }

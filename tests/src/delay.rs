@@ -133,6 +133,7 @@ fn forward_packets(
         wait_readable(from, due);
         loop {
             match from.recv(&mut buffer) {
+                // The packet is lost.
                 Ok(_) if rng.random_range(0..100) < conditions.loss_percent => {}
                 Ok(length) => {
                     let due =
@@ -142,6 +143,7 @@ fn forward_packets(
                     in_flight.push_back((due, buffer[..length].to_vec()));
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                // No more packets are queued.
                 Err(_) => break,
             }
         }

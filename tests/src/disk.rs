@@ -114,6 +114,7 @@ pub fn fill(directory: &Path) -> u64 {
     while !block.is_empty() {
         match filler.write(&block) {
             Ok(length) => written += length as u64,
+            // Retry with smaller blocks, until not even one byte fits.
             Err(error) if error.kind() == ErrorKind::StorageFull => block.truncate(block.len() / 2),
             Err(error) => panic!("filling {}: {error}", directory.display()),
         }

@@ -179,7 +179,7 @@ impl DnsFleet {
         );
     }
 
-    /// Returns the term and leader in the name's ownership record.
+    /// Returns the term and leader in the ownership record, the TXT record that names the last writer of [`DNS_NAME`].
     pub fn owner(&self) -> (u64, String) {
         let ownership = self
             .service

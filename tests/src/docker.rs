@@ -147,6 +147,7 @@ impl Docker {
             .stderr(log);
         let mut daemon = namespace.spawn(&mut command);
         let timeout = Duration::from_secs(40);
+        // An outer `Err` keeps polling. The inner result is final.
         wait_for("dockerd responds or exits", timeout, || {
             if self.docker(&["version"]).status.success() {
                 return Ok(Ok(()));

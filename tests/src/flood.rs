@@ -97,6 +97,7 @@ async fn open_bad_connection(target: SocketAddr, number: u64, connections: Arc<A
     };
     // Avoid TIME_WAIT, so that the port is released immediately.
     let _ = stream.set_zero_linger();
+    // Close immediately, send plain text, or stay idle.
     match number % 3 {
         0 => {}
         1 => drop(

@@ -14,6 +14,7 @@ const HEARTBEATS: u64 = 3;
 #[derive(Debug, Clone)]
 pub struct ForgedGossip {
     subject: ChitchatId,
+    /// Keys with their values and versions.
     entries: Vec<(String, String, u64)>,
 }
 
@@ -47,6 +48,7 @@ impl ForgedGossip {
 
     fn message(&self, heartbeat: u64) -> Vec<u8> {
         let mut message = SYN_ACK.to_vec();
+        // The digest: one node, with its heartbeat, last garbage-collected version and highest version.
         1_u16.serialize(&mut message);
         self.subject.serialize(&mut message);
         for counter in [heartbeat, 0, 0] {
@@ -57,6 +59,7 @@ impl ForgedGossip {
     }
 
     fn delta(&self) -> Vec<u8> {
+        // Each operation starts with a tag: 0 selects a node, and 1 sets a key.
         let mut delta = vec![0];
         self.subject.serialize(&mut delta);
         // The last garbage-collected version and the starting version are both zero.
@@ -67,6 +70,7 @@ impl ForgedGossip {
             key.serialize(&mut delta);
             value.serialize(&mut delta);
             version.serialize(&mut delta);
+            // The key is not deleted.
             delta.push(0);
         }
         // One uncompressed block, followed by the end marker.

@@ -13,6 +13,7 @@ use std::time::Duration;
 use crate::deadline::wait_until;
 use crate::namespace::{Namespace, ip};
 
+/// The switch's nftables rules. They drop packets by address pair (`pairs`), unplugged port (`gone`) and protocol.
 const RULES: &str = "table bridge cuts {
     set pairs { type ipv4_addr . ipv4_addr; }
     set gone { type ifname; }

@@ -118,6 +118,7 @@ impl Pebble {
             "tlsPort": 443,
             "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": {EAB_CREDENTIALS.0: EAB_CREDENTIALS.1},
+            // The validity period is 64 days.
             "profiles": {"default": {"description": "usual", "validityPeriod": 5_529_600}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());

@@ -89,6 +89,7 @@ impl Process {
     pub fn cpu_time(&self) -> Duration {
         let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid)).unwrap_or_default();
         let fields = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
+        // `utime` and `stime` are fields 14 and 15 in proc(5), and `fields` starts at field 3.
         let ticks: u64 = fields
             .split(' ')
             .skip(11)

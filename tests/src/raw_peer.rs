@@ -140,9 +140,9 @@ impl<'a> RawPeer<'a> {
     ) -> Result<v1::WriteOverrideResponse, Status> {
         let caller = user.map(|user| {
             let certificate = IdentityFiles::from_directory(user).certificate;
-            let vouched = self.credentials.verify_token_owner_file(&certificate);
+            let verified = self.credentials.verify_token_owner_file(&certificate);
             let (identity, certificate) =
-                vouched.expect("identity should belong to a user of the fleet");
+                verified.expect("identity should belong to a user of the fleet");
             Caller::delegated(identity, certificate, ([192, 0, 2, 1], 4711).into())
         });
         let call = async {

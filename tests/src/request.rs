@@ -12,7 +12,6 @@ use crate::namespace::Namespace;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RequestError {
-    /// The connection was refused.
     Refused,
     Reset,
     /// No complete response arrived in time.
@@ -170,6 +169,7 @@ impl KeepAliveConnection {
             let length = self.stream.read(&mut buffer)?;
             bytes.extend_from_slice(&buffer[..length]);
             match parse_response(&bytes) {
+                // The response is incomplete, so keep reading.
                 Err(RequestError::Truncated) if length > 0 => {}
                 result => return result,
             }
@@ -177,7 +177,6 @@ impl KeepAliveConnection {
     }
 }
 
-/// Builds a single-threaded tokio runtime.
 pub fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -161,13 +161,13 @@ impl Site {
         let agent_unit = AgentUnit::new(&BTreeMap::new());
         let read_unit =
             |name: &str| fs::read_to_string(repository_root().join("deploy/systemd").join(name));
-        let [vrrp, path] =
+        let [vrrp, vrrp_path] =
             VRRP_UNITS.map(|name| read_unit(name).expect("unit file should be readable"));
         let agent_files = agent_unit.files();
         let services: [ServiceUnit<'_>; 3] = [
             agent_unit.service(&agent_files),
             (VRRP_UNITS[0], &vrrp, &[]),
-            (VRRP_UNITS[1], &path, &[]),
+            (VRRP_UNITS[1], &vrrp_path, &[]),
         ];
         self.boot_and_start_haproxy(number, distribution, files, &services)
     }
@@ -379,6 +379,7 @@ impl SiteMachine {
         let row = stat
             .lines()
             .find(|line| line.starts_with(&format!("site,{server},")));
+        // Column 17 is `status`.
         let status = row.and_then(|row| row.split(',').nth(17));
         status.unwrap_or_else(|| panic!("{stat}")).to_owned()
     }
@@ -412,20 +413,14 @@ impl SiteMachine {
 }
 
 impl MachineOutput {
-    /// Checks the exit status.
-    ///
-    /// # Panics
-    /// Panics if the exit status is not `code`.
+    /// Asserts that the exit status is `code`.
     #[track_caller]
     pub fn expect_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{}", self.text);
         self
     }
 
-    /// Checks the output.
-    ///
-    /// # Panics
-    /// Panics unless the output contains all `fragments`.
+    /// Asserts that the output contains all `fragments`.
     #[track_caller]
     pub fn expect_output(self, fragments: &[&str]) -> Self {
         for fragment in fragments {

@@ -110,6 +110,7 @@ pub fn count_across_reloads(fleet: &Fleet, reloads: u32, rate: u32) -> ResponseC
     let statsd = Statsd::start(node.namespace(), fleet.scratch());
     let name = format!("hafleet.{}.frontend.web.responses_2xx", node.id());
     let wait_stable = |description: &str| {
+        // The latest total, and when it last changed.
         let mut last = (f64::NAN, Instant::now());
         wait_for(description, FLEET_TIMEOUT, || {
             let total = statsd.counter_total(&name);

@@ -75,6 +75,7 @@ impl Systemd {
             .stdout(log_file.try_clone().expect("log file should be writable"))
             .stderr(log_file);
         let mut child = namespace.spawn(&mut command);
+        // An outer `Err` keeps polling. The inner result is final.
         let init = wait_for("systemd boots", BOOT_TIMEOUT, || {
             if let Ok(Some(status)) = child.try_wait() {
                 return Ok(Err(format!("{status}: {}", read_log(&log))));
@@ -116,10 +117,7 @@ impl Systemd {
         nsenter_command(&self.init, program)
     }
 
-    /// Runs `systemctl` on the machine and checks its exit status.
-    ///
-    /// # Panics
-    /// Panics if the command fails.
+    /// Runs `systemctl` on the machine and asserts that it succeeds.
     #[track_caller]
     pub fn systemctl_checked(&self, arguments: &[&str]) {
         let output = self.systemctl(arguments);

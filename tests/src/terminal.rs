@@ -97,10 +97,7 @@ impl Terminal {
         terminal.wait_exit().code()
     }
 
-    /// Types `keys`.
-    ///
-    /// # Panics
-    /// Panics if the command's input is closed.
+    /// Types `keys`. Panics if the command's input is closed.
     pub fn press(&mut self, keys: &str) {
         let input = self.process.stdin.as_mut();
         let result = input.map(|input| {

@@ -51,6 +51,7 @@ pub fn has_address(namespace: &Namespace, address: IpAddr) -> bool {
     };
     let source = || {
         let socket = UdpSocket::bind((wildcard, 0)).ok()?;
+        // Connecting a UDP socket only selects a route and sends nothing, so the port is arbitrary.
         socket.connect(SocketAddr::new(address, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };

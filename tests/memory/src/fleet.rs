@@ -156,6 +156,7 @@ impl MemoryFleet {
     /// Simulates the loss of the machine of node `number`. Its peers get no resets, only timeouts.
     pub fn lose_machine(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
+        // No running node is on this side of the partition.
         self.network.partition(&[node.address], usize::MAX);
         node.server_task.abort();
         node.id

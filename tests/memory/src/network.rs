@@ -44,7 +44,7 @@ struct Host {
     incoming: mpsc::UnboundedSender<MemoryStream>,
     /// Cancelled when the process dies.
     killed: CancellationToken,
-    /// Hosts can communicate only if they are on the same side.
+    /// The host's side of a partition. Only hosts on the same side can communicate.
     side: AtomicUsize,
     bytes_sent: AtomicU64,
 }
@@ -207,6 +207,7 @@ impl Network for MemoryPort {
 
     async fn connect(&self, address: SocketAddr) -> Result<Connection, ConnectError> {
         let (stream, peer) = self.dial(address).await?;
+        // The connector may be called again, but has only this one stream to hand out.
         let stream = Arc::new(Mutex::new(Some(stream)));
         let connector = service_fn(move |_: http::Uri| {
             let stream = lock(&stream).take();

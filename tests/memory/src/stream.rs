@@ -20,7 +20,6 @@ pub struct MemoryStream {
     /// Always `Some` until the stream is dropped.
     inner: Option<DuplexStream>,
     path: Arc<Path>,
-    /// Resolves when the process at either end dies.
     closed: Pin<Box<dyn Future<Output = ()> + Send>>,
     caller: Caller,
     has_lost_bytes: bool,

@@ -68,7 +68,6 @@ impl BulkInstanceServer {
         self.address
     }
 
-    /// Returns the combined size of all pages.
     pub fn total_bytes(&self) -> usize {
         self.total_bytes
     }

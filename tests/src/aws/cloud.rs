@@ -6,7 +6,6 @@ use std::sync::Arc;
 use super::fault_proxy::{AwsFault, FaultProxy};
 use super::moto::{ACCESS_KEY_ID, Moto, element_texts};
 
-/// The default region.
 pub const REGION: &str = "eu-west-1";
 
 /// An AMI that moto has in every region.
@@ -93,7 +92,6 @@ impl MockAws {
         self.proxy.set_fault(AwsFault::Down);
     }
 
-    /// Clears any injected fault.
     pub fn clear_fault(&self) {
         self.proxy.set_fault(AwsFault::None);
     }
@@ -212,7 +210,7 @@ impl MockAws {
         self.moto.call(REGION, "autoscaling", &parameters);
     }
 
-    /// Moves an instance of an Auto Scaling group to its warm pool.
+    /// Moves an instance to its group's warm pool. `strict_moto_server.py` interprets the `test:` tags.
     pub fn move_to_warm_pool(&self, id: &str) {
         self.set_tag(id, "test:warmed", "yes");
     }

@@ -169,12 +169,10 @@ impl FaultProxy {
         calls.into_iter().map(|call| call.action).collect()
     }
 
-    /// Returns the calls so far with their timing.
     pub fn calls(&self) -> Vec<RecordedCall> {
         self.shared.state().calls.clone()
     }
 
-    /// Returns how many times `action` was called.
     pub fn call_count(&self, action: &str) -> usize {
         let actions = self.actions();
         actions.iter().filter(|called| *called == action).count()
@@ -247,6 +245,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
             return;
         }
         match accepted {
+            // Dropping the connection closes it.
             Ok(_) if state.fault == AwsFault::Down => {}
             Ok((connection, _)) => {
                 state.connections.extend(connection.try_clone());
@@ -254,6 +253,7 @@ fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
                 let shared = shared.clone();
                 std::thread::spawn(move || serve(connection, &shared));
             }
+            // No connection is pending.
             Err(_) => {
                 let result = shared.changed.wait_timeout(state, ACCEPT_POLL_INTERVAL);
                 drop(result.expect("mutex should not be poisoned"));
@@ -297,8 +297,8 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
             }
             AwsFault::SilentlyTruncatedPage if is_later_page => {
                 let page = forward()?;
-                let half = end_of_first_instance(&page.body);
-                page.write_until_closed(&mut connection, half)?;
+                let cut_offset = end_of_first_instance(&page.body);
+                page.write_until_closed(&mut connection, cut_offset)?;
                 break;
             }
             AwsFault::FailingPage if is_later_page => {

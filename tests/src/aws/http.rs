@@ -74,7 +74,7 @@ impl Message {
         framing_header: &str,
         body_len: usize,
     ) -> io::Result<()> {
-        let mut bytes = format!("{}\r\n", self.start_line.trim_end());
+        let mut head = format!("{}\r\n", self.start_line.trim_end());
         let is_hop_by_hop = |header: &&String| {
             let name = header.split(':').next().unwrap_or_default();
             ["content-length", "connection", "transfer-encoding"]
@@ -82,12 +82,12 @@ impl Message {
                 .any(|hop| name.eq_ignore_ascii_case(hop))
         };
         for header in self.headers.iter().filter(|header| !is_hop_by_hop(header)) {
-            bytes.push_str(header);
-            bytes.push_str("\r\n");
+            head.push_str(header);
+            head.push_str("\r\n");
         }
-        bytes.push_str(framing_header);
-        bytes.push_str("\r\n\r\n");
-        let mut bytes = bytes.into_bytes();
+        head.push_str(framing_header);
+        head.push_str("\r\n\r\n");
+        let mut bytes = head.into_bytes();
         bytes.extend_from_slice(&self.body[..body_len]);
         stream.write_all(&bytes)
     }

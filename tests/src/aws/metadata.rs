@@ -10,7 +10,7 @@ use super::http::Message;
 /// The token issued for every session.
 const TOKEN: &str = "a-token-of-the-tests";
 
-/// A metadata service whose responses depend on the client's address. Its threads run until the process exits.
+/// A metadata service with separate values per client address and category. Its threads run until the process exits.
 #[derive(Debug, Clone)]
 pub struct InstanceMetadata {
     values: Arc<Mutex<BTreeMap<(IpAddr, String), String>>>,

@@ -82,10 +82,7 @@ impl Moto {
         self.address
     }
 
-    /// Calls an AWS Query API in the default account and returns the XML response.
-    ///
-    /// # Panics
-    /// Panics if moto rejects the call.
+    /// Calls an AWS Query API in the default account and returns the XML response. Panics if moto rejects the call.
     pub fn call(&self, region: &str, service: &str, parameters: &[(&str, &str)]) -> String {
         self.call_as(ACCESS_KEY_ID, region, service, parameters)
     }
@@ -101,6 +98,7 @@ impl Moto {
         let version = match service {
             "ec2" => "2016-11-15",
             "autoscaling" => "2011-01-01",
+            // STS
             _ => "2011-06-15",
         };
         let version = ("Version", version);

@@ -1,8 +1,8 @@
-//! A proxy in front of Route 53 that records each change batch, its sender, and the order in which batches were
-//! applied.
+//! A proxy in front of Route 53 that records each change batch and its sender.
 //!
 //! Batches are forwarded one at a time, so the recorded order is the server's order. Calls can be forwarded, dropped or
-//! held depending on their source address.
+//! held depending on their source address. Each published name has an *ownership record*: a TXT record at
+//! `_hafleet.<name>` with the writer's term and ID.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader};
@@ -73,10 +73,7 @@ struct State {
 }
 
 impl Route53Recorder {
-    /// Creates a recorder for the server at `endpoint`, with no listeners yet.
-    ///
-    /// # Panics
-    /// Panics if `endpoint` is not `http://IP:PORT`.
+    /// Creates a recorder for the server at `endpoint`, which must be `http://IP:PORT`. It has no listeners yet.
     pub fn new(endpoint: &str) -> Self {
         let upstream = endpoint.trim_start_matches("http://").parse();
         let state = State {
@@ -289,7 +286,6 @@ impl Shared {
         self.state().mode(sender)
     }
 
-    /// Blocks while batches from `sender` are to be held.
     fn hold(&self, sender: IpAddr) {
         let mut state = self.state();
         if state.mode(sender) != ForwardingMode::HoldBatches {

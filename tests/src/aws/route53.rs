@@ -8,7 +8,8 @@ use super::fault_proxy::{AwsFault, FaultProxy};
 use super::http::{self, Message};
 use super::moto::{ACCESS_KEY_ID, Moto, element_texts};
 
-/// A mock Route 53 at [`MockRoute53::endpoint`]. The helper methods bypass the fault proxy.
+/// A mock Route 53 at [`MockRoute53::endpoint`]. The helper methods bypass the fault proxy, and panic if a call is
+/// rejected.
 #[derive(Debug)]
 pub struct MockRoute53 {
     moto: Arc<Moto>,
@@ -62,15 +63,11 @@ impl MockRoute53 {
         self.proxy.set_fault(AwsFault::Down);
     }
 
-    /// Clears any injected fault.
     pub fn clear_fault(&self) {
         self.proxy.set_fault(AwsFault::None);
     }
 
     /// Creates a hosted zone and returns its ID.
-    ///
-    /// # Panics
-    /// Panics if the call is rejected.
     pub fn add_zone(&self, name: &str) -> String {
         let body = format!(
             "<CreateHostedZoneRequest><Name>{name}</Name><CallerReference>{name}</CallerReference></CreateHostedZoneRequest>"
@@ -82,9 +79,6 @@ impl MockRoute53 {
     }
 
     /// Creates an A record that the fleet does not own.
-    ///
-    /// # Panics
-    /// Panics if the call is rejected.
     pub fn add_a_record(&self, zone: &str, name: &str, value: &str) {
         let body = format!(
             "<ChangeResourceRecordSetsRequest><ChangeBatch><Changes><Change><Action>CREATE</Action><ResourceRecordSet>\
@@ -96,10 +90,10 @@ impl MockRoute53 {
         self.call("POST", &path, &body);
     }
 
-    /// Replaces the value of the ownership record of `name` with the result of `rewrite`, as another leader would.
+    /// Rewrites the ownership record of `name` (the TXT record that names its writer), as another leader would.
     ///
     /// # Panics
-    /// Panics if there is no ownership record or the call is rejected.
+    /// Panics if there is no ownership record.
     pub fn rewrite_ownership(&self, zone: &str, name: &str, rewrite: impl Fn(&str) -> String) {
         let record = format!("_hafleet.{name}.");
         let sets = self.record_sets(zone).into_iter();
@@ -129,9 +123,6 @@ impl MockRoute53 {
     }
 
     /// Returns all record sets of a zone except NS and SOA.
-    ///
-    /// # Panics
-    /// Panics if the call fails.
     pub fn record_sets(&self, zone: &str) -> Vec<Route53RecordSet> {
         let path = format!("/2013-04-01/hostedzone/{zone}/rrset");
         let response = self.call("GET", &path, "");

@@ -113,6 +113,7 @@ impl DocRunner {
             let machine =
                 site.boot_with_haproxy_and_agent_unit(number, Distribution::Debian, &files)?;
             runner.open_shell(machine);
+            // The first machine creates the fleet and prints the first token.
             match runner.join_token.is_empty() {
                 true => runner.run_command(name, "hafleet init --fleet shop"),
                 false => runner.run_command(name, "hafleet init --join lb1"),

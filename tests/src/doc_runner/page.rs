@@ -184,6 +184,7 @@ mod tests {
             r#"10 lb3 Type("c")"#,
         ];
         assert_eq!(summarize(page), expected);
+        // A comment that names no valid host is not a directive.
         assert_eq!(
             summarize("```sh\n# on the first\n```\n"),
             [r##"2 lb1 Type("# on the first")"##]

@@ -155,6 +155,7 @@ fn visible_text(text: &str) -> String {
     let text = parts.fold(first, |text, part| {
         let end = part.find(|c: char| c.is_ascii_alphabetic());
         let (code, rest) = part.split_at(end.map_or(0, |end| end + 1));
+        // `K` is the "erase in line" sequence.
         let text = match code.ends_with('K') {
             true => text.rfind('\n').map_or("", |end| &text[..=end]).to_owned(),
             false => text,

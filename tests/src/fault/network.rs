@@ -10,7 +10,6 @@ use crate::delay::{DelayedLink, LinkConditions};
 use crate::fault_runner::FaultRunner;
 use crate::fleet::Fleet;
 
-/// A duration that exceeds the failure detection time.
 const DETECTION_TIME: Duration = Duration::from_secs(9);
 /// How long a flapping link stays up or down.
 const FLAP_INTERVAL: Duration = Duration::from_secs(3);

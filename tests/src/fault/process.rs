@@ -200,6 +200,7 @@ impl Fault for SuspendedHaproxy {
 #[derive(Debug)]
 pub struct FdExhaustion {
     node: usize,
+    /// The agent's process and its limit before the fault.
     original_limit: Option<(Process, u64)>,
 }
 

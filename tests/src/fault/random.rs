@@ -38,6 +38,7 @@ pub fn random_fault(rng: &mut impl Rng, nodes: usize, has_breakable_disks: bool)
         13 => Box::new(CorruptStore::new(node, random_corruption(rng))),
         14 => Box::new(FdExhaustion::new(node)),
         15 => Box::new(random_clock_skew(rng, node)),
+        // This value is drawn only with breakable disks. The last arm handles 16.
         FAULT_COUNT => match rng.random() {
             true => Box::new(BrokenDisk::new(node)),
             false => Box::new(BrokenDisk::new(node).with_restart()),

@@ -54,10 +54,7 @@ impl FaultReport {
             .collect()
     }
 
-    /// Checks that no guarantee was violated.
-    ///
-    /// # Panics
-    /// Panics with the list of violations.
+    /// Asserts that no guarantee was violated.
     #[track_caller]
     pub fn assert_no_violations(&self) {
         let violations = self.violations();

@@ -67,14 +67,14 @@ impl WriteLog {
         numbers: &[usize],
         arguments: &[&str],
     ) -> Result<AcknowledgedWrite, Box<CommandOutput>> {
-        let number = {
+        let attempt = {
             let mut state = self.state();
             state.attempts += 1;
             state.attempts
         };
         let mut rotated = numbers.to_vec();
-        rotated.rotate_left(number % numbers.len());
-        let marker = format!("w{number}");
+        rotated.rotate_left(attempt % numbers.len());
+        let marker = format!("w{attempt}");
         let client = fleet.client_as("ada", &rotated);
         let arguments = [&["--timeout", "10s"], arguments].concat();
         let output = client.apply(&fleet.spec(&marker), &arguments);

@@ -134,6 +134,7 @@ impl FleetBuilder {
             )
         };
         let backends = [8001, 8002].map(backend).into();
+        // The admin whose identity `Fleet::client` uses.
         ca.issue_user("ada", "admin");
         Fleet {
             _disks: disks,

@@ -101,6 +101,7 @@ impl Fleet {
                     let earlier = actual.unwrap_or_default();
                     earlier.into_iter().chain(sample).collect()
                 });
+            // Sample again only while some servers are missing and none is unexpected.
             if !matches!(&actual, Ok(actual) if actual.is_subset(&expected) && *actual != expected)
             {
                 break;

@@ -159,10 +159,7 @@ impl Fleet {
     }
 }
 
-/// Returns the revision created by a write command.
-///
-/// # Panics
-/// Panics if the write failed or is not committed.
+/// Asserts that a write command succeeded and was committed, and returns the new revision.
 #[track_caller]
 pub fn committed_revision(output: &CommandOutput) -> String {
     let output = output.clone().expect_code(0);

@@ -38,7 +38,7 @@ impl Fleet {
         })
     }
 
-    /// Returns the number of a node that is not the leader.
+    /// Waits for a leader, and returns the number of another node.
     pub fn follower(&self) -> usize {
         let leader = self.leader();
         self.node_numbers()

@@ -123,6 +123,7 @@ impl RestoredFleet {
             let status: v1::FleetStatus = status.json();
             let is_serving = |node: &v1::NodeStatus| {
                 let state = node.apply.as_ref().map(v1::ApplyStatus::state);
+                // `tries` is the wire name of the candidate spec that a canary runs.
                 let is_canary = !node.tries.is_empty();
                 (state == Some(apply_status::State::Applied) || is_canary) && !node.settling
             };

@@ -9,7 +9,7 @@ pub struct RecordedCommand {
     /// The arguments after `hafleet`.
     pub command: Vec<String>,
     pub exit_status: i32,
-    /// The output with `--output json`.
+    /// The output with `--output json`. `answer` is its name in the recorded files.
     pub answer: Value,
 }
 
@@ -100,6 +100,7 @@ fn compare(
                 }
             }
         }
+        // Scalars are compatible if they are equal, or if the mode requires only the same type.
         _ if mode == MatchMode::Types && is_same_type(current, released) => {}
         _ if current == released => {}
         _ => differences.push(format!("{path} is {current}, but was {released}")),

@@ -1,7 +1,7 @@
 //! Small changes: the latency of adding a server, the throughput of changes, and their effect on client latency.
 //!
-//! Changes are submitted through the gRPC API. A change is complete when the Runtime API of every node's HAProxy
-//! reports the server's weight.
+//! Changes are submitted through the gRPC API, and are complete when every node's HAProxy reports the server's weight.
+//! The environment variable `BASELINE` can name another `hafleet` binary to compare with.
 
 mod files;
 
@@ -33,6 +33,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the parts whose names contain `part`. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement> {
+    // Nodes, servers, and the latency limit in milliseconds.
     let sizes = [
         (1, 1_000, 12.0),
         (3, 1_000, 18.0),
@@ -52,6 +53,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
         if let (1, Some(program)) = (nodes, env::var_os("BASELINE")) {
             results.push(baseline_latency(program.into(), &name, servers, scale(100)));
         }
+        // The remaining measurements run only on single-node fleets.
         match (nodes, servers) {
             (1, 1_000) => {
                 results.push(added_latency(&fleet, &name, 20));
@@ -138,7 +140,6 @@ impl ApiClient {
         }
     }
 
-    /// Adds a server to the large backend.
     fn add_server(&mut self, server: &str) {
         let edit = v1::SpecEdit {
             action: Action::Add.into(),
@@ -175,7 +176,7 @@ pub(crate) fn add_server_latency(
     fleet: &Fleet,
     name: &str,
     rounds: u32,
-    limit: f64,
+    limit_ms: f64,
 ) -> Measurement {
     let mut api = ApiClient::new(fleet);
     let run_dirs = fleet.node_numbers().into_iter();
@@ -192,7 +193,7 @@ pub(crate) fn add_server_latency(
         progress("add a server", round, rounds, "applied");
     }
     let label = format!("{name}: add a server, until all HAProxies have it, p50");
-    Measurement::below(&label, percentile_ms(&apply_times, 50), "ms", limit).with_note(format!(
+    Measurement::below(&label, percentile_ms(&apply_times, 50), "ms", limit_ms).with_note(format!(
         "p99 {:.0} ms; API response after {:.0} ms",
         percentile_ms(&apply_times, 99),
         percentile_ms(&response_times, 50)
@@ -252,6 +253,7 @@ async fn wait_for_server(sockets: Vec<PathBuf>, server: &str, started: Instant) 
     let command = Command::new(&["get", "weight", server]).expect("the command is valid");
     for socket in sockets {
         let socket = RuntimeSocket::new(socket);
+        // HAProxy responds with "<weight> (initial <weight>)" once it has the server.
         while !matches!(socket.query(&command).await, Ok(answer) if answer.contains("initial")) {
             assert!(
                 started.elapsed() < CHANGE_TIMEOUT,
@@ -319,6 +321,7 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
             let mut connection =
                 KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
             let response = connection.get(&path).ok()?;
+            // Only the default backend sets this header.
             response.header("x-from").is_none().then_some(())
         };
         while probe().is_none() {
@@ -343,26 +346,26 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
 }
 
 /// Measures the request latency that `changes` changes per second add.
-fn added_latency(fleet: &Fleet, name: &str, changes: u32) -> Measurement {
-    let tail_latency = |changes: Option<u32>| {
+fn added_latency(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurement {
+    let tail_latency = |changes_per_second: Option<u32>| {
         let load = start_load(fleet, RATE);
         let mut api = ApiClient::new(fleet);
         let started = tokio::time::Instant::now();
         let timer = runtime();
         for number in 1.. {
-            let next = Duration::from_secs(1) / changes.unwrap_or(1) * number;
+            let next = Duration::from_secs(1) / changes_per_second.unwrap_or(1) * number;
             if next > LOAD_DURATION {
                 break;
             }
             timer.block_on(async { sleep_until(started + next).await });
-            if changes.is_some() {
+            if changes_per_second.is_some() {
                 api.add_server(&format!("felt{number}"));
             }
         }
         load.stop().percentile(99.9).as_secs_f64() * 1e3
     };
-    let (quiet, busy) = (tail_latency(None), tail_latency(Some(changes)));
-    let label = format!("{name}: added request latency at {changes} changes/s, p99.9");
+    let (quiet, busy) = (tail_latency(None), tail_latency(Some(changes_per_second)));
+    let label = format!("{name}: added request latency at {changes_per_second} changes/s, p99.9");
     let note = format!("{busy:.1} ms with changes, {quiet:.1} ms without, at {RATE} requests/s");
     Measurement::below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
 }

@@ -17,7 +17,6 @@ const SERVERS: usize = 200;
 const OPEN_PAGES: usize = 10;
 const OPEN_DURATION: Duration = Duration::from_secs(30);
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let nodes = u8::try_from(scale(50)).unwrap_or(50).max(3);
     let name = |label: &str| format!("{label}, {nodes} nodes with {SERVERS} servers each");
@@ -30,8 +29,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         return vec![Measurement::missing(&load_name, "ms", &remedy)];
     }
     let fleet = Fleet::builder().nodes(nodes).settings(|settings| {
-        let part = "[http]\nlisten = \"127.0.0.1:7443\"\ndashboard = true\n";
-        settings.extra_sections.push(part.to_owned());
+        let section = "[http]\nlisten = \"127.0.0.1:7443\"\ndashboard = true\n";
+        settings.extra_sections.push(section.to_owned());
     });
     let fleet = fleet.start();
     let servers = fleet.start_servers([8101]);
@@ -41,7 +40,8 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         let login: Value = fleet.client_for(1).run(&login).expect_code(0).json();
         login["url"].as_str().expect("a login URL").to_owned()
     };
-    let run = |mode: &str, number: u64, urls: Vec<String>| -> Value {
+    // The script either times `number` page loads (`time`) or keeps pages open for `number` seconds (`hold`).
+    let run_script = |mode: &str, number: u64, urls: Vec<String>| -> Value {
         let mut command = Command::new(python.as_ref().expect("Python was found above"));
         command
             .arg("-B")
@@ -54,7 +54,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         serde_json::from_slice(&output.stdout).expect("the script prints JSON")
     };
     eprintln!("loading a backend page with {nodes} nodes and {SERVERS} servers in a browser");
-    let metrics = run("time", scale(20).into(), vec![login_url()]);
+    let metrics = run_script("time", scale(20).into(), vec![login_url()]);
     let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
 
     eprintln!("measuring for {OPEN_DURATION:?} each with and without {OPEN_PAGES} open pages");
@@ -70,7 +70,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         agent.resident_bytes(),
     );
     let urls: Vec<_> = (0..OPEN_PAGES).map(|_| login_url()).collect();
-    let open_cpu = cpu_percent(&|| drop(run("hold", OPEN_DURATION.as_secs(), urls.clone())));
+    let open_cpu = cpu_percent(&|| drop(run_script("hold", OPEN_DURATION.as_secs(), urls.clone())));
     let added_memory = agent.resident_bytes().saturating_sub(memory);
     let pages = format!("{OPEN_PAGES} open pages");
     vec![

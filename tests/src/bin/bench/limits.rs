@@ -38,7 +38,7 @@ pub(crate) fn measure(part: &str) -> Vec<Measurement> {
 
 /// Returns the fastest of several runs of `hafleet spec check`.
 fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
-    // This is the last kind of error that is checked for, so valid items pass through all the validation.
+    // Validation checks for this cookie error last, so the items pass through all other checks first.
     let backend = json!({"name": "rejected", "cookie": {"name": "PHPSESSID"}});
     match spec["backends"].as_array_mut() {
         Some(backends) => backends.push(backend),
@@ -53,6 +53,7 @@ fn time_to_reject(scratch: &ScratchDir, mut spec: Value) -> Duration {
         let output = command.output().expect("hafleet starts");
         let elapsed = start.elapsed();
         let errors = String::from_utf8_lossy(&output.stderr);
+        // The spec must fail validation, not the earlier limit on its number of values.
         let is_validated = !errors.contains("600000 values");
         assert!(output.status.code() == Some(2) && is_validated, "{errors}");
         elapsed

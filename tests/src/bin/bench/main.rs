@@ -1,8 +1,9 @@
 //! Runs hafleet's benchmarks, prints a table, and writes `bench-results.json`.
 //!
-//! Each group is a module whose `measure` function returns [`Measurement`]s. A result that misses its limit does not
-//! stop the run: the exit status is 1 after all results have been written. `docs/contributing/benchmarks.md` describes
-//! the groups and lists current results.
+//! Each group is a module whose `measure` function returns [`Measurement`]s. Its `scale` argument maps a full round
+//! count to the count for this run (`--divide`). A result that misses its limit does not stop the run: the exit status
+//! is 1 after all results have been written. `docs/contributing/benchmarks.md` describes the groups and lists current
+//! results.
 
 #![allow(
     clippy::expect_used,
@@ -122,35 +123,35 @@ impl Group {
     ];
 
     fn measure(self, arguments: &Arguments) -> Vec<Measurement> {
-        let rounds = |full: u32| (full / arguments.divide).max(1);
+        let scale = |full: u32| (full / arguments.divide).max(1);
         match self {
             Self::Fleet => [
-                apply_latency::measure(rounds(100)),
-                reloads::measure(rounds(100)),
+                apply_latency::measure(scale(100)),
+                reloads::measure(scale(100)),
                 idle::measure(),
             ]
             .concat(),
-            Self::Node => node::measure(rounds(arguments.reloads), &arguments.part),
-            Self::Discovery => discovery::measure(rounds),
-            Self::Dns => dns::measure(rounds),
-            Self::Cluster => cluster::measure(rounds, &arguments.part),
-            Self::Change => change::measure(rounds, &arguments.part),
-            Self::Metrics => metrics::measure(rounds),
-            Self::Elb => elb::measure(rounds),
-            Self::Questions => questions::measure(rounds),
-            Self::Dashboard => dashboard::measure(rounds),
-            Self::Rollout => rollout::measure(rounds, &arguments.part),
-            Self::Acme => acme::measure(rounds),
-            Self::Reach => reach::measure(rounds),
+            Self::Node => node::measure(scale(arguments.reloads), &arguments.part),
+            Self::Discovery => discovery::measure(scale),
+            Self::Dns => dns::measure(scale),
+            Self::Cluster => cluster::measure(scale, &arguments.part),
+            Self::Change => change::measure(scale, &arguments.part),
+            Self::Metrics => metrics::measure(scale),
+            Self::Elb => elb::measure(scale),
+            Self::Questions => questions::measure(scale),
+            Self::Dashboard => dashboard::measure(scale),
+            Self::Rollout => rollout::measure(scale, &arguments.part),
+            Self::Acme => acme::measure(scale),
+            Self::Reach => reach::measure(scale),
             Self::Addresses => {
-                let mut results = addresses::measure(rounds, &arguments.part);
+                let mut results = addresses::measure(scale, &arguments.part);
                 if "leader".contains(&*arguments.part) {
-                    results.extend(leader::measure(rounds, arguments.alarms));
+                    results.extend(leader::measure(scale, arguments.alarms));
                 }
                 results
             }
             Self::Limits => limits::measure(&arguments.part),
-            Self::Versions => versions::measure(rounds, &arguments.part),
+            Self::Versions => versions::measure(scale, &arguments.part),
         }
     }
 }

@@ -22,7 +22,6 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    /// Creates a measurement that must be less than `limit`.
     pub(crate) fn below(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!("< {limit}")),
@@ -31,7 +30,6 @@ impl Measurement {
         }
     }
 
-    /// Creates a measurement that must be `limit` or more.
     pub(crate) fn at_least(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!(">= {limit}")),
@@ -50,7 +48,6 @@ impl Measurement {
         .with_note(reason)
     }
 
-    /// Creates a measurement that must equal `expected`.
     pub(crate) fn exactly(name: &str, value: f64, unit: &'static str, expected: f64) -> Self {
         let ok = (value - expected).abs() < f64::EPSILON;
         Self {

@@ -53,7 +53,7 @@ fn spec() -> String {
     text
 }
 
-/// Scrapes `/metrics` at `port` on node 1's loopback interface, and returns the duration and the response size.
+/// Scrapes `/metrics` at `port` (7443 for the agent) on node 1, and returns the duration and the response size.
 fn scrape(fleet: &Fleet, port: u16) -> (Duration, usize) {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     fleet.node(1).namespace().run(|| {
@@ -80,6 +80,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     let agent = fleet.node(1).agent_process();
     let (mut agent_times, mut exporter_times, mut cpu_time) =
         (Vec::new(), Vec::new(), Duration::ZERO);
+    // The response sizes of the agent and of HAProxy's exporter.
     let mut sizes = (0, 0);
     for _ in 0..rounds {
         let (elapsed, size) = scrape(&fleet, EXPORTER_PORT);
@@ -117,7 +118,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Measures the memory overhead of metrics export against `BASELINE`, or against this version with export disabled.
+/// Measures the memory overhead of metrics export against the binary in `BASELINE`, or against this one without export.
 fn memory_overhead(scrapes: u32) -> Measurement {
     let resident_mb = |fleet: &Fleet, is_monitored: bool| {
         fleet.apply_and_wait(1, &spec());

@@ -50,15 +50,15 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
         );
         sleep_for((RELOAD_INTERVAL + RELOAD_INTERVAL / 4).saturating_sub(started.elapsed()));
     }
-    let outcome = load.stop();
-    eprintln!("  {outcome}");
+    let stats = load.stop();
+    eprintln!("  {stats}");
     let handover = handover_method(&fleet);
     let name = format!("failed connections at {RATE}/s, {rounds} reloads per node");
     vec![
-        Measurement::exactly(&name, to_f64(outcome.failed()), "requests", 0.0).with_note(format!(
+        Measurement::exactly(&name, to_f64(stats.failed()), "requests", 0.0).with_note(format!(
             "of {}: {}; {reloads}, {handover}",
-            outcome.sent,
-            describe_failures(&outcome)
+            stats.sent,
+            describe_failures(&stats)
         )),
         Measurement::without_limit(
             "failed connections without reloads",
@@ -76,7 +76,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
             "ms",
         )
         .with_note(format!("p50 {:.0} ms", percentile_ms(&latencies, 50))),
-        latency_result("request latency during reloads, p99", &outcome),
+        latency_result("request latency during reloads, p99", &stats),
         latency_result("request latency without reloads, p99", &control),
     ]
 }
@@ -91,7 +91,6 @@ fn start_load(fleet: &Fleet) -> Load {
     )
 }
 
-/// Blocks the thread for `duration`.
 pub(crate) fn sleep_for(duration: Duration) {
     let started = Instant::now();
     wait_until(
@@ -101,19 +100,19 @@ pub(crate) fn sleep_for(duration: Duration) {
     );
 }
 
-fn describe_failures(outcome: &LoadStats) -> String {
-    if outcome.errors.is_empty() {
+fn describe_failures(stats: &LoadStats) -> String {
+    if stats.errors.is_empty() {
         return "none refused, reset, timed out or truncated".into();
     }
-    let kinds = outcome
+    let kinds = stats
         .errors
         .iter()
-        .map(|(fault, count)| format!("{count} {fault}"));
+        .map(|(error, count)| format!("{count} {error}"));
     kinds.collect::<Vec<_>>().join(", ")
 }
 
-fn latency_result(name: &str, outcome: &LoadStats) -> Measurement {
-    let ms = |percent| outcome.percentile(percent).as_secs_f64() * 1e3;
+fn latency_result(name: &str, stats: &LoadStats) -> Measurement {
+    let ms = |percent| stats.percentile(percent).as_secs_f64() * 1e3;
     Measurement::without_limit(name, ms(99.0), "ms").with_note(format!(
         "p50 {:.1}, p99.9 {:.1}, max {:.1} ms",
         ms(50.0),

@@ -109,6 +109,7 @@ fn main() {
         "command-line.txt",
         &command_line::accepted_command_lines(&hafleet_binary()),
     );
+    // Existing archives are kept, so that a rerun records only the interfaces and responses again.
     if !release.path(FLEET_ARCHIVE).is_file() {
         demo_fleet::record_basic(&release.path(FLEET_ARCHIVE));
     }

@@ -51,18 +51,18 @@ struct Totals {
 }
 
 impl Totals {
-    fn record(&mut self, verdict: &FaultReport) {
+    fn record(&mut self, report: &FaultReport) {
         self.faults += 1;
-        self.violations += verdict.violations().len();
-        self.acknowledged_writes += verdict.writes.acknowledged;
-        self.requests += verdict
+        self.violations += report.violations().len();
+        self.acknowledged_writes += report.writes.acknowledged;
+        self.requests += report
             .traffic
             .values()
             .map(|outcome| outcome.sent)
             .sum::<u64>();
-        self.lost_requests += verdict.traffic.values().map(LoadStats::failed).sum::<u64>();
-        if let Ok(elapsed) = &verdict.settled {
-            self.recovery_times.insert(*elapsed, verdict.fault.clone());
+        self.lost_requests += report.traffic.values().map(LoadStats::failed).sum::<u64>();
+        if let Ok(elapsed) = &report.settled {
+            self.recovery_times.insert(*elapsed, report.fault.clone());
         }
     }
 
@@ -109,24 +109,24 @@ fn main() -> ExitCode {
     if has_breakable_disks {
         fleet = fleet.breakable_disks();
     }
-    let trial = FaultRunner::new(fleet.start());
+    let runner = FaultRunner::new(fleet.start());
     while started.elapsed() < arguments.length.duration() {
         let nodes = usize::from(arguments.nodes);
         let mut fault = fault::random_fault(&mut rng, nodes, has_breakable_disks);
         println!("{:>6.0?} s  {fault} …", started.elapsed().as_secs());
-        let Ok(verdict) = catch_unwind(AssertUnwindSafe(|| trial.run_fault(&mut *fault))) else {
+        let Ok(report) = catch_unwind(AssertUnwindSafe(|| runner.run_fault(&mut *fault))) else {
             // The panic message is already on standard error.
             totals.faults += 1;
             totals.violations += 1;
             println!("          VIOLATION: the fleet did not recover from {fault}");
             break;
         };
-        println!("          {verdict}");
-        for violation in verdict.violations() {
+        println!("          {report}");
+        for violation in report.violations() {
             println!("          VIOLATION: {violation}");
         }
-        totals.record(&verdict);
-        if verdict.settled.is_err() {
+        totals.record(&report);
+        if report.settled.is_err() {
             break;
         }
     }

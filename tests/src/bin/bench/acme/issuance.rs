@@ -67,7 +67,7 @@ impl Fixture {
         }
     }
 
-    /// Returns the time until all nodes serve a new certificate that is validated with `challenge`.
+    /// Returns the time until all nodes serve a new certificate that is validated with `challenge`: `http` or `dns`.
     fn time_issuance(&self, round: u32, challenge: &str) -> Duration {
         let (fleet, name) = (&self.fleet, format!("{challenge}-{round}"));
         let addresses = fleet.node_numbers().into_iter();

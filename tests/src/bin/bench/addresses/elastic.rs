@@ -12,7 +12,7 @@ use crate::measurement::{Measurement, percentile_ms, progress};
 pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     let elastic = ElasticIpFleet::start(1);
     elastic.fleet.apply_and_wait(1, &elastic.spec());
-    let measure_role = |label: &str, is_leader: bool, limit: f64| {
+    let measure_role = |label: &str, is_leader: bool, limit_s: f64| {
         let times = (1..=rounds).map(|round| {
             let elapsed = time_failover(&elastic, is_leader);
             progress(label, round, rounds, &format!("{elapsed:.2?}"));
@@ -21,7 +21,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         let times: Vec<_> = times.collect();
         let percentile_s = |percent| percentile_ms(&times, percent) / 1e3;
         let note = format!("{rounds} rounds, median {:.2} s", percentile_s(50));
-        Measurement::below(&format!("{label}, p99"), percentile_s(99), "s", limit).with_note(note)
+        Measurement::below(&format!("{label}, p99"), percentile_s(99), "s", limit_s).with_note(note)
     };
     vec![
         measure_role("leader machine lost until its Elastic IP moves", true, 4.5),
@@ -33,8 +33,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
     ]
 }
 
-/// Steers the address to the leader or a follower, disconnects that machine silently, and returns the time until the
-/// address moves.
+/// Steers the address to the leader or a follower, isolates that machine, and returns the time until the address moves.
 fn time_failover(elastic: &ElasticIpFleet, is_leader: bool) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let leader = fleet.leader();
@@ -56,6 +55,7 @@ fn time_failover(elastic: &ElasticIpFleet, is_leader: bool) -> Duration {
                 .expect_code(0);
         }
     };
+    // Draining all other nodes moves the address to a candidate.
     run_on_others("drain");
     let holder = elastic.wait_held_by(id, &candidates);
     run_on_others("undrain");

@@ -47,7 +47,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
 /// A three-node fleet with two VIPs.
 struct Fixture {
     fleet: Fleet,
-    /// The `hafleet agent vrrp` process of each node.
+    /// The `hafleet vrrp` process of each node.
     vrrp_processes: Mutex<Vec<Child>>,
 }
 
@@ -127,7 +127,7 @@ impl Fixture {
                     (VIP, TRAFFIC_PORT).into(),
                     PROBE_TIMEOUT,
                 )
-                .map_err(|fault| fault.to_string())
+                .map_err(|error| error.to_string())
             });
             times.push(started.elapsed());
             progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
@@ -229,7 +229,7 @@ impl Fixture {
         ]
     }
 
-    /// Gracefully stops and restarts `hafleet agent vrrp` on node `number`.
+    /// Gracefully stops and restarts `hafleet vrrp` on node `number`.
     fn restart_vrrp(&self, number: usize) {
         let mut vrrp_processes = self
             .vrrp_processes
@@ -260,7 +260,7 @@ impl Fixture {
     }
 }
 
+/// The VIP whose failover is measured.
 const VIP: IpAddr = IpAddr::V4(FREE_ADDRESSES[0]);
 
-/// The address to which clients send requests.
 pub(super) type Target = SocketAddr;

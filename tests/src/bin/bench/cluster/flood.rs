@@ -14,9 +14,9 @@ const CONNECTIONS_PER_SECOND: u32 = 10_000;
 pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
     let (fleet, _) = Fleet::start_serving();
     let leader = fleet.leader();
-    let bystander = fleet.add_external_host(0);
+    let flood_source = fleet.add_external_host(0);
     let target = (fleet.node(leader).address(), PORT).into();
-    let flood = Flood::start(&bystander, target, CONNECTIONS_PER_SECOND);
+    let flood = Flood::start(&flood_source, target, CONNECTIONS_PER_SECOND);
     wait_until("the flood starts", Duration::from_secs(30), || {
         flood.connections() > u64::from(CONNECTIONS_PER_SECOND)
     });

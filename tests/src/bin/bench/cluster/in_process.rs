@@ -40,10 +40,7 @@ pub(super) struct Limits {
     pub(super) lost_s: f64,
 }
 
-/// Measures a fleet of `size` nodes. Without `limits`, the results are only informational.
-///
-/// # Panics
-/// If the fleet does not reach an expected state in time.
+/// Measures a fleet of `size` nodes, and panics on a timeout. Without `limits`, the results are only informational.
 pub(super) fn measure(
     size: usize,
     rounds: Rounds,
@@ -103,6 +100,7 @@ async fn idle_cost(fleet: &MemoryFleet, size: usize, seconds: u32) -> Vec<Measur
     let sent = fleet.network().bytes_sent() - sent;
     let cpu_time = process.cpu_time().saturating_sub(cpu_time);
     let per_node_second = |total: f64| total / f64::from(seconds) / size_f64(size);
+    // `Duration` serves only to divide by a million without a lossy cast, here and below.
     let megabytes = Duration::from_micros(process.resident_bytes()).as_secs_f64() / size_f64(size);
     vec![
         Measurement::without_limit(
@@ -133,7 +131,7 @@ async fn write_latency(
         let leader = fleet.wait_until_converged(WAIT_TIMEOUT).await;
         let started = Instant::now();
         let body = format!("# revision {round} of {size} nodes\n");
-        let written = match fleet.write(leader, &body).await {
+        let receipt = match fleet.write(leader, &body).await {
             Ok(written) => written,
             Err(reason) => {
                 return vec![Measurement::missing(
@@ -144,7 +142,7 @@ async fn write_latency(
             }
         };
         fleet
-            .wait_until_stored(written.header.stamp, WAIT_TIMEOUT)
+            .wait_until_stored(receipt.header.stamp, WAIT_TIMEOUT)
             .await;
         times.push(started.elapsed());
         progress(
@@ -206,6 +204,7 @@ fn choose_victim(size: usize, leader: usize, round: u32) -> usize {
     if round.is_multiple_of(4) {
         return leader;
     }
+    // The stride of 7 spreads the victims over the fleet.
     let victim = next(round as usize * 7);
     if victim == leader {
         next(victim)

@@ -9,10 +9,7 @@ use hafleet_tests::{Fleet, wait_for};
 use super::in_process::{Limits, percentile_results};
 use crate::measurement::{Measurement, log_results, progress};
 
-/// Measures `writes` writes, and `failures` failures of each kind.
-///
-/// # Panics
-/// If the fleet does not reach an expected state in time.
+/// Measures `writes` writes, and `failures` failures of each kind. Panics if the fleet does not recover in time.
 pub(super) fn measure(writes: u32, failures: u32, limits: Limits, results: &mut Vec<Measurement>) {
     let (fleet, _) = Fleet::start_serving();
     let summarize = |label: &str, durations: &[Duration], limit| {
@@ -55,9 +52,9 @@ fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
         let spec = fleet.spec(&format!("stored-{write}"));
         let leader = fleet.leader();
         let started = Instant::now();
-        let finished = fleet.client_for(leader).apply(&spec, &[]);
+        let output = fleet.client_for(leader).apply(&spec, &[]);
         times.push(started.elapsed());
-        let response: v1::WriteSpecResponse = finished.expect_code(0).json();
+        let response: v1::WriteSpecResponse = output.expect_code(0).json();
         if response.stored_by.len() != fleet.node_numbers().len() {
             return Err(format!("stored only by {:?}", response.stored_by));
         }

@@ -33,12 +33,12 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let mut fleet = Fleet::builder().start();
     let host = fleet.follower();
     let docker = Docker::start(fleet.node(host).namespace())?;
-    let part = format!("[docker]\nendpoint = {:?}", docker.endpoint());
+    let section = format!("[docker]\nendpoint = {:?}", docker.endpoint());
     fleet
         .node_mut(host)
         .settings_mut()
         .extra_sections
-        .push(part);
+        .push(section);
     fleet.restart_agent(host);
     fleet.wait_formed();
     let gateway = fleet.node(host).address().to_string();

@@ -110,8 +110,8 @@ fn launch_instance(fleet: &Fleet, cloud: &MockAws, group: &str, port: u16) -> St
 fn wait_for_poll(proxy: &FaultProxy) {
     let before = polls(proxy).len();
     wait_for("EC2 is polled", FLEET_TIMEOUT, || {
-        let now = polls(proxy).len();
-        (now > before)
+        let count = polls(proxy).len();
+        (count > before)
             .then_some(())
             .ok_or("no new poll has completed")
     });

@@ -49,6 +49,7 @@ struct PollingCost {
 impl PollingCost {
     fn to_measurements(&self) -> Vec<Measurement> {
         let ms = self.cpu_per_poll.as_secs_f64() * 1e3;
+        // `Duration` serves only to divide by a million without a lossy cast.
         let megabytes = |bytes: u64| Duration::from_micros(bytes).as_secs_f64();
         let transferred = megabytes(self.bytes_per_poll as u64);
         let response_ms = percentile_ms(&self.response_times, 50);

@@ -34,7 +34,7 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
     let etcd = Etcd::start(fleet.outside(), fleet.outside_address(), fleet.scratch());
     let cluster = format!("etcd: {{ endpoints: ['{}'] }}", etcd.url());
     fleet.apply(1, &spec_with_source("etcd: {}", &[&cluster]));
-    let write = |port: u16, weight: u16| {
+    let put_server = |port: u16, weight: u16| {
         let address = fleet.outside_address();
         let value = serde_json::json!({"address": address, "port": port, "weight": weight});
         let key = format!("/hafleet/shop/backends/app/s{port}");
@@ -45,12 +45,12 @@ fn run_rounds(rounds: u32) -> Result<Vec<Duration>, String> {
         let (server, name) = start_server(&fleet, port);
         servers.push(server);
         if round > 0 {
-            write(port - 1, 0);
+            put_server(port - 1, 0);
         }
         sleep_for(ROUND_DELAY);
         let poller = ServerPoller::start(&fleet, &name);
         let started = Instant::now();
-        write(port, 100);
+        put_server(port, 100);
         let time = poller.wait()?.at.saturating_duration_since(started);
         // Round 0 is the fleet's initial discovery, and is not measured.
         if round > 0 {

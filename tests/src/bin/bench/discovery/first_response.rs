@@ -54,10 +54,7 @@ impl ServerPoller {
         }
     }
 
-    /// Waits for the thread, and returns the time at which the last node returned the server's response.
-    ///
-    /// # Errors
-    /// If a node did not do so within [`FLEET_TIMEOUT`].
+    /// Returns the time at which the last node returned the server's response, or an error after [`FLEET_TIMEOUT`].
     pub(super) fn wait(self) -> Result<FirstResponse, String> {
         let latest = self
             .thread

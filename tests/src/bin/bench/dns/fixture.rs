@@ -106,7 +106,6 @@ impl DnsFixture {
         started
     }
 
-    /// Restores the HAProxy binary of node `number`.
     pub(crate) fn restore_haproxy(&self, number: usize) {
         let home = &self.inner.fleet.node(number).settings().home;
         symlink(HAPROXY_BINARY, haproxy_link(home)).expect("the symlink was removed");

@@ -38,17 +38,17 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
         "{} of {nodes} machines lost, including the leader, until DNS update",
         nodes - 1
     );
-    let published = dns_fleet::DnsFleet::prepare("shop", nodes, Route53Fixture::start());
-    let fleet = &published.fleet;
-    published.publish("");
+    let dns = dns_fleet::DnsFleet::prepare("shop", nodes, Route53Fixture::start());
+    let fleet = &dns.fleet;
+    dns.publish("");
     let round = |number| {
         fleet.wait_formed();
-        published.wait_published(&fleet.node_numbers());
-        published.wait_owner(&[fleet.leader()], 0);
+        dns.wait_published(&fleet.node_numbers());
+        dns.wait_owner(&[fleet.leader()], 0);
         let survivor = fleet.follower();
         let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
         lost.iter().for_each(|node| fleet.unplug(*node));
-        published.wait_published(&[survivor]);
+        dns.wait_published(&[survivor]);
         let elapsed = started.elapsed();
         progress(&label, number, round_count, &format!("{elapsed:.1?}"));
         lost.iter().for_each(|node| fleet.plug(*node));
@@ -104,13 +104,13 @@ fn time_haproxy_loss(fixture: &DnsFixture, number: usize) -> Duration {
     updated_at.duration_since(started)
 }
 
-fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measurement> {
+fn percentile_results(name: &str, times: &[Duration], limit_s: f64) -> Vec<Measurement> {
     let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
     let rounds = format!("{} rounds", times.len());
     let max = format!("max {:.2} s", percentile_s(100));
     vec![
         Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
             .with_note(rounds),
-        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
+        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit_s).with_note(max),
     ]
 }

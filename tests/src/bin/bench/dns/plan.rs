@@ -63,10 +63,10 @@ fn plan_batches(
 ) -> Vec<Vec<NameChanges>> {
     let highest = plan::highest_ownership(|record| record.fleet == owner.fleet, zone)
         .expect("the fleet owns names");
-    let before = nodes.keys().cloned().collect();
+    let published = nodes.keys().cloned().collect();
     let mut changes = Vec::new();
     for name in names {
-        let in_service = select_nodes(nodes, &before, name.min_published);
+        let in_service = select_nodes(nodes, &published, name.min_published);
         let checks = HealthCheckIds::default();
         for (name, sets) in desired_records(name, &owner.fleet, nodes, &in_service, &checks) {
             let present = plan::current_records(&name, zone);
@@ -125,7 +125,7 @@ fn initial_records(name: &PublishedName, owner: &Ownership) -> Vec<RecordSet> {
 fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeObservation> {
     let node = |number: u8| {
         let is_up = !is_one_dead || number < NODES;
-        let evidence = NodeObservation {
+        let observation = NodeObservation {
             addresses: [(NodeAddress::Private, [10, 0, 0, number].into())].into(),
             weight: 1,
             is_live: is_up,
@@ -134,7 +134,7 @@ fn nodes(is_one_dead: bool) -> BTreeMap<NodeId, NodeObservation> {
             is_drained: false,
             probe: (!is_up).then_some(ProbeResult::Failed),
         };
-        (id(number), evidence)
+        (id(number), observation)
     };
     (1..=NODES).map(node).collect()
 }

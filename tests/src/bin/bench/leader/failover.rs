@@ -55,10 +55,10 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
         victims.iter().for_each(|victim| fleet.kill_agent(*victim));
         let started = Instant::now();
         let revision = wait_for("a write is acknowledged", FAILOVER_TIMEOUT, || {
-            let finished = fleet.client_as("ada", &survivors).apply(&spec, &[]);
-            match finished.code {
-                Some(0) => Ok(committed_revision(&finished)),
-                _ => Err(finished),
+            let output = fleet.client_as("ada", &survivors).apply(&spec, &[]);
+            match output.code {
+                Some(0) => Ok(committed_revision(&output)),
+                _ => Err(output),
             }
         });
         let elapsed = started.elapsed();
@@ -117,13 +117,13 @@ fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
     (1..=rounds).map(round).collect()
 }
 
-fn percentile_results(name: &str, times: &[Duration], limit: f64) -> Vec<Measurement> {
+fn percentile_results(name: &str, times: &[Duration], limit_s: f64) -> Vec<Measurement> {
     let percentile_s = |percent| percentile_ms(times, percent) / 1e3;
     let rounds = format!("{} rounds", times.len());
     let max = format!("max {:.2} s", percentile_s(100));
     vec![
         Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
             .with_note(rounds),
-        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit).with_note(max),
+        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit_s).with_note(max),
     ]
 }

@@ -48,14 +48,14 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
         let agents = throttled.fixture.inner.fleet.node_numbers().into_iter();
         let agents =
             agents.map(|number| throttled.fixture.inner.fleet.node(number).agent_process());
-        let limit = CpuThrottle::limit(agents.collect(), CPU_LIMIT_PERCENT);
+        let throttle = CpuThrottle::limit(agents.collect(), CPU_LIMIT_PERCENT);
         let _busy = CpuHog::on_all_cpus();
         poll_fleets(
             [&mut busy, &mut throttled, &mut distant],
             &mut paused,
             duration,
         );
-        limit.mechanism()
+        throttle.mechanism()
     };
     drop(links);
     // Include the changes that happen while the fleets recover.

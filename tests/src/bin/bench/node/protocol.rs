@@ -35,7 +35,6 @@ pub(crate) enum HelperRequest {
     Plan { spec: String, rounds: u32 },
     /// Serves `certificates` certificates on one bind, and replaces one of them `rounds` times.
     Certificates { certificates: u32, rounds: u32 },
-    /// Stops HAProxy.
     Stop,
 }
 
@@ -101,7 +100,6 @@ impl Helper {
         }
     }
 
-    /// Sends `request`, and waits for the response.
     pub(crate) fn call(&mut self, request: &HelperRequest) -> HelperResponse {
         let mut line = serde_json::to_string(request).expect("the request is serializable");
         line.push('\n');

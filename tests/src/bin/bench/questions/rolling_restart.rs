@@ -50,13 +50,13 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
     let server = backends.first().expect("a server");
     fleet.apply_and_wait(1, &spec(server, *servers));
     wait_for("all servers are up on all nodes", STARTUP_TIMEOUT, || {
-        let finished = fleet
+        let output = fleet
             .client_for(1)
             .run(&["check", "rolling-restart", "app"]);
-        if finished.code == Some(0) {
+        if output.code == Some(0) {
             Ok(())
         } else {
-            Err(finished)
+            Err(output)
         }
     });
     let mut times = Vec::new();
@@ -68,6 +68,7 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
         .client_for(1)
         .run(&["check", "rolling-restart", "app", "--output", "json"])
         .expect_code(0);
+    // `Duration` serves only to convert without a lossy cast.
     let kilobytes = Duration::from_micros(output.stdout.len() as u64).as_secs_f64() * 1e3;
     vec![
         Measurement::below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms).with_note(

@@ -30,6 +30,7 @@ fn build_page() -> String {
                     write!(text, "10.0.{}.{}:8080", row / 250, row % 250)
                         .expect("writing to a String cannot fail");
                 }
+                // Columns with short names get large numbers, other numeric columns get 0, and text columns stay empty.
                 name if column.is_number && name.len() < 8 => {
                     write!(text, "{}", row * 7).expect("writing to a String cannot fail");
                 }

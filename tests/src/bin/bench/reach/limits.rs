@@ -25,6 +25,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
             "the same: served until all nodes reject",
             f64::from(served.before_all),
             "requests",
+            // 32% above the configured limit.
             396.0,
         ),
     ]

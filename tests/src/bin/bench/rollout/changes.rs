@@ -15,6 +15,7 @@ pub(super) enum Impact {
     Direct,
 }
 
+/// Returns a changed copy of a spec's text.
 pub(super) type Edit = fn(&str) -> String;
 
 pub(super) const BAD: [(&str, Impact, Edit); 18] = [
@@ -139,6 +140,7 @@ fn backend(spec: &str, service: u16) -> &str {
     rest.find("\n  - name: s").map_or(rest, |end| &rest[..=end])
 }
 
+/// Replaces `from` with `to` in the backend `s<service>`.
 fn in_backend(spec: &str, service: u16, from: &str, to: &str) -> String {
     let backend = backend(spec, service);
     spec.replace(backend, &backend.replace(from, to))
@@ -149,6 +151,7 @@ fn set_header(spec: &str, header: &str) -> String {
     in_backend(spec, 2, "[http-reuse always]", &raw)
 }
 
+/// Removes all but the first `count` servers of the backend `s<service>`.
 fn keep_servers(spec: &str, service: u16, count: u16) -> String {
     let removed = (count..SERVERS).map(|server| format!("port: {},", port(service, server)));
     let removed: Vec<_> = removed.collect();

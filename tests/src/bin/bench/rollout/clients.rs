@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// The name that certificates must have.
 pub(super) const NAME: &str = "shop.test";
 
-/// A request and its expected status.
+/// A request, over TLS if it has `trust`. The response's status line must contain `status`.
 pub(super) struct Request {
     pub(super) port: u16,
     pub(super) trust: Option<ExternalTrust>,

@@ -83,6 +83,7 @@ backends:
     servers:
 "
     );
+    // The frontend and the backend take one row each.
     for server in 2..rows {
         let (high, low) = (server / 250, server % 250 + 1);
         let line = format!(

@@ -165,6 +165,7 @@ fn bad_run(
     sleep_for(Duration::from_secs(3));
     let later = clients.take_losses();
     let was_rolled_back = applied.code == Some(1) && later.is_empty();
+    // If the bad change was not rolled back, restore the original spec for the next run.
     if applied.code != Some(1) {
         let restore = shop::spec(fleet, "old") + ROLLOUT;
         fleet
@@ -227,6 +228,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
                 "good change, {name}: {:.0?}, lost {losses:?}: {log_lines:?}",
                 applied.elapsed
             );
+            // The change's name if it was not promoted, whether it was retried, and the number of lost requests.
             (
                 (applied.code != Some(0)).then_some(name),
                 was_retried,

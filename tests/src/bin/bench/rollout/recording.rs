@@ -83,6 +83,7 @@ fn backends_at(seconds: f64) -> Vec<(f64, f64)> {
     backends
 }
 
+/// Returns the request generator for [`Clients::start`]. A scanner is a misbehaving client: its rate, host and path.
 fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
     let (mut second, mut backends, mut scanners) = (-1.0, Vec::new(), Vec::new());
     move |seconds, node, rng| {
@@ -100,6 +101,7 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
                 ))
             }));
         }
+        // Each source of requests takes a slice of `0..SLOTS` as wide as its rate. The remainder sends nothing.
         let mut drawn = rng.random_range(0.0..f64::from(SLOTS));
         let mut hits = |rate: f64| {
             drawn -= rate;
@@ -121,6 +123,7 @@ fn traffic() -> impl FnMut(f64, usize, &mut StdRng) -> Option<Request> {
             trust: None,
             host: format!("b{host}.test"),
             path,
+            // Any status is acceptable.
             status: "",
         })
     }
@@ -160,7 +163,7 @@ async fn record(sockets: &[RuntimeSocket], length: Duration) -> Recording {
         let mut pages = Vec::new();
         for socket in sockets {
             let page = socket.stat().await.expect("HAProxy responds").to_csv();
-            // A real application is not in the load balancer's statistics.
+            // Omit the emulated application, which a real load balancer would not list, and the rows of servers.
             let lines = page
                 .split_inclusive('\n')
                 .filter(|line| !line.starts_with("application,"));

@@ -121,6 +121,7 @@ impl Replay {
                     outcome.failure = Some(format!("at {start} s: {reason}"));
                     break;
                 }
+                // The analysis reverts the canary or retries the candidate on it.
                 Some(action) => {
                     (outcome.was_retried, is_candidate) = (true, action == CanaryAction::Retry);
                 }
@@ -136,6 +137,7 @@ impl Replay {
         outcome
     }
 
+    /// Returns the monitor of `node` with its history up to `second`.
     fn monitor(&self, node: usize, second: usize) -> Monitor {
         let mut monitor = Monitor::default();
         let history = &self.samples[second.saturating_sub(HISTORY.1)..=second];

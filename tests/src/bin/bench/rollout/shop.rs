@@ -17,7 +17,6 @@ const SERVICES: u16 = SHARES.len() as u16;
 /// Requests per second to each load balancer.
 const RATE: u32 = 100;
 const TCP_PORT: u16 = 8082;
-/// The number of servers per service.
 pub(super) const SERVERS: u16 = 8;
 /// Each server's `maxconn`. It limits a single server to 20 requests per second from each load balancer.
 const SERVER_MAXCONN: u16 = 2;
@@ -195,6 +194,7 @@ impl Shop {
                 drawn -= share;
                 drawn < 0.0
             });
+            // Each node is scanned in one of every 60 half-minutes. The primes stagger the nodes.
             let is_scanned = (seconds as usize / 30 * 7 + node * 13).is_multiple_of(60);
             let (path, status) = match rng.random::<f64>() {
                 drawn if drawn < if is_scanned { 0.2 } else { 0.02 } => ("/missing", "404"),

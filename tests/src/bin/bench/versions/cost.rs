@@ -1,4 +1,4 @@
-//! The latency of adding a server, and the agent's memory afterwards.
+//! The latency of adding a server, and the agent's memory afterwards. `BASELINE` can name a binary to compare with.
 
 use std::env;
 

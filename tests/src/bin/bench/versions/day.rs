@@ -11,12 +11,12 @@ use super::start_fleet;
 use crate::measurement::{Measurement, progress};
 use crate::reloads::{ReloadCounter, to_f64};
 
-/// The changes that may need a reload: settings that HAProxy reads only at startup, and backends that need a new
-/// template. The strings must match the descriptions that [`DailyChanges`] returns.
+/// The descriptions from [`DailyChanges`] of changes that may need a reload: settings that HAProxy reads only at
+/// startup, and backends that need a new template.
 const MAY_NEED_RELOAD: [&str; 2] = ["a timeout", "service added"];
 
-pub(super) fn measure(program: &Path) -> Vec<Measurement> {
-    let current = count_reloads(&start_fleet(program));
+pub(super) fn measure(haproxy_binary: &Path) -> Vec<Measurement> {
+    let current = count_reloads(&start_fleet(haproxy_binary));
     let unnecessary = current
         .iter()
         .filter(|(change, _)| !MAY_NEED_RELOAD.contains(*change));
@@ -27,7 +27,7 @@ pub(super) fn measure(program: &Path) -> Vec<Measurement> {
             .with_note(format!("all reloads: {current:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {
-        let binary = format!("binary = {program:?}");
+        let binary = format!("binary = {haproxy_binary:?}");
         let fleet = Fleet::builder().nodes(1).settings(move |settings| {
             settings.binary = baseline.clone().into();
             settings.haproxy_lines.push(binary.clone());

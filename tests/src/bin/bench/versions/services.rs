@@ -22,7 +22,7 @@ const RUNS: u32 = 5;
 
 pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = Vec::new();
-    for (backends, percent, limit) in [(10, 50, 20.0), (1_000, 99, 80.0)] {
+    for (backends, percentile, limit_ms) in [(10, 50, 20.0), (1_000, 99, 80.0)] {
         let fleet = super::start_fleet(program);
         let mut api = ApiClient::new(&fleet);
         fleet.apply_and_wait(1, &spec(&fleet, backends, 0..0));
@@ -34,13 +34,13 @@ pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measure
             })
             .collect();
         let name =
-            format!("add a service to {backends} backends, until the first response, p{percent}");
+            format!("add a service to {backends} backends, until the first response, p{percentile}");
         let note = format!(
             "p50 {:.1} ms, p99 {:.1} ms",
             percentile_ms(&times, 50),
             percentile_ms(&times, 99)
         );
-        let result = Measurement::below(&name, percentile_ms(&times, percent), "ms", limit);
+        let result = Measurement::below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
         results.push(match backends {
             10 => service_churn(&fleet, &mut api, scale(100)),
@@ -106,6 +106,7 @@ fn time_first_response(
         let mut connection =
             KeepAliveConnection::open(fleet.outside(), fleet.node(1).traffic_address()).ok()?;
         let response = connection.get(&path).ok()?;
+        // Only the default backend sets this header.
         response.header("x-from").is_none().then_some(())
     };
     while probe().is_none() {
