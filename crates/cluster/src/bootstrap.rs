@@ -8,7 +8,6 @@ use hafleet_model::NodeId;
 use crate::membership::MembershipInputs;
 use crate::view::{PeerObservation, SeedShortfall};
 
-/// The effect of the seeds on the quorum.
 #[derive(Debug, Default)]
 pub(crate) struct SeedStatus {
     /// The seeds that have never been reached. Each may be a node, and counts as a dead member.
@@ -42,6 +41,7 @@ impl SeedStatus {
         let total = seed_count + usize::from(!is_seed);
         Self {
             unreached_seeds: inputs.seeds.unmatched(is_reached),
+            // A quorum needs more than half of the seeds to be live.
             seed_shortfall: (unreachable.len() * 2 >= total)
                 .then_some(SeedShortfall { unreachable, total }),
         }

@@ -36,7 +36,6 @@ impl Clock {
         }
     }
 
-    /// Returns the monotonic time.
     pub fn now(&self) -> Instant {
         (self.monotonic)()
     }

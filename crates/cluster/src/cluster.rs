@@ -167,7 +167,6 @@ impl Cluster {
         ))
     }
 
-    /// Subscribes to this node's view of the fleet.
     pub fn view(&self) -> watch::Receiver<Arc<View>> {
         self.shared.view.clone()
     }
@@ -326,7 +325,7 @@ impl Cluster {
         }
     }
 
-    /// Gives an identity to a fleet that has a spec but no identity, by rewriting the newest spec as `author`.
+    /// Assigns a fleet ID to a fleet that has a spec but no ID, by rewriting the newest spec as `author`.
     ///
     /// Does nothing unless this node is the leader and [`View::can_generate_origin`] holds.
     ///
@@ -340,7 +339,7 @@ impl Cluster {
             return Ok(());
         };
         if let Some(origin) = spec.header().origin {
-            // The spec already carries an identity, so no rewrite is needed once the spec is committed.
+            // The spec already carries a fleet ID (`origin`), which only has to be recorded once the spec is committed.
             let status = self
                 .shared
                 .writer
@@ -411,6 +410,7 @@ impl Cluster {
         let view = Arc::clone(&self.shared.view.borrow());
         let leader = view.leadership.leader.as_ref();
         let mut peers: Vec<_> = view.live_peers().map(|member| &member.report.id).collect();
+        // `false` sorts first, which puts the leader at the front.
         peers.sort_by_key(|id| leader != Some(*id));
         for peer in peers {
             let Some(channel) = self.shared.links.channel(peer) else {
@@ -471,12 +471,10 @@ impl Cluster {
         Ok(self.shared.network.connect_lazy(address, node)?)
     }
 
-    /// Returns the total bytes of gossip received from peers.
     pub fn gossip_received_bytes(&self) -> u64 {
         self.shared.inbox.received_bytes()
     }
 
-    /// Returns the total number of rejected gossip frames.
     pub fn rejected_frames(&self) -> u64 {
         self.shared.inbox.rejected()
     }
@@ -534,6 +532,7 @@ impl Cluster {
             .and_then(|failure| failure.clone());
         match failed {
             Some(error) => error,
+            // The cluster stopped without a failure, so this future never resolves.
             None => std::future::pending().await,
         }
     }

@@ -38,7 +38,6 @@ const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 /// How long an unreachable node is advertised as gone, so that every node has time to check it.
 const GONE_ADVERTISEMENT_TTL: Duration = Duration::from_secs(20);
 
-/// A reason for the driver to wake up.
 enum Event {
     Tick,
     /// A link, a document or the local report changed.
@@ -64,7 +63,6 @@ pub(crate) struct Driver {
     pub(crate) wake: Arc<Notify>,
     pub(crate) gossip_processed: Arc<Notify>,
     pub(crate) gossip_reader: GossipReader,
-    /// The start time of the last refresh.
     pub(crate) refreshed_at: Instant,
     pub(crate) stop: CancellationToken,
     /// The key-value pairs last published to gossip.
@@ -75,8 +73,8 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Runs until shutdown or a fatal error.
     pub(crate) async fn run(mut self) -> Result<(), ClusterError> {
+        // `Leadership::observe` must run several times per gossip interval.
         let mut ticks = tokio::time::interval(self.gossip_interval / 4);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -126,7 +124,7 @@ impl Driver {
             .view
             .borrow()
             .local_member()
-            .map_or(0, |local_generation| local_generation.report.generation);
+            .map_or(0, |member| member.report.generation);
         match offload(move || store.raise_generation(newer_generation)).await {
             Some(Err(error)) => ClusterError::Store(error),
             Some(Ok(())) | None => ClusterError::NewerGeneration {
@@ -162,6 +160,7 @@ impl Driver {
         let view = self.view.borrow();
         view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
+            // Just over two ticks, so that every third tick refreshes.
             || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
@@ -286,6 +285,7 @@ impl Driver {
             .map_or(PeerSet::All, |local_node| {
                 PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
             });
+        // In a large fleet, the directory supplies the addresses of peers that have no permanent link.
         let is_large = others.len() >= MAX_FULL_MESH_NODES;
         let directory = others
             .iter()

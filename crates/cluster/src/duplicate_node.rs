@@ -73,6 +73,7 @@ pub async fn find_duplicate_node(
         is_duplicate.await.unwrap_or_default().then_some(address)
     });
     let duplicate = join_all(probes).await.into_iter().flatten().next();
+    // The file lists one address per line, starting with the most recent.
     if duplicate.is_none() && !contents.starts_with(&format!("{local_address}\n")) {
         let lines = previous
             .iter()

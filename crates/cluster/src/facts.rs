@@ -27,6 +27,7 @@ const MAX_CONDITION_LEN: usize = 240;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
+// Gossip keys are released names. Where a constant's name differs from its key, the name gives the meaning.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -104,7 +105,6 @@ pub struct Facts {
     pub successor: Option<NodeId>,
 }
 
-/// The reason why a node's gossip state is not a valid report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FactsError {
     #[error("{0}")]
@@ -236,6 +236,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
     let values = required.into_iter().chain(optional);
     let mut values: BTreeMap<_, _> = values.map(|(key, value)| (key.to_owned(), value)).collect();
+    // The mere presence of the next two keys tells peers that this agent supports the feature.
     if report.knows_origins {
         let origin = report.origin.map(|origin| origin.to_string());
         values.insert(ORIGIN.to_owned(), origin.unwrap_or_default());
@@ -453,7 +454,7 @@ fn encode_gone(gone: &BTreeMap<NodeId, u64>) -> String {
 }
 
 fn parse_gone(value: &str) -> Result<BTreeMap<NodeId, u64>, FactsError> {
-    let entries = value.split(',').filter(|run| !run.is_empty());
+    let entries = value.split(',').filter(|entry| !entry.is_empty());
     let mut gone = BTreeMap::new();
     for entry in entries.take(MAX_GONE) {
         let (id, generation) = entry
@@ -479,7 +480,6 @@ fn parse_admitted(value: &str) -> Result<BTreeSet<NodeId>, FactsError> {
     Ok(ids.collect::<Result<_, _>>()?)
 }
 
-/// Parses the document kind that follows `prefix` in `key`.
 fn kind_after(prefix: &str, key: &str) -> Option<DocumentKind> {
     key.strip_prefix(prefix)?.parse().ok()
 }

@@ -205,6 +205,7 @@ fn facts_round_trip() {
 fn values_stay_within_the_size_limit() {
     let mut facts = full_facts();
     let report = Arc::make_mut(&mut facts.report);
+    // Fill every variable-length field with oversized content. JSON escapes each `\u{1}` as six bytes.
     report.unfit = Some("\"\\\u{1}ü".repeat(4000));
     let long_addresses =
         (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());

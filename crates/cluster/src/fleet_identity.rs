@@ -1,16 +1,16 @@
 //! Decides which fleet's documents a node keeps when nodes from several fleets meet.
 //!
-//! A fleet gets its identity from the first spec that a quorum stores, and a node adopts that identity once it holds
-//! the same documents. A node whose documents belong to a different fleet than the majority's turns them into conflicts
-//! and fetches the majority's. If all nodes are live and no identity has a majority, the highest identity wins as an
-//! arbitrary tie-break. This module performs no I/O.
+//! A fleet gets its ID from the first spec that a quorum stores, and a node adopts that ID once it holds the same
+//! documents. A node whose documents belong to a different fleet than the majority's turns them into conflicts and
+//! fetches the majority's. If all nodes are live and no ID has a majority, the highest ID wins as an arbitrary
+//! tie-break. This module performs no I/O.
 
 use hafleet_model::{FleetId, RevisionId};
 
 /// The parts of a node's report that identify its fleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NodeOrigin {
-    /// The fleet identity, once a quorum has stored it.
+    /// The fleet ID, once a quorum has stored it.
     pub(crate) origin: Option<FleetId>,
     /// The node's newest spec.
     pub(crate) spec: Option<RevisionId>,
@@ -19,7 +19,7 @@ pub(crate) struct NodeOrigin {
 #[derive(Debug)]
 pub(crate) struct OriginInputs<'s, F> {
     pub(crate) local: NodeOrigin,
-    /// The identity in the newest local spec, whether or not it is committed.
+    /// The fleet ID in the newest local spec, whether or not it is committed.
     pub(crate) spec_origin: Option<FleetId>,
     /// The live peers that count towards the quorum.
     pub(crate) peers: &'s [NodeOrigin],
@@ -29,21 +29,19 @@ pub(crate) struct OriginInputs<'s, F> {
     pub(crate) is_in_history: F,
 }
 
-/// The action that a node takes on its fleet identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OriginDecision {
     Keep,
-    /// Record this identity, because the local documents belong to it.
+    /// Record this fleet ID, because the local documents belong to it.
     Adopt(FleetId),
-    /// Give up the local documents for those of this fleet, if the decision persists. `None` is a fleet that has no
-    /// identity yet.
+    /// Give up the local documents for those of this fleet, if the decision persists. `None` is a fleet without an ID.
     Switch(Option<FleetId>),
 }
 
 impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
     pub(crate) fn decide(&self) -> OriginDecision {
         match self.local.origin {
-            Some(local_origin) => self.decide_with_origin(local_origin),
+            Some(local_fleet_id) => self.decide_with_origin(local_fleet_id),
             None => self.decide_without_origin(),
         }
     }
@@ -52,27 +50,27 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
         count * 2 > self.member_count
     }
 
-    /// Returns the identity that a majority holds without counting this node.
+    /// Returns the fleet ID that a majority holds without counting this node.
     fn majority_origin(&self) -> Option<FleetId> {
-        let mut origins = self.peers.iter().filter_map(|peer| peer.origin);
-        origins.find(|origin| {
-            let has_origin = |peer: &&NodeOrigin| peer.origin == Some(*origin);
+        let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.origin);
+        fleet_ids.find(|fleet_id| {
+            let has_origin = |peer: &&NodeOrigin| peer.origin == Some(*fleet_id);
             self.is_majority(self.peers.iter().filter(has_origin).count())
         })
     }
 
-    fn decide_with_origin(&self, local_origin: FleetId) -> OriginDecision {
-        if let Some(majority_origin) = self.majority_origin() {
-            return match majority_origin == local_origin {
+    fn decide_with_origin(&self, local_fleet_id: FleetId) -> OriginDecision {
+        if let Some(majority_fleet_id) = self.majority_origin() {
+            return match majority_fleet_id == local_fleet_id {
                 true => OriginDecision::Keep,
-                false => OriginDecision::Switch(Some(majority_origin)),
+                false => OriginDecision::Switch(Some(majority_fleet_id)),
             };
         }
-        let allies = self
+        let same_fleet = self
             .peers
             .iter()
-            .filter(|other| other.origin == Some(local_origin));
-        if self.is_majority(allies.count() + 1) {
+            .filter(|other| other.origin == Some(local_fleet_id));
+        if self.is_majority(same_fleet.count() + 1) {
             return OriginDecision::Keep;
         }
         // The majority may be a fleet that has no identity yet and whose documents are unrelated to the local ones.
@@ -83,12 +81,13 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
         if self.is_majority(self.peers.iter().filter(is_unrelated).count()) {
             return OriginDecision::Switch(None);
         }
+        // No fleet has a majority. The highest ID wins, but only if every node is live and has an ID.
         let are_all_live = self.peers.len() + 1 == self.member_count;
-        let origins: Option<Vec<_>> = self.peers.iter().map(|other| other.origin).collect();
-        let highest = origins
+        let fleet_ids: Option<Vec<_>> = self.peers.iter().map(|other| other.origin).collect();
+        let highest = fleet_ids
             .filter(|_| are_all_live)
-            .and_then(|origins| origins.into_iter().max());
-        match highest.filter(|highest| *highest > local_origin) {
+            .and_then(|fleet_ids| fleet_ids.into_iter().max());
+        match highest.filter(|highest| *highest > local_fleet_id) {
             Some(highest) => OriginDecision::Switch(Some(highest)),
             None => OriginDecision::Keep,
         }
@@ -100,30 +99,31 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
                 && (peer.origin == self.spec_origin
                     || (self.local.spec.is_some() && peer.spec == self.local.spec))
         };
-        if let Some(origin) = self.peers.iter().find(agrees).and_then(|peer| peer.origin) {
-            return OriginDecision::Adopt(origin);
+        if let Some(fleet_id) = self.peers.iter().find(agrees).and_then(|peer| peer.origin) {
+            return OriginDecision::Adopt(fleet_id);
         }
-        let Some(origin) = self
+        let Some(fleet_id) = self
             .majority_origin()
             .or_else(|| self.highest_peer_origin())
         else {
             return OriginDecision::Keep;
         };
+        // A node without a spec has nothing to give up, but adopts an ID only from a majority.
         let Some(local_spec) = self.local.spec else {
             return match self.majority_origin() {
-                Some(origin) => OriginDecision::Adopt(origin),
+                Some(fleet_id) => OriginDecision::Adopt(fleet_id),
                 None => OriginDecision::Keep,
             };
         };
         // If peers hold a newer spec, repair fetches it, and its ancestry shows whether it descends from the local
         // spec. That does not apply if the local spec carries a different identity that was never committed.
-        let holders = self.peers.iter().filter(|peer| peer.origin == Some(origin));
+        let holders = self.peers.iter().filter(|peer| peer.origin == Some(fleet_id));
         let is_behind = holders
             .filter_map(|peer| peer.spec)
             .any(|spec| spec > local_spec);
         match is_behind && self.spec_origin.is_none() {
             true => OriginDecision::Keep,
-            false => OriginDecision::Switch(Some(origin)),
+            false => OriginDecision::Switch(Some(fleet_id)),
         }
     }
 
@@ -131,13 +131,13 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
     /// A fleet without an identity then yields to one that has an identity.
     fn highest_peer_origin(&self) -> Option<FleetId> {
         let are_all_live = self.peers.len() + 1 == self.member_count;
-        let allies = self.peers.iter().filter(|peer| {
+        let same_fleet = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
             peer.origin.is_none() && spec.is_some_and(|spec| (self.is_in_history)(spec))
         });
-        let is_majority = self.is_majority(allies.count() + 1);
-        let origins = self.peers.iter().filter_map(|peer| peer.origin);
-        origins.max().filter(|_| are_all_live && !is_majority)
+        let is_majority = self.is_majority(same_fleet.count() + 1);
+        let fleet_ids = self.peers.iter().filter_map(|peer| peer.origin);
+        fleet_ids.max().filter(|_| are_all_live && !is_majority)
     }
 }
 
@@ -159,8 +159,8 @@ mod tests {
         })
     }
 
-    fn node(origin: Option<FleetId>, spec: Option<RevisionId>) -> NodeOrigin {
-        NodeOrigin { origin, spec }
+    fn node(fleet_id: Option<FleetId>, spec: Option<RevisionId>) -> NodeOrigin {
+        NodeOrigin { origin: fleet_id, spec }
     }
 
     /// Returns the decision of a node with the given spec `history` and live `peers`, in a fleet of `member_count`
@@ -219,30 +219,30 @@ mod tests {
     #[test]
     fn identity_is_adopted_with_its_documents() {
         let (a, _) = two_origins();
-        let with_origin = node(Some(a), spec(1, 5));
+        let with_fleet_id = node(Some(a), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
         assert_eq!(
-            decide(up_to_date, &[], &[with_origin], 3),
+            decide(up_to_date, &[], &[with_fleet_id], 3),
             OriginDecision::Adopt(a)
         );
         let behind = node(None, spec(1, 4));
         assert_eq!(
-            decide(behind, &[], &[with_origin, with_origin], 3),
+            decide(behind, &[], &[with_fleet_id, with_fleet_id], 3),
             OriginDecision::Keep
         );
         let empty = node(None, None);
         assert_eq!(
-            decide(empty, &[], &[with_origin], 3),
+            decide(empty, &[], &[with_fleet_id], 3),
             OriginDecision::Keep,
             "a single peer is not enough evidence"
         );
         assert_eq!(
-            decide(empty, &[], &[with_origin, with_origin], 3),
+            decide(empty, &[], &[with_fleet_id, with_fleet_id], 3),
             OriginDecision::Adopt(a)
         );
         let diverged = node(None, spec(3, 3));
         assert_eq!(
-            decide(diverged, &[], &[with_origin, with_origin], 3),
+            decide(diverged, &[], &[with_fleet_id, with_fleet_id], 3),
             OriginDecision::Switch(Some(a))
         );
     }
@@ -271,10 +271,10 @@ mod tests {
     #[test]
     fn uncommitted_identity_yields_to_the_committed_one() {
         let (a, b) = two_origins();
-        let decide_for = |spec_origin, local_spec, peers: &[NodeOrigin], member_count| {
+        let decide_for = |spec_fleet_id, local_spec, peers: &[NodeOrigin], member_count| {
             let inputs = OriginInputs {
                 local: node(None, local_spec),
-                spec_origin,
+                spec_origin: spec_fleet_id,
                 peers,
                 member_count,
                 is_in_history: |spec| Some(spec) == local_spec,

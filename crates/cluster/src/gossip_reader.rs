@@ -87,7 +87,8 @@ impl GossipReader {
                 facts,
             });
         }
-        // The states include this node, but the cache does not.
+        // Prune departed nodes. The states include this node but the cache does not, so an equal length means a stale
+        // entry.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));

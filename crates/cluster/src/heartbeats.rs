@@ -45,7 +45,6 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Records the current heartbeats of all nodes.
     pub(crate) fn update(&mut self, chitchat: &Chitchat, now: Instant) {
         let states = chitchat.node_states();
         let heartbeats = states.iter();
@@ -63,6 +62,7 @@ impl HeartbeatMonitor {
         self.record_activity(now);
         for (id, heartbeat) in heartbeats {
             match self.last_heartbeats.get_mut(id) {
+                // An unchanged heartbeat keeps the time at which it first arrived.
                 Some((last, _)) if *last == heartbeat => {}
                 Some(entry) => *entry = (heartbeat, now),
                 None => {
@@ -72,7 +72,6 @@ impl HeartbeatMonitor {
         }
     }
 
-    /// Returns whether a heartbeat from `id` arrived recently.
     pub(crate) fn has_recent_heartbeat(&self, id: &ChitchatId, now: Instant) -> bool {
         self.silence(id, now) <= self.interval * QUIET_INTERVALS
     }

@@ -86,7 +86,6 @@ pub fn check_ancestry(
 }
 
 impl History {
-    /// Creates a history from revision IDs, oldest first.
     pub fn new(revision_ids: Vec<RevisionId>) -> Self {
         Self { revision_ids }
     }
@@ -153,6 +152,7 @@ impl History {
                 .to_vec();
             return Classification::Adopt(Adoption { between, lost });
         }
+        // Without a common ancestor, only an ancestry that reaches the first revision proves a fork.
         let oldest = ancestry.last().copied().unwrap_or(incoming);
         if oldest.revision.sequence > 1 {
             return Classification::NeedsAncestry;

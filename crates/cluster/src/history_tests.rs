@@ -1,4 +1,4 @@
-//! Tests of fork detection and convergence in [`History`].
+//! Tests of fork detection and convergence in [`History`]. A history is oldest first, and an ancestry newest first.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Returns the ID of the revision `term.sequence`.
 fn id(term: u64, sequence: u64) -> RevisionId {
     id_with_body(term, sequence, "")
 }
@@ -22,6 +23,7 @@ fn history(revision_ids: &[RevisionId]) -> History {
     History::new(revision_ids.to_vec())
 }
 
+/// Returns the classification that adds the missed ancestors `between` and turns `lost` into conflicts.
 fn adopt(between: &[RevisionId], lost: &[RevisionId]) -> Classification {
     Classification::Adopt(Adoption {
         between: between.to_vec(),
@@ -114,7 +116,7 @@ fn divergent_older_revision_is_not_adopted() {
 }
 
 #[test]
-fn older_revision_is_known_lost_or_out_of_range() {
+fn revision_below_the_head_is_known_lost_or_older() {
     let local = history(&[id(1, 1), id(3, 2)]);
     assert_eq!(local.classify(id(1, 1), &[]), Classification::Known);
     assert_eq!(local.classify(id(2, 2), &[id(1, 1)]), Classification::Lost);
@@ -125,6 +127,7 @@ fn older_revision_is_known_lost_or_out_of_range() {
 #[test]
 fn invalid_ancestries_are_rejected() {
     assert!(check_ancestry(id(2, 3), &[id(2, 2), id(1, 1)]).is_ok());
+    // In order: sequence 0, a parent in a later term, a skipped sequence, a root with a parent, wraparound.
     assert!(check_ancestry(id(1, 0), &[]).is_err());
     assert!(check_ancestry(id(1, 3), &[id(2, 2)]).is_err());
     assert!(check_ancestry(id(1, 3), &[id(1, 1)]).is_err());
@@ -137,6 +140,7 @@ fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
+/// Returns the path from the root to each revision in `tree`.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {

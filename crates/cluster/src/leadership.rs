@@ -77,7 +77,7 @@ pub enum Role {
     Leader(Term),
     /// The given node leads the given term.
     Follower(NodeId, Term),
-    /// No leader is known yet.
+    /// No leader is known yet, or this node is about to claim or resume leadership.
     Settling { reason: &'static str },
     /// No leader is known, and this node is ineligible.
     Unfit { reason: String },
@@ -114,7 +114,6 @@ pub struct Leadership {
 }
 
 impl Leadership {
-    /// Creates the state of a node that starts at `now` without a claim.
     pub fn new(local_id: NodeId, timing: Timing, now: Instant) -> Self {
         Self {
             local_id,
@@ -241,7 +240,6 @@ impl Leadership {
         self.succession_timer.is_persistent(now, &self.timing)
     }
 
-    /// Returns the most recent leader, which may be this node.
     pub(crate) fn last_leader(&self) -> Option<&NodeId> {
         self.last_leader.as_ref()
     }

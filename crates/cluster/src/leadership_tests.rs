@@ -1,4 +1,5 @@
-//! Tests of the election state machine with simulated time.
+//! Tests of the election state machine with simulated time. The default timing has a gossip interval of 1 s and
+//! election delays of 10 s (full), 6 s (unreachable) and 1.5 s (fast). A change is noticed at the next 100 ms step.
 
 use super::*;
 
@@ -70,7 +71,7 @@ impl Fixture {
         decision
     }
 
-    /// Steps every 100 ms, like the driver, until there is a decision or `until_ms` is reached.
+    /// Steps every 100 ms until `until_ms`. Returns the time and value of the first decision other than `NoChange`.
     fn run_until(&mut self, until_ms: u64) -> Option<(u64, Decision)> {
         let end = self.start + Duration::from_millis(until_ms);
         while self.now < end {
@@ -84,6 +85,7 @@ impl Fixture {
         None
     }
 
+    /// Creates the node `local_id` as the leader of term 1.
     fn new_leader(local_id: &str, peers: &[&str]) -> Self {
         let mut fixture = Self::new(local_id, peers);
         fixture.observation.have_all_responded = true;
@@ -599,6 +601,7 @@ fn succession_attempts_back_off() {
 #[test]
 fn succession_attempts_are_staggered_by_id() {
     let mut fixture = with_unresponsive_leader(Presence::Gone);
+    // "a0" sorts before the local ID "b", which delays the attempt by one stagger of 250 ms.
     fixture.set_peer(peer("a0", Presence::Live, None));
     fixture.step();
     assert!(

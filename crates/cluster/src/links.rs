@@ -39,7 +39,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
 /// later.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between introductions to a peer. It doubles up to the maximum.
+/// The initial delay between *introductions*: gossip sent to a connected peer that chitchat does not know yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 /// The maximum number of introductions started at one time.
@@ -57,7 +57,6 @@ pub struct LinkStatus {
 }
 
 impl LinkStatus {
-    /// Creates a status without a channel.
     pub fn new(state: LinkState, peer: Option<NodeId>) -> Self {
         Self {
             state,
@@ -67,7 +66,6 @@ impl LinkStatus {
     }
 }
 
-/// The set of this node's links.
 #[derive(Debug)]
 pub(crate) struct Links {
     network: Arc<dyn Network>,
@@ -295,7 +293,6 @@ impl Links {
         unreachable.map(|(address, _)| *address).collect()
     }
 
-    /// Returns the addresses that lead back to this node.
     pub(crate) fn local_addresses(&self) -> HashSet<SocketAddr> {
         self.table.lock().local_addresses.clone()
     }
@@ -316,7 +313,6 @@ impl Links {
         self.network.connect_lazy(address, node).ok()
     }
 
-    /// Sets the desired peers and the address directory.
     pub(crate) fn set_peers(&self, peers: PeerSet, directory: HashMap<NodeId, SocketAddr>) {
         let mut table = self.table.lock();
         table.peers = peers;
@@ -380,6 +376,7 @@ impl LinkTable {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             return Some(to);
         };
+        // Pushes and replies bypass sampling.
         if self.pushes.remove(&to) {
             return Some(to);
         }

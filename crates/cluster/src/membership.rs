@@ -59,7 +59,6 @@ pub struct MembershipInputs {
     pub seeds: ResolvedSeeds,
 }
 
-/// The result of [`Membership::refresh`].
 #[derive(Debug)]
 pub struct MembershipUpdate {
     pub view: View,
@@ -81,7 +80,6 @@ pub struct MembershipConfig {
     pub parse_removed: RemovedNodesParser,
 }
 
-/// One node's membership and election state.
 #[derive(Debug)]
 pub struct Membership {
     local_id: NodeId,
@@ -106,7 +104,7 @@ pub struct Membership {
     store_error: Option<(Instant, String)>,
     /// The reason why this node currently defers leadership to its peers.
     deferral_reason: Option<&'static str>,
-    /// The fleet identity to which this node is about to switch, and the time of that decision.
+    /// The fleet ID to which this node is about to switch, and the time of that decision.
     pending_switch: Option<(Option<FleetId>, Instant)>,
     throttle: LogThrottle,
 }
@@ -169,6 +167,7 @@ impl Membership {
 
     /// Updates the members and the election from `inputs`, and persists whatever must be durable.
     pub fn refresh(&mut self, inputs: &MembershipInputs) -> MembershipUpdate {
+        // Observe the peers and persist the member list.
         self.removed.refresh();
         let removed = self.removed.nodes();
         let now = self.clock.now();
@@ -188,6 +187,7 @@ impl Membership {
             .collect();
         addresses.extend(self.roster.addresses());
         addresses.extend(inputs.seeds.addresses());
+        // Decide whether this node may lead, and make the highest term durable before the election step.
         let seed_status = self.evaluate_seeds(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
         self.reconcile_origin(&observations, seed_status.unreached_seeds.len());
@@ -209,6 +209,7 @@ impl Membership {
             Role::Leader(_) => Some(self.local_id.clone()),
             _ => responsive_leader(&observation.peers),
         };
+        // Build the gossip state and the view.
         let mut facts = self.local_facts();
         facts.successor = self.successor(&observations);
         let view = self.view(observations, seed_status, &facts, highest);
@@ -348,7 +349,7 @@ impl Membership {
             })
             .collect();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let origin_inputs = OriginInputs {
+        let inputs = OriginInputs {
             local: NodeOrigin {
                 origin: self.documents.origin(),
                 spec: spec.map(|spec| spec.revision_id()),
@@ -362,33 +363,33 @@ impl Membership {
             },
         };
         let now = self.clock.now();
-        let (result, message) = match origin_inputs.decide() {
+        let (result, message) = match inputs.decide() {
             OriginDecision::Keep => {
                 self.pending_switch = None;
                 return;
             }
-            OriginDecision::Adopt(origin) => {
+            OriginDecision::Adopt(fleet_id) => {
                 self.pending_switch = None;
                 (
-                    self.documents.set_origin(Some(origin)),
+                    self.documents.set_origin(Some(fleet_id)),
                     "adopted the fleet identity",
                 )
             }
-            OriginDecision::Switch(origin) => {
+            OriginDecision::Switch(fleet_id) => {
                 let previous = self
                     .pending_switch
-                    .filter(|(previous, _)| *previous == origin);
+                    .filter(|(previous, _)| *previous == fleet_id);
                 let since = previous.map_or(now, |(_, since)| since);
-                self.pending_switch = Some((origin, since));
+                self.pending_switch = Some((fleet_id, since));
                 if now.saturating_duration_since(since) < self.settle_delay {
                     return;
                 }
                 tracing::warn!(
-                    ?origin,
+                    origin = ?fleet_id,
                     "the local documents belong to a different fleet than the majority's; keeping \
                      them as conflicts and fetching the majority's documents"
                 );
-                let result = self.documents.switch_origin(origin);
+                let result = self.documents.switch_origin(fleet_id);
                 if result.is_ok() {
                     self.pending_switch = None;
                 }
@@ -427,6 +428,7 @@ impl Membership {
             .map(|peer| terms::highest_reported(&peer.report))
             .collect();
         let has_peers = !terms.is_empty();
+        // A new node's own term counts only if it has no established peer.
         if self.roster.is_established() || !has_peers {
             terms.push(local_term);
         }
@@ -482,6 +484,7 @@ impl Membership {
         if observations.values().any(is_running) {
             return seed_status;
         }
+        // No fleet is running yet, so this node founds one as soon as most known nodes and seeds are live.
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
@@ -505,7 +508,7 @@ impl Membership {
         let Some(founded_at) = self.founded_at else {
             return SeedStatus::default();
         };
-        let seeds_short = SeedStatus::evaluate(observations, inputs).seed_shortfall;
+        let seed_shortfall = SeedStatus::evaluate(observations, inputs).seed_shortfall;
         let has_settled =
             self.clock.now().saturating_duration_since(founded_at) >= self.settle_delay;
         let has_changes = self
@@ -513,12 +516,12 @@ impl Membership {
             .heads()
             .iter()
             .any(|(kind, _)| !kind.is_observed());
-        if has_changes || (has_settled && seeds_short.is_none()) {
+        if has_changes || (has_settled && seed_shortfall.is_none()) {
             self.founded_at = None;
             return SeedStatus::default();
         }
         SeedStatus {
-            seed_shortfall: seeds_short,
+            seed_shortfall: seed_shortfall,
             ..SeedStatus::default()
         }
     }

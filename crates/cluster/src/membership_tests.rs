@@ -17,8 +17,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn address(last: u8) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, last], 7400))
+fn address(last_octet: u8) -> SocketAddr {
+    SocketAddr::from(([192, 0, 2, last_octet], 7400))
 }
 
 /// Starts the node `me` on the store in `directory`.
@@ -41,7 +41,7 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
     (membership.unwrap(), documents)
 }
 
-/// Returns inputs in which two of three seeds are down and `peers` are alive.
+/// Returns inputs in which `peers` are alive. Of the three seeds, only the first (address 2) can be among them.
 fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     let mut gossip_state = GossipState::default();
     for facts in peers {
@@ -52,7 +52,7 @@ fn inputs_with(peers: &[Facts]) -> MembershipInputs {
             is_expiring: false,
         });
     }
-    let seeds = [2, 101, 102].map(|last| (last.to_string(), vec![address(last)]));
+    let seeds = [2, 101, 102].map(|last_octet| (last_octet.to_string(), vec![address(last_octet)]));
     MembershipInputs {
         gossip: gossip_state,
         local_addresses: HashSet::from([address(1)]),
@@ -61,8 +61,8 @@ fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     }
 }
 
-fn peer_facts(name: &str, last: u8, claim: Option<Term>) -> Facts {
-    let mut report = blank_report(id(name), 1, address(last));
+fn peer_facts(name: &str, last_octet: u8, claim: Option<Term>) -> Facts {
+    let mut report = blank_report(id(name), 1, address(last_octet));
     report.claim = claim;
     Facts {
         report: Arc::new(report),
@@ -104,7 +104,7 @@ fn new_node_is_ineligible_until_admitted() {
 fn implausible_term_is_accepted_only_from_a_majority() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
-    let honest = |name, last| peer_facts(name, last, Some(Term(5)));
+    let honest = |name, last_octet| peer_facts(name, last_octet, Some(Term(5)));
     let mut liar = peer_facts("c", 4, Some(IMPLAUSIBLE_TERM));
     let revision_id = RevisionId {
         revision: Revision::new(IMPLAUSIBLE_TERM, 1),
@@ -118,7 +118,7 @@ fn implausible_term_is_accepted_only_from_a_majority() {
     assert_eq!((liar.report.claim, liar.report.held.len()), (None, 0));
 
     let claims =
-        [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(IMPLAUSIBLE_TERM)));
+        [("a", 2), ("b", 3)].map(|(name, last_octet)| peer_facts(name, last_octet, Some(IMPLAUSIBLE_TERM)));
     let other_directory = tempfile::tempdir().unwrap();
     let (mut joining, documents) = start(&other_directory);
     joining.refresh(&inputs_with(&claims));
@@ -134,7 +134,7 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
     documents.raise_term(IMPLAUSIBLE_TERM).unwrap();
-    let peers = [("a", 2), ("b", 3)].map(|(name, last)| peer_facts(name, last, Some(Term(5))));
+    let peers = [("a", 2), ("b", 3)].map(|(name, last_octet)| peer_facts(name, last_octet, Some(Term(5))));
     let update = membership.refresh(&inputs_with(&peers));
     assert_eq!(
         update.facts.report.unfit.as_deref(),
@@ -182,8 +182,9 @@ fn leader_is_kept_if_only_this_node_is_refused() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
     assert!(!membership.on_succession_finished(reachable()).is_zero());
-    // The peer may not have noticed the leader's exit yet.
+    // The first report is not trusted, because the peer may not have noticed the leader's exit yet.
     assert_eq!(membership.reachable_leader().unwrap(), None);
+    // Once the loss has lasted for more than one stagger (250 ms), the same report outweighs the refusal.
     elapsed_ms.store(1_300, Ordering::Relaxed);
     assert!(membership.refresh(&inputs).should_start_succession);
     membership.on_succession_finished(reachable());

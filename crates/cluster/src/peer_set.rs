@@ -33,7 +33,6 @@ pub(crate) struct TopologyNode {
     pub(crate) can_lead: bool,
 }
 
-/// The peers to which a node connects.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) enum PeerSet {
     /// Every member: the fleet is a full mesh, or this node is a hub.
@@ -153,6 +152,7 @@ mod tests {
             .collect()
     }
 
+    /// Returns the peers of the node at `index`, given the index of the `leader`.
     fn peers_of(fleet: &[TopologyNode], index: usize, leader: usize) -> PeerSet {
         let other_nodes: Vec<_> = fleet
             .iter()
@@ -206,6 +206,7 @@ mod tests {
     fn hubs_connect_to_all_nodes() {
         let mut fleet = fleet(200);
         fleet[1].can_lead = false;
+        // The hubs are the first three eligible nodes and the leader, 77.
         for hub in [0, 2, 3, 77] {
             assert!(peers_of(&fleet, hub, 77).is_all(), "{hub}");
             assert!(
@@ -220,6 +221,7 @@ mod tests {
     fn adding_a_node_keeps_existing_links() {
         let (before, after) = (fleet(200), fleet(201));
         let addresses: Vec<_> = before.iter().map(|node| node.address).collect();
+        // Skip the hubs, which connect to every node.
         let changed = (4..200).filter(|index| {
             let (before, after) = (peers_of(&before, *index, 0), peers_of(&after, *index, 0));
             addresses

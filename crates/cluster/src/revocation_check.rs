@@ -46,7 +46,6 @@ impl StartupRevocationCheck {
         *self.is_finished.borrow()
     }
 
-    /// Waits until the gate is open.
     pub async fn finished(&self) {
         // `self` owns the sender, so the channel cannot close during the wait.
         let _ = self

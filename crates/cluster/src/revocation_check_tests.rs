@@ -58,6 +58,7 @@ fn check_waits_for_peers_that_are_still_connecting() {
     let mut two_peers = view(&["a", "b"], &[]);
     query.record_response(id("a"), now);
     for link in [None, Some(LinkState::Connecting)] {
+        // Index 2 is peer `b`, after this node and `a`.
         two_peers.members[2].link = link;
         two_peers.members[2].liveness = Liveness::Dead {
             reason: "not seen since this agent started".to_owned(),

@@ -135,7 +135,6 @@ impl Roster {
         self.live_at_ms.get(id).copied().max(persisted)
     }
 
-    /// Returns the addresses of all stored members.
     pub(crate) fn addresses(&self) -> HashSet<SocketAddr> {
         self.known
             .values()
@@ -330,7 +329,6 @@ impl RemovedNodes {
         }
     }
 
-    /// Updates the set if the overrides have a new revision.
     pub(crate) fn refresh(&mut self) {
         let Some(document) = self.documents.newest(DocumentKind::Overrides) else {
             // The overrides disappear only when this node switches fleets.
@@ -419,6 +417,7 @@ mod tests {
         let store = Store::open(directory.path().join("state.redb")).unwrap();
         assert!(!load(&store).is_established());
         load(&store).establish().unwrap();
+        // An empty member list is never outdated.
         assert!(load(&store).is_established(), "a single node is a fleet");
         store_member(&store, RETENTION / 2);
         assert!(load(&store).is_established());

@@ -16,7 +16,6 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval between lookups while a seed has no address.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The seed names and their most recent addresses.
 #[derive(Debug)]
 pub(crate) struct Seeds {
     names: Vec<String>,
@@ -122,6 +121,7 @@ impl Seeds {
                 addresses.insert(name.to_owned(), resolved);
                 warned_at.remove(name);
             }
+            // The failure was logged recently.
             Err(_)
                 if warned_at
                     .get(name)

@@ -46,7 +46,6 @@ const HEARTBEAT_SAMPLES: usize = 100;
 /// that a crash-looping agent does not fill the digests with its old generations.
 const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
-/// Starts the cluster's tasks on this node.
 pub(crate) async fn start(
     config: ClusterConfig,
     store: Arc<Store>,
@@ -140,7 +139,7 @@ impl Components {
             config.node_id.clone(),
             self.generation,
         );
-        let key_shares = config.key_provider.clone();
+        let key_provider = config.key_provider.clone();
         let (inbox, inbox_receiver) = Inbox::new(rules.clone(), self.stop.clone());
         self.links.set_inbox(inbox.clone());
         let report = initial_report(&config, self.generation);
@@ -158,7 +157,7 @@ impl Components {
         tokio::spawn(self.repairer(&config, view.clone()).run());
         tokio::spawn(self.gatherer(&config, view.clone()).run());
         let writer = self.writer(&config, view.clone());
-        let successor = SuccessionRunner {
+        let succession_runner = SuccessionRunner {
             local_id: config.node_id.clone(),
             documents: Arc::clone(&self.documents),
             links: Arc::clone(&self.links),
@@ -170,7 +169,7 @@ impl Components {
             &self.documents,
             &inbox,
             &self.links,
-            key_shares,
+            key_provider,
             &membership,
         );
         let driver = Driver {
@@ -181,7 +180,7 @@ impl Components {
             links: Arc::clone(&self.links),
             seeds,
             membership,
-            succession_runner: successor,
+            succession_runner: succession_runner,
             view: view_sender,
             openings: inbox_receiver.openings,
             wake: self.wake,
@@ -294,14 +293,14 @@ fn peer_server(
     documents: &Arc<Documents>,
     inbox: &Inbox,
     links: &Arc<Links>,
-    key_shares: Option<Arc<dyn KeyProvider>>,
+    key_provider: Option<Arc<dyn KeyProvider>>,
     membership: &Arc<parking_lot::Mutex<Membership>>,
 ) -> PeerServer {
     let service = PeerService {
         documents: Arc::clone(documents),
         inbox: inbox.clone(),
         links: Arc::clone(links),
-        key_provider: key_shares,
+        key_provider: key_provider,
         membership: Arc::clone(membership),
     };
     PeerServer::new(service)

@@ -42,7 +42,6 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns whether this node has ever been part of a quorum.
     fn is_established(&self) -> Result<bool, StoreError>;
 
-    /// Records that this node has been part of a quorum.
     fn establish(&self) -> Result<(), StoreError>;
 
     /// Returns the highest term ever seen.
@@ -56,10 +55,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Returns `term` on success. If an earlier promise conflicts, returns the term that `leader` must exceed.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
-    /// Returns the fleet identity, if a quorum is known to have stored it.
+    /// Returns the fleet ID, if a quorum is known to have stored it.
     fn origin(&self) -> Result<Option<FleetId>, StoreError>;
 
-    /// Sets or clears the fleet identity.
     fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError>;
 
     /// Returns the history of `kind`, oldest first.
@@ -102,7 +100,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
         &self,
         _kind: DocumentKind,
         _newest: RevisionId,
-        _is_to_go: fn(&str) -> bool,
+        _should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         Ok(0)
     }
@@ -224,6 +222,7 @@ impl Storage for Store {
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
         let erased = Self::erase_bodies(self, kind, newest, should_erase)?;
+        // Freed pages keep their contents until the file is rewritten.
         if erased > 0 {
             self.rewrite()?;
         }

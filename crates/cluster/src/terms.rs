@@ -31,6 +31,7 @@ pub(crate) fn highest_reported(report: &NodeReport) -> Term {
 /// Returns the highest term that more than half of the nodes have reached, given one term per node. A single node
 /// cannot forge it.
 pub(crate) fn majority_term(mut terms: Vec<Term>) -> Term {
+    // In descending order, the middle element is reached by more than half of the nodes.
     terms.sort_unstable_by(|a, b| b.cmp(a));
     terms.get(terms.len() / 2).copied().unwrap_or_default()
 }

@@ -77,7 +77,6 @@ impl fmt::Display for Liveness {
     }
 }
 
-/// One node of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The member's most recent report.
@@ -167,7 +166,6 @@ impl View {
         self.members.iter().find(|member| member.report.id == *id)
     }
 
-    /// Returns this node's own entry.
     pub fn local_member(&self) -> Option<&Member> {
         self.members.iter().find(|member| member.is_self)
     }
@@ -250,50 +248,50 @@ impl View {
         }
     }
 
-    /// Returns the fleet identity, if this node knows that a quorum has stored it.
+    /// Returns the fleet ID (`origin` in reports), if this node knows that a quorum has stored it.
     pub fn origin(&self) -> Option<FleetId> {
         self.local_member()?.report.origin
     }
 
-    /// Returns whether `member` belongs to another fleet than a node whose documents carry `local_origin`.
+    /// Returns whether `member` belongs to another fleet than a node whose documents carry `local_fleet_id`.
     ///
-    /// A fleet has no identity until its first unforced write, and its nodes learn the identity one by one. Until then,
-    /// an identity is foreign if the nodes without one hold a spec, and form a majority alone or with the holders of
-    /// the most widespread identity.
-    pub(crate) fn is_foreign(&self, local_origin: Option<FleetId>, member: &Member) -> bool {
-        let member_origin = member.report.origin;
-        if local_origin.is_some() || member_origin.is_none() {
-            return origins_differ(local_origin, member_origin);
+    /// A fleet has no ID until its first unforced write, and its nodes learn the ID one by one. Until then, the
+    /// member's ID is foreign if the nodes without an ID hold a spec, and form a majority alone or with the holders of
+    /// a different, most widespread ID.
+    pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
+        let member_fleet_id = member.report.origin;
+        if local_fleet_id.is_some() || member_fleet_id.is_none() {
+            return origins_differ(local_fleet_id, member_fleet_id);
         }
         let live = || self.counted().filter(|other| other.liveness.is_live());
-        let holders = |origin| live().filter(move |other| other.report.origin == origin);
-        let identities: BTreeSet<_> = live().filter_map(|other| other.report.origin).collect();
-        let ranked = identities
+        let holders = |fleet_id| live().filter(move |other| other.report.origin == fleet_id);
+        let fleet_ids: BTreeSet<_> = live().filter_map(|other| other.report.origin).collect();
+        let ranked = fleet_ids
             .into_iter()
-            .map(|origin| (holders(Some(origin)).count(), origin));
+            .map(|fleet_id| (holders(Some(fleet_id)).count(), fleet_id));
         let rival = ranked
             .max()
-            .filter(|(_, origin)| Some(*origin) != member_origin);
+            .filter(|(_, fleet_id)| Some(*fleet_id) != member_fleet_id);
         let others = holders(None).count() + rival.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
         others * 2 > self.known_count() && holders(None).any(has_spec)
     }
 
-    /// Returns the live members whose agents predate fleet identities. The fleet gets no identity while there are any.
+    /// Returns the live members whose agents predate fleet IDs. The fleet gets no ID while there are any.
     pub fn without_origin_support(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.filter(|member| !member.report.knows_origins)
     }
 
-    /// Returns whether the next spec write may generate the fleet identity: no member has one, there is a quorum, and
-    /// all live members support identities.
+    /// Returns whether the next spec write may generate the fleet ID: no member has one, there is a quorum, and all
+    /// live members support fleet IDs.
     pub fn can_generate_origin(&self) -> bool {
-        let mut with_origin = self
+        let mut with_fleet_id = self
             .members
             .iter()
             .filter(|member| member.report.origin.is_some());
         self.has_quorum()
-            && with_origin.next().is_none()
+            && with_fleet_id.next().is_none()
             && self.without_origin_support().next().is_none()
     }
 
@@ -356,7 +354,6 @@ impl View {
         members.filter(|member| member.liveness.is_live())
     }
 
-    /// Returns the live members other than this node.
     pub fn live_peers(&self) -> impl Iterator<Item = &Member> {
         self.live().filter(|member| !member.is_self)
     }
@@ -479,15 +476,16 @@ pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
 ) -> BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> {
-    let local_origin = documents.effective_origin();
+    let local_fleet_id = documents.effective_origin();
     let mut held: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
-        let origin = member.report.origin;
-        if view.is_foreign(local_origin, member) {
+        let fleet_id = member.report.origin;
+        if view.is_foreign(local_fleet_id, member) {
             continue;
         }
         for (kind, revision_id) in &member.report.held {
-            if origin.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
+            // A peer without a fleet ID may still hold a revision that is known to be foreign.
+            if fleet_id.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
                 continue;
             }
             held.entry(*kind)

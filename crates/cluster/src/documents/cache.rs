@@ -41,6 +41,7 @@ impl DocumentCache {
                 let put = change.put.as_ref().map(Document::revision_id);
                 put != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
+            // A failed change, a new gap or a fork invalidates the list, which is then read from the store again.
             (_, missing) => *missing = None,
         }
     }
@@ -103,14 +104,14 @@ pub(super) fn attach_stored_texts(
     store: &dyn Storage,
     document: Document,
 ) -> Result<Document, StoreError> {
-    let mut texts = Attachments::default();
+    let mut attachments = Attachments::default();
     for digest in document.missing_attachments() {
         // A corrupt file has a different digest, so it remains missing.
-        if let Some(text) = store.text(digest)? {
-            texts.add(text);
+        if let Some(content) = store.text(digest)? {
+            attachments.add(content);
         }
     }
-    Ok(document.with_attachments(&texts))
+    Ok(document.with_attachments(&attachments))
 }
 
 /// Reads a revision without its attached files. Returns `None` if the body is not stored.

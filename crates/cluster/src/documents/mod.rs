@@ -82,7 +82,6 @@ pub enum AdoptError {
     Store(#[from] StoreError),
 }
 
-/// This node's replica of all documents.
 #[derive(Debug)]
 pub struct Documents {
     store: Arc<dyn Storage>,
@@ -96,7 +95,6 @@ pub struct Documents {
     changed: Arc<Notify>,
     disk_health: DiskHealth,
     revocation_check: StartupRevocationCheck,
-    /// See [`Documents::origin`].
     origin: Mutex<Option<FleetId>>,
 }
 
@@ -140,7 +138,6 @@ impl Documents {
         &self.revocation_check
     }
 
-    /// Subscribes to the newest revision of a document.
     pub fn watch(&self, kind: DocumentKind) -> watch::Receiver<Option<Arc<Document>>> {
         self.cache(kind).newest.subscribe()
     }
@@ -149,6 +146,7 @@ impl Documents {
         self.cache(kind).newest.borrow().clone()
     }
 
+    /// Returns the ID of each document's newest revision, which is called its *head*.
     pub fn heads(&self) -> Vec<(DocumentKind, RevisionId)> {
         let newest = |kind| {
             self.newest(kind)
@@ -180,11 +178,12 @@ impl Documents {
         {
             return Ok(Some(Arc::clone(text)));
         }
-        let mut texts = Attachments::default();
+        // `Attachments` indexes by the actual digest, so a corrupt file is not returned.
+        let mut verified = Attachments::default();
         if let Some(text) = self.store.text(digest)? {
-            texts.add(text);
+            verified.add(text);
         }
-        Ok(texts.get(digest).cloned())
+        Ok(verified.get(digest).cloned())
     }
 
     /// Returns the ancestors of a revision in the history, newest first.
@@ -234,7 +233,6 @@ impl Documents {
         self.read(conflict.map(|conflict| conflict.header.clone()))
     }
 
-    /// Returns the conflicts, lowest revision first.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
         Arc::clone(&self.cache(kind).conflicts.borrow().conflicts)
     }
@@ -506,9 +504,9 @@ struct DiskHealth {
 }
 
 impl DiskHealth {
-    fn write_started(&self, now: Instant) {
+    fn write_started(&self, started_at: Instant) {
         let mut in_flight = self.in_flight.lock();
-        in_flight.push(now);
+        in_flight.push(started_at);
     }
 
     fn write_finished(&self, result: &Result<(), StoreError>, started_at: Instant, now: Instant) {

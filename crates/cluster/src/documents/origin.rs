@@ -1,5 +1,5 @@
-//! Tracks the fleet identity of the local documents. A foreign revision never enters a history; it is kept as a
-//! conflict.
+//! Tracks the fleet ID of the local documents, which headers store as `origin`. A *foreign* revision, one from another
+//! fleet, never enters a history; it is kept as a conflict.
 
 use hafleet_model::{Document, DocumentKind, FleetId, Header, RevisionId};
 
@@ -7,42 +7,39 @@ use super::{AdoptError, AdoptOutcome, Documents};
 use crate::history::History;
 use crate::store::{ConflictReason, StoreChange, StoreError};
 
-/// Returns whether both identities are known and differ.
+/// Returns whether both fleet IDs are known and differ.
 pub(crate) fn origins_differ(left: Option<FleetId>, right: Option<FleetId>) -> bool {
     left.zip(right).is_some_and(|(left, right)| left != right)
 }
 
 impl Documents {
-    /// Returns the fleet identity, once a quorum is known to have stored it.
+    /// Returns the fleet ID, once a quorum is known to have stored it.
     pub fn origin(&self) -> Option<FleetId> {
         *self.origin.lock()
     }
 
-    /// Returns the identity to put in new revisions: the committed identity, or else the one in the newest spec.
+    /// Returns the fleet ID to put in new revisions: the committed ID, or else the ID in the newest spec.
     pub fn effective_origin(&self) -> Option<FleetId> {
         let spec = self.newest(DocumentKind::Spec);
         self.origin().or_else(|| spec?.header().origin)
     }
 
-    /// Persists the fleet identity of the local documents.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be written, in which case the identity is unchanged.
-    pub fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
-        self.store.set_origin(origin)?;
-        *self.origin.lock() = origin;
+    /// Persists the fleet ID of the local documents. If the store cannot be written, the ID is unchanged.
+    pub fn set_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        self.store.set_origin(fleet_id)?;
+        *self.origin.lock() = fleet_id;
         self.changed.notify_one();
         Ok(())
     }
 
     /// Returns whether the revision is stored as a conflict from another fleet.
     pub fn is_foreign_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
-        let local_origin = self.effective_origin();
+        let local_fleet_id = self.effective_origin();
         let conflicts = self.conflicts(kind);
         let mut matching = conflicts
             .iter()
             .filter(|conflict| conflict.header.stamp == revision_id);
-        matching.any(|conflict| origins_differ(local_origin, conflict.header.origin))
+        matching.any(|conflict| origins_differ(local_fleet_id, conflict.header.origin))
     }
 
     /// Returns whether a revision belongs to another fleet.
@@ -55,14 +52,14 @@ impl Documents {
         header: &Header,
         ancestry: &[RevisionId],
     ) -> bool {
-        let Some(local_origin) = self.origin() else {
+        let Some(local_fleet_id) = self.origin() else {
             return false;
         };
         if history.contains(header.stamp) {
             return false;
         }
-        if let Some(origin) = header.origin {
-            return origin != local_origin;
+        if let Some(fleet_id) = header.origin {
+            return fleet_id != local_fleet_id;
         }
         let oldest = ancestry.last().copied().unwrap_or(header.stamp);
         history.head().is_some()
@@ -75,11 +72,11 @@ impl Documents {
     /// Stores a foreign revision as a conflict.
     pub(crate) fn store_foreign(&self, document: Document) -> Result<AdoptOutcome, AdoptError> {
         let (kind, revision_id) = (document.kind(), document.revision_id());
-        let origin = document.header().origin.unwrap_or(FleetId::NONE);
+        let fleet_id = document.header().origin.unwrap_or(FleetId::NONE);
         if !kind.is_observed() && !self.is_conflict(kind, revision_id) {
-            tracing::warn!(%kind, stamp = %revision_id, %origin, "received a revision from another fleet; keeping it as a conflict");
+            tracing::warn!(%kind, stamp = %revision_id, origin = %fleet_id, "received a revision from another fleet; keeping it as a conflict");
             let change = StoreChange {
-                conflict: Some((document.with_fleet_id(origin), ConflictReason::Fork)),
+                conflict: Some((document.with_fleet_id(fleet_id), ConflictReason::Fork)),
                 ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
@@ -87,10 +84,10 @@ impl Documents {
         Ok(AdoptOutcome::OtherFleet)
     }
 
-    /// Turns all local documents into foreign conflicts and adopts the identity `origin`. If it is interrupted, the
-    /// next call resumes the work.
-    pub fn switch_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
-        let old_origin = self.effective_origin().unwrap_or(FleetId::NONE);
+    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If it is interrupted, the next call
+    /// resumes the work.
+    pub fn switch_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        let old_fleet_id = self.effective_origin().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {
             let mut history = self.lock_for_update(kind)?;
             let lost = history.revision_ids().iter();
@@ -98,13 +95,13 @@ impl Documents {
                 lost: lost
                     .map(|revision_id| (*revision_id, ConflictReason::Fork))
                     .collect(),
-                lost_origin: Some(old_origin),
+                lost_origin: Some(old_fleet_id),
                 ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
             *history = History::default();
             self.cache(kind).newest.send_replace(None);
         }
-        self.set_origin(origin)
+        self.set_origin(fleet_id)
     }
 }

@@ -45,16 +45,17 @@ impl RevisionSize {
             )
         };
         let mut sizes: BTreeMap<_, _> = bodies.map(with_size).collect();
+        // `kept` is the stored name for the digests of a revision's attachments.
         let mut headers = headers.filter(|header| !header.kept.is_empty()).peekable();
         if headers.peek().is_none() {
             return Ok(sizes);
         }
-        let text_lengths = store.text_lengths()?;
+        let attachment_lengths = store.text_lengths()?;
         for header in headers {
             if let Some(size) = sizes.get_mut(&header.stamp) {
                 let digests = header.kept.iter();
                 size.texts = digests
-                    .filter_map(|digest| Some((*digest, *text_lengths.get(digest)?)))
+                    .filter_map(|digest| Some((*digest, *attachment_lengths.get(digest)?)))
                     .collect();
             }
         }
@@ -101,24 +102,24 @@ impl Documents {
 
     /// Evicts revisions over the size limits, which older versions did not enforce, and compacts the store.
     pub(crate) fn enforce_size_limits(&self) -> Result<(), StoreError> {
-        let mut has_dropped = false;
+        let mut has_evicted = false;
         for kind in DocumentKind::ALL {
             let history = self.lock_for_update(kind)?;
-            let emptied = self.bodies_to_evict(kind, &history, None);
-            let dropped = self.conflicts_to_evict(kind, &self.conflicts(kind));
-            if emptied.is_empty() && dropped.is_empty() {
+            let evicted_bodies = self.bodies_to_evict(kind, &history, None);
+            let evicted_conflicts = self.conflicts_to_evict(kind, &self.conflicts(kind));
+            if evicted_bodies.is_empty() && evicted_conflicts.is_empty() {
                 continue;
             }
-            tracing::info!(%kind, bodies = emptied.len(), conflicts = dropped.len(), "evicting old revisions that exceed the size limit");
-            has_dropped = true;
+            tracing::info!(%kind, bodies = evicted_bodies.len(), conflicts = evicted_conflicts.len(), "evicting old revisions that exceed the size limit");
+            has_evicted = true;
             let change = StoreChange {
-                evicted_bodies: emptied,
-                evicted_conflicts: dropped,
+                evicted_bodies: evicted_bodies,
+                evicted_conflicts: evicted_conflicts,
                 ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
         }
-        match has_dropped {
+        match has_evicted {
             true => self.store.reclaim(),
             false => Ok(()),
         }
@@ -157,7 +158,6 @@ impl Documents {
         )
     }
 
-    /// Updates the cached revision sizes after `change`.
     pub(super) fn update_sizes(&self, kind: DocumentKind, change: &StoreChange) {
         let mut sizes = self.cache(kind).sizes.lock();
         let added = change.put.iter();
@@ -207,20 +207,21 @@ mod tests {
             revision: Revision::new(Term(1), sequence),
             digest: Digest::of(b""),
         };
-        let with_text = |text: &str| RevisionSize {
+        let with_attachment = |text: &str| RevisionSize {
             body: 1,
             texts: vec![(Digest::of(text.as_bytes()), 100)],
         };
         let sizes = [
-            with_text("old"),
-            with_text("new"),
-            with_text("new"),
-            with_text("new"),
+            with_attachment("old"),
+            with_attachment("new"),
+            with_attachment("new"),
+            with_attachment("new"),
         ];
         let revision_ids: Vec<_> = (0..4).map(revision_id).collect();
         let size = |revision_id: RevisionId| {
             sizes.get(usize::try_from(revision_id.revision.sequence).ok()?)
         };
+        // Four 1-byte bodies and the 100-byte file "old". The newest revision's file does not count.
         assert_eq!(over_limit(&revision_ids, size, 103), [revision_id(0)]);
         assert_eq!(over_limit(&revision_ids, size, 104), []);
     }

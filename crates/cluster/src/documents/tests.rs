@@ -11,9 +11,9 @@ use crate::store::{ConflictReason, Store};
 
 const KIND: DocumentKind = DocumentKind::Spec;
 
-fn open(directory: &TempDir, limit: usize) -> Documents {
+fn open(directory: &TempDir, history_limit: usize) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    Documents::load(store, Clock::system(), limit, Arc::default()).unwrap()
+    Documents::load(store, Clock::system(), history_limit, Arc::default()).unwrap()
 }
 
 fn child_of(parent: Option<RevisionId>, term: u64, body: &str) -> Document {
@@ -183,6 +183,7 @@ fn divergent_bodies_are_both_kept() {
     let documents = open(&directory, 10);
     let local = append(&documents, 1, "ours");
     let remote = child_of(None, 1, "theirs");
+    // With the same revision number, the digests of these two bodies decide, and "ours" has the greater one.
     assert!(remote.revision_id() < local.revision_id());
     assert_eq!(
         documents.adopt(remote.clone(), &[], false).unwrap(),
@@ -220,6 +221,7 @@ fn greater_digest_wins_a_divergent_revision() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let local = append(&documents, 1, "mine");
+    // "theirs" has a greater digest than "mine".
     let remote = child_of(None, 1, "theirs");
     assert_eq!(
         documents.adopt_conflict(remote.clone()).unwrap(),
@@ -281,6 +283,7 @@ fn peer_conflicts_are_adopted_and_bounded() {
         .iter()
         .map(|conflict| (conflict.header.stamp, conflict.reason))
         .collect();
+    // The limit of 3 keeps the highest conflicts. The last has the same revision number as the local revision.
     let expected = [
         (lost[2].revision_id(), ConflictReason::Fork),
         (lost[3].revision_id(), ConflictReason::Fork),
@@ -361,25 +364,25 @@ proptest! {
 fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (local_origin, foreign_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
+    let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let common = append(&documents, 1, "the same text in both");
     let local = append(&documents, 1, "ours");
-    documents.set_origin(Some(local_origin)).unwrap();
-    let higher = child_of(Some(common.revision_id()), 7, "theirs").with_fleet_id(foreign_origin);
+    documents.set_origin(Some(local_fleet_id)).unwrap();
+    let higher = child_of(Some(common.revision_id()), 7, "theirs").with_fleet_id(foreign_fleet_id);
     for is_final in [false, true] {
         let outcome = documents.adopt(higher.clone(), &[common.revision_id()], is_final);
         assert_eq!(outcome.unwrap(), AdoptOutcome::OtherFleet);
     }
     // An older agent sends no fleet identity, so the ancestry decides.
-    let without_origin = child_of(None, 8, "from an old agent");
-    let outcome = documents.adopt(without_origin.clone(), &[], false).unwrap();
+    let without_fleet_id = child_of(None, 8, "from an old agent");
+    let outcome = documents.adopt(without_fleet_id.clone(), &[], false).unwrap();
     assert_eq!(outcome, AdoptOutcome::OtherFleet);
     assert_eq!(
         documents.newest(KIND).unwrap().revision_id(),
         local.revision_id()
     );
     assert!(documents.is_foreign_conflict(KIND, higher.revision_id()));
-    assert!(documents.is_foreign_conflict(KIND, without_origin.revision_id()));
+    assert!(documents.is_foreign_conflict(KIND, without_fleet_id.revision_id()));
     let next = child_of(Some(local.revision_id()), 9, "by an old agent of ours");
     let adopted = documents.adopt(next, &[local.revision_id(), common.revision_id()], false);
     assert_eq!(adopted.unwrap(), AdoptOutcome::Adopted { lost: 0 });
@@ -389,20 +392,20 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
 fn switching_fleets_keeps_old_documents_as_conflicts() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
-    let (new_origin, old_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
+    let (new_fleet_id, old_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let standalone = append(&documents, 7, "tried");
-    documents.set_origin(Some(old_origin)).unwrap();
-    let first = child_of(None, 1, "first").with_fleet_id(new_origin);
+    documents.set_origin(Some(old_fleet_id)).unwrap();
+    let first = child_of(None, 1, "first").with_fleet_id(new_fleet_id);
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         AdoptOutcome::OtherFleet
     );
-    documents.switch_origin(Some(new_origin)).unwrap();
+    documents.switch_origin(Some(new_fleet_id)).unwrap();
     assert!(documents.newest(KIND).is_none());
     drop(documents);
 
     let documents = open(&directory, 10);
-    assert_eq!(documents.origin(), Some(new_origin));
+    assert_eq!(documents.origin(), Some(new_fleet_id));
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         AdoptOutcome::Adopted { lost: 0 }
@@ -415,12 +418,12 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
         "the adopted revision is no longer a conflict"
     );
     assert_eq!(conflicts[0].header.stamp, standalone.revision_id());
-    assert_eq!(conflicts[0].header.origin, Some(old_origin));
+    assert_eq!(conflicts[0].header.origin, Some(old_fleet_id));
     // Other nodes adopt the conflict although it is higher than their head.
     let other = tempfile::tempdir().unwrap();
     let other = open(&other, 10);
     other.adopt(first, &[], true).unwrap();
-    other.set_origin(Some(new_origin)).unwrap();
+    other.set_origin(Some(new_fleet_id)).unwrap();
     let standalone = documents
         .revision_by_id(KIND, standalone.revision_id())
         .unwrap()

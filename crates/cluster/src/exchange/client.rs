@@ -131,11 +131,11 @@ impl PeerHandle {
         Ok(Some(leader))
     }
 
-    /// Pushes a revision as the leader of `term` in the fleet `origin`, followed by any attached files that the peer
-    /// lacks. The timeout grows with the amount of data.
+    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`, followed by any attachments (*texts* in the
+    /// protocol) that the peer is missing. The timeout grows with the amount of data.
     pub(crate) async fn store(
         &mut self,
-        (term, origin): (Term, Option<FleetId>),
+        (term, fleet_id): (Term, Option<FleetId>),
         document: &Document,
         ancestry: &[RevisionId],
     ) -> Result<PushOutcome, PeerCallError> {
@@ -143,19 +143,19 @@ impl PeerHandle {
             term: term.0,
             document: Some(wire::document_message(document)),
             ancestry: wire::ancestry_message(ancestry),
-            origin: wire::origin_text(origin),
+            origin: wire::origin_text(fleet_id),
         };
         let timeout = self.timeout + transfer_time(document.body().len());
         let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
-            let lacking = wire::digests(&reply.lacking)?.into_iter();
-            let texts = lacking.filter_map(|digest| document.attachments().get(digest).cloned());
-            let texts: Vec<Arc<str>> = texts.collect();
-            let bytes = texts.iter().map(|text| text.len()).sum();
-            let texts = texts.into_iter();
+            let missing = wire::digests(&reply.lacking)?.into_iter();
+            let attachments = missing.filter_map(|digest| document.attachments().get(digest).cloned());
+            let attachments: Vec<Arc<str>> = attachments.collect();
+            let bytes = attachments.iter().map(|text| text.len()).sum();
+            let attachments = attachments.into_iter();
             // The iterator is lazy, so each file is copied only when it is sent.
-            let texts = texts.map(|text| Content::Text(text.as_ref().to_owned()));
-            let parts = std::iter::once(Content::Document(request())).chain(texts);
+            let attachments = attachments.map(|text| Content::Text(text.as_ref().to_owned()));
+            let parts = std::iter::once(Content::Document(request())).chain(attachments);
             let parts = parts.map(|content| proto::StorePart {
                 content: Some(content),
             });
@@ -172,7 +172,6 @@ impl PeerHandle {
         })
     }
 
-    /// Returns the IDs of the peer's conflicts of `kind`.
     pub(crate) async fn conflicts(
         &mut self,
         kind: DocumentKind,
@@ -210,22 +209,21 @@ impl PeerHandle {
 
     /// Fetches attached files and verifies their digests.
     pub(crate) async fn texts(&mut self, digests: &[Digest]) -> Result<Attachments, PeerCallError> {
-        let mut texts = Attachments::default();
+        let mut attachments = Attachments::default();
         for digest in digests {
             let request = proto::FetchTextRequest {
                 digest: digest.to_string(),
             };
             let reply = call_with_timeout(self.timeout, self.client.fetch_text(request)).await?;
-            if texts.add(reply.text) != *digest {
+            if attachments.add(reply.text) != *digest {
                 return Err(PeerCallError::InvalidResponse(
                     "file content does not match the requested digest".to_owned(),
                 ));
             }
         }
-        Ok(texts)
+        Ok(attachments)
     }
 
-    /// Requests the key `id`, sealed to `recipient`.
     pub(crate) async fn share_key(
         &mut self,
         id: &str,

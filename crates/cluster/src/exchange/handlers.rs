@@ -58,7 +58,6 @@ pub fn heads(
 pub struct Leader<'l> {
     pub id: &'l NodeId,
     pub term: Term,
-    /// The identity of the leader's fleet, if it has one.
     pub origin: Option<FleetId>,
 }
 
@@ -110,8 +109,8 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), HandlerError> {
 
 /// Returns the requested revision, or else the newest, together with its ancestry. The revision may be a conflict.
 ///
-/// A revision in the history is labelled with this fleet's identity, even if it was adopted from another fleet before
-/// this fleet had an identity.
+/// A revision in the history is labelled with this fleet's ID, even if it was adopted from another fleet before this
+/// fleet had an ID.
 ///
 /// # Errors
 /// Fails if the revision is not stored, or if the store fails.
@@ -120,16 +119,16 @@ pub fn fetch(
     kind: DocumentKind,
     revision_id: Option<RevisionId>,
 ) -> Result<(Document, Vec<RevisionId>), HandlerError> {
-    // Read the identity before the history, because a switch of fleets clears the history first.
-    let local_origin = documents.origin();
+    // Read the fleet ID before the history, because a switch of fleets clears the history first.
+    let local_fleet_id = documents.origin();
     let stored = match revision_id {
         Some(revision_id) => documents.revision_by_id(kind, revision_id)?,
         None => documents.newest(kind).map(|document| (*document).clone()),
     };
     let document = stored.ok_or(HandlerError::NotFound)?;
     let document =
-        match local_origin.filter(|_| documents.is_in_history(kind, document.revision_id())) {
-            Some(local_origin) => document.with_fleet_id(local_origin),
+        match local_fleet_id.filter(|_| documents.is_in_history(kind, document.revision_id())) {
+            Some(local_fleet_id) => document.with_fleet_id(local_fleet_id),
             None => document,
         };
     let ancestry = documents.ancestry(kind, document.revision_id());
@@ -144,7 +143,6 @@ pub fn text(documents: &Documents, digest: Digest) -> Result<Arc<str>, HandlerEr
     documents.text(digest)?.ok_or(HandlerError::NotFound)
 }
 
-/// Returns the IDs of the conflicts of `kind`.
 pub fn conflicts(documents: &Documents, kind: DocumentKind) -> Vec<RevisionId> {
     let conflicts = documents.conflicts(kind);
     conflicts

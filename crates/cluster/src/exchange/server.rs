@@ -1,4 +1,5 @@
-//! The server side of the peer protocol.
+//! The server side of the peer protocol, in which `stamp` is a revision ID, `origin` a fleet ID and `text` an
+//! attachment.
 //!
 //! A fleet certificate does not prove that the sender is correct. Every message is validated before use, and no message
 //! may cause a panic (invariant I6).
@@ -43,12 +44,13 @@ pub struct PeerService {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
+    /// Receives one-way gossip from an older agent.
     async fn gossip(
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
-        let (mut frames, mut delivery, _) = self.accept_gossip(request).await?;
-        delivery
+        let (mut frames, mut receiver, _) = self.accept_gossip(request).await?;
+        receiver
             .run(&mut frames)
             .await
             .map_err(stream_error_status)?;
@@ -57,15 +59,16 @@ impl Peer for PeerService {
 
     type GossipBothWaysStream = ReceiverStream<Result<proto::Frame, Status>>;
 
+    /// Receives a peer's gossip, and sends gossip back on the response stream.
     async fn gossip_both_ways(
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<Self::GossipBothWaysStream>, Status> {
-        let (mut frames, mut delivery, address) = self.accept_gossip(request).await?;
+        let (mut frames, mut receiver, address) = self.accept_gossip(request).await?;
         let (sender, stream) = self.links.open_reverse_stream(address);
         let links = Arc::clone(&self.links);
         tokio::spawn(async move {
-            let result = delivery.run(&mut frames).await;
+            let result = receiver.run(&mut frames).await;
             links.close_reverse_stream(address, &sender);
             if let Err(error) = result {
                 // Sending fails if the peer has disconnected, and then the error is not needed.
@@ -75,6 +78,7 @@ impl Peer for PeerService {
         Ok(Response::new(stream))
     }
 
+    /// Promises the term to the calling leader, and returns the newest revision ID of each document that it knows.
     async fn heads(
         &self,
         request: Request<proto::HeadsRequest>,
@@ -98,6 +102,7 @@ impl Peer for PeerService {
         }))
     }
 
+    /// Returns the leader that this node can reach, or an empty string if there is none.
     async fn who_leads(
         &self,
         request: Request<proto::WhoLeadsRequest>,
@@ -117,6 +122,7 @@ impl Peer for PeerService {
         Ok(Response::new(proto::WhoLeadsReply { leader }))
     }
 
+    /// Stores a pushed revision, or responds with the digests of the attachments that this node is missing.
     async fn store_document(
         &self,
         request: Request<proto::StoreDocumentRequest>,
@@ -125,6 +131,7 @@ impl Peer for PeerService {
         self.store(leader, request.into_inner(), Vec::new()).await
     }
 
+    /// Like `store_document`, but the revision is followed by the missing attachments.
     async fn store_whole(
         &self,
         request: Request<Streaming<proto::StorePart>>,
@@ -137,7 +144,7 @@ impl Peer for PeerService {
                 "the first part must be the document",
             ));
         };
-        let (mut texts, mut bytes) = (Vec::new(), 0);
+        let (mut attachments, mut bytes) = (Vec::new(), 0);
         while let Some(part) = parts.message().await? {
             let Some(Content::Text(text)) = part.content else {
                 return Err(Status::invalid_argument(
@@ -149,9 +156,9 @@ impl Peer for PeerService {
                 let message = format!("the attached files exceed {} bytes", Attachments::MAX_BYTES);
                 return Err(Status::invalid_argument(message));
             }
-            texts.push(text);
+            attachments.push(text);
         }
-        self.store(leader, document, texts).await
+        self.store(leader, document, attachments).await
     }
 
     async fn fetch_document(
@@ -218,7 +225,6 @@ impl Peer for PeerService {
     }
 }
 
-/// Converts the error that closed a gossip stream to a gRPC status.
 fn stream_error_status(stream_error: GossipStreamError) -> Status {
     match stream_error {
         GossipStreamError::Frame(error) => Status::invalid_argument(error.to_string()),
@@ -228,36 +234,37 @@ fn stream_error_status(stream_error: GossipStreamError) -> Status {
 }
 
 impl PeerService {
-    /// Stores a revision pushed by `leader`. `texts` are the attached files that were sent with it.
+    /// Stores a revision pushed by `leader`, with the `attachments` that were sent with it.
     async fn store(
         &self,
         leader: NodeId,
         request: proto::StoreDocumentRequest,
-        texts: Vec<String>,
+        attachments: Vec<String>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
         let term = wire::term(request.term).map_err(invalid_message)?;
         let document = wire::document(request.document).map_err(invalid_message)?;
         let ancestry = wire::ancestry(&request.ancestry).map_err(invalid_message)?;
-        let origin = wire::origin(&request.origin).map_err(invalid_message)?;
+        let fleet_id = wire::origin(&request.origin).map_err(invalid_message)?;
         let stored = self.run_handler(move |documents| {
-            let mut received_texts = Attachments::default();
-            for text in texts {
-                received_texts.add(text);
+            let mut received = Attachments::default();
+            for text in attachments {
+                received.add(text);
             }
-            let document = documents.attach_texts(document.with_attachments(&received_texts))?;
-            let lacking = document.missing_attachments();
-            if !lacking.is_empty() {
-                return Ok(Err(lacking));
+            let document = documents.attach_texts(document.with_attachments(&received))?;
+            let missing = document.missing_attachments();
+            if !missing.is_empty() {
+                // The inner error is not a failure: it asks the leader to resend the revision with these attachments.
+                return Ok(Err(missing));
             }
             let leader = Leader {
                 id: &leader,
                 term,
-                origin,
+                origin: fleet_id,
             };
             handlers::store(documents, leader, document, &ancestry).map(Ok)
         });
-        let (outcome, lacking) = match stored.await? {
-            Err(lacking) => (proto::Outcome::NeedsTexts, lacking),
+        let (outcome, missing) = match stored.await? {
+            Err(missing) => (proto::Outcome::NeedsTexts, missing),
             Ok(outcome) => {
                 let outcome = match outcome {
                     AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => proto::Outcome::Stored,
@@ -272,12 +279,12 @@ impl PeerService {
         };
         Ok(Response::new(proto::StoreDocumentReply {
             outcome: outcome.into(),
-            lacking: wire::digests_message(&lacking),
+            lacking: wire::digests_message(&missing),
         }))
     }
 
-    /// Validates the opening frame of a gossip stream. Returns the remaining frames, their receiver and the caller's
-    /// advertised address.
+    /// Validates a gossip stream's first frame, the *opening*, which advertises the caller's address. Returns the
+    /// remaining frames, their receiver and that address.
     async fn accept_gossip(
         &self,
         request: Request<Streaming<proto::Frame>>,
@@ -307,11 +314,11 @@ impl PeerService {
                 "node {caller} is already running here"
             )));
         }
-        let delivery = self
+        let receiver = self
             .inbox
             .open(caller, address)
             .ok_or_else(stopping_status)?;
-        Ok((frames, delivery, address))
+        Ok((frames, receiver, address))
     }
 
     /// Runs `handler` on the blocking thread pool and converts its error to a gRPC status.

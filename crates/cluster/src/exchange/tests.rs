@@ -29,7 +29,6 @@ use crate::{
     Cluster, ClusterConfig, ClusterError, Expect, Store, Timing, View, WriteRequest, proto,
 };
 
-/// A running node with its CA and store.
 struct TestNode {
     ca: Arc<RootCa>,
     cluster: Cluster,
@@ -70,13 +69,11 @@ fn node(name: &str) -> NodeId {
 }
 
 impl TestNode {
-    /// Starts the first node of a new fleet.
     async fn new() -> Self {
         let ca = Arc::new(RootCa::create(FleetName::new("shop").unwrap()).unwrap());
         Self::start(ca, "me", Vec::new()).await
     }
 
-    /// Starts another node in the same fleet.
     async fn join(&self, name: &str) -> Self {
         Self::start(Arc::clone(&self.ca), name, vec![self.address.to_string()]).await
     }
@@ -131,6 +128,7 @@ impl TestNode {
         peer_client(connection.channel)
     }
 
+    /// Connects as the node `peer`, whose certificate permits only the address 10.9.9.9.
     async fn peer(&self) -> PeerClient<Channel> {
         self.client(&IssueRequest::node(
             node("peer"),
@@ -171,7 +169,7 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
     }
 }
 
-/// Returns `first`, followed by enough copies of `frame` to reach the limit of consecutive rejections.
+/// Returns `first`, followed by 8 copies of `frame`, which is the limit of consecutive rejections.
 fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = first;
@@ -232,6 +230,7 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "{status:?} does not contain {expected:?}"
         );
     }
+    // The last four cases each had 8 frames rejected. The others failed before any frame was counted.
     assert_eq!(fixture.cluster.rejected_frames(), 4 * 8);
     fixture.assert_healthy().await;
 }
@@ -278,11 +277,13 @@ async fn newer_generation_is_fatal_and_raises_the_next_generation() {
 
 /// Encodes a chitchat `Syn` message whose digest lists one node.
 fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
+    // The magic number, then protocol version 0 and message type 0 (`Syn`).
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
     1_u16.serialize(&mut bytes);
     let id = ChitchatId::new(name, generation, "10.0.0.1:4433".parse().unwrap());
     id.serialize(&mut bytes);
+    // The heartbeat, the last garbage-collected version and the maximum version.
     for counter in [3_u64, 0, 1] {
         counter.serialize(&mut bytes);
     }

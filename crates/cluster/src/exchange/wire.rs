@@ -1,6 +1,7 @@
 //! Conversions between protobuf messages and domain types. This is the only place that parses documents from peers.
 //!
 //! A function named after a type, such as `document`, parses and validates it. Its `_message` counterpart encodes it.
+//! On the wire, `stamp` is a revision ID, `origin` a fleet ID, and `kept` the digests of the attachments.
 
 use std::net::SocketAddr;
 
@@ -13,7 +14,6 @@ use crate::facts::MAX_TERM;
 use crate::limits::{MAX_ANCESTRY, MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
 use crate::proto;
 
-/// A malformed message from a peer.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("{field} is missing")]
@@ -122,7 +122,7 @@ pub(crate) fn stamp_message(revision_id: RevisionId) -> proto::Stamp {
     }
 }
 
-/// Parses a fleet identity. An empty string means that there is none.
+/// Parses a fleet ID. An empty string means that there is none.
 pub(crate) fn origin(text: &str) -> Result<Option<FleetId>, WireError> {
     let text = Some(text).filter(|text| !text.is_empty());
     let origin = text.map(str::parse).transpose();
@@ -143,8 +143,8 @@ pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, Wir
     messages.iter().map(stamp).collect()
 }
 
-pub(crate) fn ancestry_message(ancestry: &[RevisionId]) -> Vec<proto::Stamp> {
-    ancestry
+pub(crate) fn ancestry_message(revision_ids: &[RevisionId]) -> Vec<proto::Stamp> {
+    revision_ids
         .iter()
         .take(MAX_ANCESTRY)
         .map(|revision_id| stamp_message(*revision_id))

@@ -41,7 +41,6 @@ pub enum GatherError {
     Stopping,
 }
 
-/// The task that replicates the peers' conflicts.
 pub(crate) struct ConflictGatherer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
@@ -95,6 +94,7 @@ impl ConflictGatherer {
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };
+            // `on_fetched` handles RPC errors, because a conflict that is not found is merely skipped.
             let fetched = match fetched {
                 Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),

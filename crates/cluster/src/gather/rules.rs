@@ -40,7 +40,6 @@ impl ConflictSync {
         self.kind
     }
 
-    /// Records the peer's list of conflicts.
     pub fn on_listed(&mut self, revision_ids: Vec<RevisionId>) {
         self.pending = revision_ids.into();
     }

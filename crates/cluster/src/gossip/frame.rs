@@ -132,7 +132,6 @@ impl FrameRules {
         }
     }
 
-    /// Validates and decodes a frame.
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         let result = self.validate(bytes);
         if result == Err(FrameError::ForgedLocalState) {
@@ -149,7 +148,7 @@ impl FrameRules {
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
         let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // The types are Syn, SynAck, Ack and BadCluster. Chitchat checks the rest of the preamble.
+        // The types are Syn (0), SynAck (1), Ack (2) and BadCluster (3). Chitchat checks the rest of the preamble.
         match kind {
             0 => {
                 self.check_digest(&mut input)?;
@@ -182,6 +181,7 @@ impl FrameRules {
         let mut known = self.known.lock();
         for _ in 0..count {
             let mut serialized_id = take_serialized_id(input)?;
+            // The heartbeat, the last garbage-collected version and the maximum version.
             for field in ["a heartbeat", "a version", "a version"] {
                 check_counter(read(input)?, field)?;
             }
@@ -212,7 +212,7 @@ impl FrameRules {
         // The highest acceptable version for the current node.
         let mut limit = MAX_COUNTER;
         while !input.is_empty() {
-            // The operations are Node, KeyValue and SetMaxVersion.
+            // The operations are Node (0), KeyValue (1) and SetMaxVersion (2).
             match read::<u8>(&mut input)? {
                 0 => {
                     let id: ChitchatId = read(&mut input)?;
@@ -276,6 +276,7 @@ fn check_limit(version: u64, limit: u64) -> Result<u64, FrameError> {
     }
 }
 
+/// Consumes a key-value operation and returns its version, which must exceed `previous`.
 fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
     let key: String = read(input)?;
     let value: String = read(input)?;
@@ -284,6 +285,7 @@ fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
     if key.len() > MAX_KEY_LEN || value.len() > MAX_VALUE_LEN {
         return Err(FrameError::OutOfBounds { what: "a value" });
     }
+    // The statuses are Set (0), Deleted (1) and DeleteAfterTtl (2).
     if version <= previous || status > 2 {
         return Err(FrameError::OutOfBounds {
             what: "a value's version",
@@ -349,7 +351,7 @@ fn read<T: Deserializable>(input: &mut &[u8]) -> Result<T, FrameError> {
 fn read_blocks(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
     let mut decompressed = Vec::new();
     loop {
-        // The block types are NoMoreBlocks, Compressed and Uncompressed.
+        // The block types are NoMoreBlocks (0), Compressed (1) and Uncompressed (2).
         let block_type = read::<u8>(input)?;
         if block_type == 0 {
             return Ok(decompressed);

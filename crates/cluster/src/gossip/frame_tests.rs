@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+/// Returns the validator of node `me`, generation 5, in the fleet `shop`.
 fn rules() -> FrameRules {
     FrameRules::new(
         FleetName::new("shop").unwrap(),
@@ -21,6 +22,7 @@ fn node(name: &str, generation: u64) -> ChitchatId {
 struct Message(Vec<u8>);
 
 impl Message {
+    /// Starts a message with chitchat's magic number, protocol version 0 and the message type `kind`.
     fn new(kind: u8) -> Self {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
         bytes.extend([0, kind]);
@@ -32,6 +34,7 @@ impl Message {
         self
     }
 
+    /// Appends a digest. A node's counters are its heartbeat, last garbage-collected version and maximum version.
     fn digest(mut self, nodes: &[(ChitchatId, [u64; 3])]) -> Self {
         self = self.put(&u16::try_from(nodes.len()).unwrap());
         for (id, counters) in nodes {
@@ -44,6 +47,7 @@ impl Message {
         self
     }
 
+    /// Appends a delta as one uncompressed block (type 2), followed by the end marker (type 0).
     fn delta(self, operations: &[Operation<'_>]) -> Self {
         let mut block = Vec::new();
         for operation in operations {
@@ -57,7 +61,9 @@ impl Message {
 
 #[derive(Debug)]
 enum Operation<'a> {
+    /// The node ID, its last garbage-collected version, and the version after which the delta starts.
     Node(ChitchatId, u64, u64),
+    /// The key, value, version and deletion status.
     KeyValue(&'a str, &'a str, u64, u8),
     SetMaxVersion(u64),
 }

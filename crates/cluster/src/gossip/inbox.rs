@@ -73,7 +73,6 @@ impl Inbox {
         )
     }
 
-    /// Returns the total number of rejected frames.
     pub(crate) fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }

@@ -68,6 +68,7 @@ impl LinkRunner {
                     }
                 }
                 Err(error) => {
+                    // A refusal means that the process exited, so the next connection starts a new series.
                     was_short &= !error.is_refused();
                     self.record_failure(&error);
                 }
@@ -148,6 +149,7 @@ impl LinkRunner {
             let mut incoming = client.gossip_both_ways(stream).await?.into_inner();
             let inbox = links.inbox.get().zip(peer);
             let Some((inbox, peer)) = inbox else {
+                // Without an inbox or a peer ID, the frames can only be discarded.
                 while incoming.message().await?.is_some() {}
                 return Ok(());
             };
@@ -197,6 +199,7 @@ impl LinkRunner {
         let now = Instant::now();
         self.links.update_status(self.address, |status| {
             status.channel = None;
+            // Keep the start time for as long as the failure is of the same kind.
             let since = match (&status.state, error.is_refused()) {
                 (LinkState::Refused { since }, true)
                 | (LinkState::Unreachable { since, .. }, false) => *since,

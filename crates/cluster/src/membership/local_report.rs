@@ -46,7 +46,6 @@ impl LocalReport {
         self.wake.notify_one();
     }
 
-    /// Sets or withdraws the leadership claim.
     pub fn set_claim(&self, term: Option<Term>) {
         self.update(|facts| Arc::make_mut(&mut facts.report).claim = term);
     }
@@ -71,7 +70,6 @@ impl LocalReport {
         self.resigned.lock().clone()
     }
 
-    /// Returns a copy of the current state.
     pub fn snapshot(&self) -> Facts {
         self.facts.lock().clone()
     }

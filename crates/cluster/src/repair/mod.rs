@@ -43,7 +43,6 @@ pub enum RepairError {
     Stopping,
 }
 
-/// Fetches and adopts the newest revision that `peer` has.
 pub(crate) async fn fetch_newest(
     documents: &Arc<Documents>,
     peer: PeerHandle,
@@ -77,8 +76,8 @@ pub(crate) async fn fetch_missing_texts(
     let documents = Arc::clone(documents);
     let document = offload(move || documents.attach_texts(document)).await;
     let document = document.ok_or(RepairError::Stopping)??;
-    let texts = peer.texts(&document.missing_attachments()).await?;
-    Ok(document.with_attachments(&texts))
+    let attachments = peer.texts(&document.missing_attachments()).await?;
+    Ok(document.with_attachments(&attachments))
 }
 
 /// The task that keeps this node's documents up to date with its peers'.
@@ -135,6 +134,7 @@ impl Repairer {
         Some(Duration::ZERO)
     }
 
+    /// Tries each holder of the revision in turn, and returns whether one of them supplied it.
     async fn fetch_from_holders(&self, fetch: &mut RevisionFetch) -> bool {
         while let Some(channel) = fetch.next_holder(|holder| self.links.channel(holder)) {
             let peer = PeerHandle::new(channel, FETCH_TIMEOUT);

@@ -65,7 +65,6 @@ impl RevisionFetch {
         }
     }
 
-    /// Returns the most informative error.
     pub fn into_error(self) -> RepairError {
         self.failure.unwrap_or(RepairError::NoHolder)
     }
@@ -91,7 +90,7 @@ pub struct RepairState {
     /// The earliest retry time after a failure.
     retry_at: Option<Instant>,
     backoff: Backoff,
-    /// A set of peers, and the missing revisions that none of them has any more.
+    /// The live peers at the last backfill, and the missing revisions that none of those peers has any more.
     unobtainable: (Vec<NodeId>, HashSet<RevisionId>),
 }
 

@@ -24,6 +24,7 @@ pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
 /// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
+    /// The revision ID, under its stored name.
     pub stamp: RevisionId,
     /// `None` if the revision is known only from an ancestry and has yet to be fetched.
     pub header: Option<Header>,
@@ -69,7 +70,7 @@ pub struct StoreChange {
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet identity to record in the `lost` revisions, when this node switches fleets.
+    /// The fleet ID to record in the `lost` revisions, when this node switches fleets.
     pub lost_origin: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -79,7 +80,6 @@ pub struct StoreChange {
     pub evicted_conflicts: Vec<RevisionId>,
     /// The maximum number of conflicts to retain. The lowest revisions are deleted first.
     pub conflict_limit: Option<usize>,
-    /// The Unix time of the change.
     pub now_ms: i64,
 }
 
@@ -103,14 +103,13 @@ fn revision_id_key(kind: DocumentKind, revision: Revision, digest: &str) -> (u8,
 }
 
 impl Store {
-    /// Returns the history of `kind`, oldest first.
     pub(crate) fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
         let first = history_key(kind, Revision::new(Term(0), 0));
-        let last = history_key(kind, Revision::new(Term(u64::MAX), u64::MAX));
+        let end = history_key(kind, Revision::new(Term(u64::MAX), u64::MAX));
         self.read(|transaction| {
             let table = transaction.open_table(HISTORY)?;
             let mut records = Vec::new();
-            for entry in table.range(first..=last)? {
+            for entry in table.range(first..=end)? {
                 records.push(serde_json::from_str(entry?.1.value())?);
             }
             Ok(records)
@@ -129,7 +128,6 @@ impl Store {
         Ok(None)
     }
 
-    /// Returns the body of a revision in the history or the conflicts.
     pub(crate) fn body(
         &self,
         kind: DocumentKind,
@@ -143,16 +141,15 @@ impl Store {
         })
     }
 
-    /// Returns the length in bytes of each stored body of `kind`, including conflicts.
     pub(crate) fn body_lengths(
         &self,
         kind: DocumentKind,
     ) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
-        let (first, last) = (kind_code(kind), kind_code(kind) + 1);
+        let (first, end) = (kind_code(kind), kind_code(kind) + 1);
         self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut lengths = BTreeMap::new();
-            for entry in table.range((first, 0, 0, "")..(last, 0, 0, ""))? {
+            for entry in table.range((first, 0, 0, "")..(end, 0, 0, ""))? {
                 let (key, body) = entry?;
                 let (_, term, sequence, digest) = key.value();
                 let digest = digest.parse::<Digest>()?;
@@ -163,7 +160,6 @@ impl Store {
         })
     }
 
-    /// Returns the conflicts of `kind`, lowest revision first.
     pub(crate) fn conflicts(&self, kind: DocumentKind) -> Result<Vec<Conflict>, StoreError> {
         let kind = kind_code(kind);
         self.read(|transaction| read_conflicts(kind, &transaction.open_table(CONFLICTS)?))
@@ -177,13 +173,13 @@ impl Store {
         newest: RevisionId,
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
-        let (first, last) = (kind_code(kind), kind_code(kind) + 1);
+        let (first, end) = (kind_code(kind), kind_code(kind) + 1);
         let digest = newest.digest.to_string();
         let newest_key = revision_id_key(kind, newest.revision, &digest);
         let matching = self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut matching = Vec::new();
-            for entry in table.range((first, 0, 0, "")..(last, 0, 0, ""))? {
+            for entry in table.range((first, 0, 0, "")..(end, 0, 0, ""))? {
                 let (key, body) = entry?;
                 if key.value() != newest_key && should_erase(body.value()) {
                     let (kind, term, sequence, digest) = key.value();
@@ -208,7 +204,8 @@ impl Store {
     pub(crate) fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
-            let stored_texts = tables.newest_texts()?;
+            let stored_attachments = tables.newest_texts()?;
+            // Losing revisions leave the history first, because their replacements may have the same keys.
             for (revision_id, reason) in &change.lost {
                 tables.move_to_conflicts(*revision_id, *reason, change)?;
             }
@@ -222,6 +219,7 @@ impl Store {
                 tables.put_conflict(document.header(), *reason, change.now_ms)?;
                 tables.put_body(document)?;
             }
+            // Enforce the retention limits.
             for revision_id in &change.trimmed {
                 tables.remove_revision(*revision_id)?;
             }
@@ -234,14 +232,15 @@ impl Store {
             if let Some(limit) = change.conflict_limit {
                 tables.trim_conflicts(limit)?;
             }
-            let mut released_texts = std::mem::take(&mut tables.released_texts);
+            // Store new attachments, and delete those that no stored body references any more.
+            let mut released_attachments = std::mem::take(&mut tables.released_texts);
             drop(tables);
             let put = change.put.iter();
             for document in put.chain(change.conflict.iter().map(|(document, _)| document)) {
-                texts::put(transaction, document.attachments(), &stored_texts)?;
-                released_texts.retain(|digest| !document.header().kept.contains(digest));
+                texts::put(transaction, document.attachments(), &stored_attachments)?;
+                released_attachments.retain(|digest| !document.header().kept.contains(digest));
             }
-            texts::sweep(transaction, released_texts)
+            texts::sweep(transaction, released_attachments)
         })
     }
 }
@@ -280,7 +279,7 @@ impl<'t> Tables<'t> {
         })
     }
 
-    /// Returns the digests of the newest revision's attached files.
+    /// Returns the digests of the newest revision's attachments, which the header stores as `kept`.
     fn newest_texts(&self) -> Result<Vec<Digest>, TransactionError> {
         let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;

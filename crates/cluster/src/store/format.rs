@@ -10,11 +10,9 @@ use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
 use super::{META, META_TEXT, StoreError, TransactionError};
 
-/// The current format version.
 pub(super) const FORMAT: u64 = 1;
 const FORMAT_KEY: &str = "format";
 
-/// Migrates the store to [`FORMAT`].
 pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), TransactionError> {
     let mut numbers = transaction.open_table(META)?;
     let stored_format = numbers.get(FORMAT_KEY)?.map_or(0, |format| format.value());

@@ -32,7 +32,6 @@ impl Store {
         })
     }
 
-    /// Stores the `updated` members and deletes the `expired` ones.
     pub(crate) fn update_members(
         &self,
         updated: &[KnownMember],

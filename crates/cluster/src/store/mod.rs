@@ -93,7 +93,6 @@ pub enum StoreError {
     Transaction { path: PathBuf, reason: String },
 }
 
-/// A node's durable state, in a redb database.
 pub struct Store {
     path: PathBuf,
     /// Opens the database, which is not necessarily a file.
@@ -178,8 +177,8 @@ impl Store {
     /// Fails if the store belongs to another node or cannot be written.
     pub(crate) fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError> {
         let generation = self.write(|transaction, path| {
-            let mut texts = transaction.open_table(META_TEXT)?;
-            let owner = texts.get(NODE)?.map(|owner| owner.value().to_owned());
+            let mut strings = transaction.open_table(META_TEXT)?;
+            let owner = strings.get(NODE)?.map(|owner| owner.value().to_owned());
             match owner {
                 Some(owner) if owner != node.as_str() => {
                     return Err(TransactionError::Rejected(StoreError::OtherNode {
@@ -189,7 +188,7 @@ impl Store {
                     }));
                 }
                 Some(_) => {}
-                None => drop(texts.insert(NODE, node.as_str())?),
+                None => drop(strings.insert(NODE, node.as_str())?),
             }
             let mut numbers = transaction.open_table(META)?;
             let generation = numbers
@@ -204,7 +203,6 @@ impl Store {
         Ok(generation)
     }
 
-    /// Ensures that the next run's generation exceeds `generation`.
     pub(crate) fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
@@ -214,7 +212,6 @@ impl Store {
         })
     }
 
-    /// Returns whether this node has ever been part of a quorum.
     pub(crate) fn is_established(&self) -> Result<bool, StoreError> {
         self.read(|transaction| {
             let numbers = transaction.open_table(META)?;
@@ -222,7 +219,6 @@ impl Store {
         })
     }
 
-    /// Records that this node has been part of a quorum.
     pub(crate) fn establish(&self) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             transaction.open_table(META)?.insert(ESTABLISHED, 1)?;
@@ -230,30 +226,27 @@ impl Store {
         })
     }
 
-    /// Returns the fleet identity, if a quorum is known to have stored it.
     pub(crate) fn origin(&self) -> Result<Option<FleetId>, StoreError> {
         self.read(|transaction| {
-            let texts = transaction.open_table(META_TEXT)?;
-            let Some(origin) = texts.get(ORIGIN)? else {
+            let strings = transaction.open_table(META_TEXT)?;
+            let Some(origin) = strings.get(ORIGIN)? else {
                 return Ok(None);
             };
             Ok(Some(origin.value().parse()?))
         })
     }
 
-    /// Sets or clears the fleet identity.
     pub(crate) fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         self.write(|transaction, _| {
-            let mut texts = transaction.open_table(META_TEXT)?;
+            let mut strings = transaction.open_table(META_TEXT)?;
             match origin {
-                Some(origin) => drop(texts.insert(ORIGIN, origin.to_string().as_str())?),
-                None => drop(texts.remove(ORIGIN)?),
+                Some(origin) => drop(strings.insert(ORIGIN, origin.to_string().as_str())?),
+                None => drop(strings.remove(ORIGIN)?),
             }
             Ok(())
         })
     }
 
-    /// Returns the highest term ever seen.
     pub fn highest_term(&self) -> Result<Term, StoreError> {
         // The term is cached because it is needed constantly, even while the disk is unresponsive.
         if let Some(term) = self.reopen_guard.term() {
@@ -305,14 +298,14 @@ impl Store {
         self.reopen_guard.record_attempted_term(term);
         let result = self.write(|transaction, _| {
             let mut numbers = transaction.open_table(META)?;
-            let mut texts = transaction.open_table(META_TEXT)?;
+            let mut strings = transaction.open_table(META_TEXT)?;
             // Another promise may have been made since the read.
-            if let Some(result) = read_promises(&numbers, &texts)?.check(term, leader) {
+            if let Some(result) = read_promises(&numbers, &strings)?.check(term, leader) {
                 return Ok(result);
             }
             numbers.insert(TERM, term.0)?;
             numbers.insert(PROMISED_TERM, term.0)?;
-            texts.insert(PROMISED_TO, leader.as_str())?;
+            strings.insert(PROMISED_TO, leader.as_str())?;
             Ok(term)
         })?;
         if result == term {
@@ -505,12 +498,14 @@ fn create_database(path: &Path) -> Result<(), StoreError> {
     }
     let staged = StagedFile::in_directory(file::parent_directory(path), &[], file::PRIVATE);
     let staged = staged.map_err(file_error)?;
+    // Creating and closing the database writes its initial contents.
     drop(
         builder()
             .create_file(staged.file().try_clone().map_err(file_error)?)
             .map_err(|error| open_error(error, path))?,
     );
     match staged.persist_new(path) {
+        // Another process created the store in the meantime.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         result => result.map_err(file_error),
     }
@@ -544,12 +539,12 @@ fn is_corruption(error: &io::Error) -> bool {
 
 fn read_promises(
     numbers: &impl ReadableTable<&'static str, u64>,
-    texts: &impl ReadableTable<&'static str, &'static str>,
+    strings: &impl ReadableTable<&'static str, &'static str>,
 ) -> Result<Promises, TransactionError> {
     let number = |key| -> Result<Option<u64>, TransactionError> {
         Ok(numbers.get(key)?.map(|number| number.value()))
     };
-    let last = match (number(PROMISED_TERM)?, texts.get(PROMISED_TO)?) {
+    let last = match (number(PROMISED_TERM)?, strings.get(PROMISED_TO)?) {
         (Some(term), Some(leader)) => {
             let leader = NodeId::new(leader.value().to_owned()).ok();
             leader.map(|leader| (Term(term), leader))

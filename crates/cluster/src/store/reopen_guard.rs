@@ -28,7 +28,6 @@ struct ExpectedState {
     attempted_term: Term,
 }
 
-/// The identifying state read from a reopened file.
 #[derive(Debug, Default)]
 struct StoredState {
     node: Option<String>,
@@ -75,6 +74,7 @@ impl ReopenGuard {
 }
 
 impl ExpectedState {
+    /// Returns the reason why `stored` cannot be this agent's store, if any.
     fn mismatch(&self, stored: &StoredState) -> Option<String> {
         let (node, generation) = self.run.as_ref()?;
         if stored.node.as_deref() != Some(node.as_str()) {
@@ -103,9 +103,9 @@ impl StoredState {
         let number = |key| -> Result<u64, TransactionError> {
             Ok(numbers.get(key)?.map_or(0, |number| number.value()))
         };
-        let texts = transaction.open_table(META_TEXT)?;
+        let strings = transaction.open_table(META_TEXT)?;
         Ok(Self {
-            node: texts.get(NODE)?.map(|node| node.value().to_owned()),
+            node: strings.get(NODE)?.map(|node| node.value().to_owned()),
             generation: number(GENERATION)?,
             term: Term(number(TERM)?),
         })

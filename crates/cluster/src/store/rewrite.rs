@@ -36,6 +36,7 @@ impl Store {
         }
         // The write lock blocks all other access during the copy.
         let mut database = self.database.write();
+        // The database is closed after a disk error, so there is nothing to copy from.
         let Some(old) = database.as_ref() else {
             return Ok(());
         };
@@ -85,6 +86,7 @@ fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     Ok(())
 }
 
+/// Copies a table and returns its name.
 fn copy_table<K: Key + 'static, V: Value + 'static>(
     from: &ReadTransaction,
     to: &WriteTransaction,

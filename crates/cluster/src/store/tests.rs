@@ -291,7 +291,7 @@ fn members_are_stored_and_deleted() {
 #[test]
 fn erased_bodies_leave_no_trace_in_the_file() {
     const SECRET: &str = "a text that was never to be there";
-    let contains = |path: &Path| {
+    let contains_secret = |path: &Path| {
         let bytes = fs::read(path).unwrap();
         let mut windows = bytes.windows(SECRET.len());
         windows.any(|window| window == SECRET.as_bytes())
@@ -309,14 +309,14 @@ fn erased_bodies_leave_no_trace_in_the_file() {
         ..StoreChange::default()
     };
     store.apply(DocumentKind::Spec, &conflict).unwrap();
-    assert!(contains(&path));
+    assert!(contains_secret(&path));
 
-    let is_plain = |body: &str| body != "sealed";
-    let erased = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_plain);
+    let is_unsealed = |body: &str| body != "sealed";
+    let erased = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
-    assert!(!contains(&path));
-    let erased_again = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_plain);
+    assert!(!contains_secret(&path));
+    let erased_again = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
     assert_eq!(erased_again.unwrap(), 0);
 
     // The rewritten store remains usable, both now and after reopening.
@@ -336,13 +336,14 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(body(&old), None);
     assert_eq!(body(&new).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
+    // No temporary file remains.
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
 /// Returns the revision `sequence` with `texts` attached.
-fn with_texts(sequence: u64, texts: &[&str]) -> Document {
+fn with_texts(sequence: u64, contents: &[&str]) -> Document {
     let mut attached = Attachments::default();
-    let digests = texts.iter().map(|text| attached.add(*text)).collect();
+    let digests = contents.iter().map(|text| attached.add(*text)).collect();
     let plain = document(1, sequence, &format!("body {sequence}"));
     let header = Header {
         kept: digests,

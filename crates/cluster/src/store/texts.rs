@@ -1,4 +1,4 @@
-//! Content-addressed storage for attached files, which revisions share.
+//! Content-addressed storage for attachments, which revisions share. Their stored names are `texts` and `kept`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,6 @@ impl Store {
         })
     }
 
-    /// Returns the length in bytes of each attached file.
     pub(crate) fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
         self.read(|transaction| {
             let table = match transaction.open_table(TEXTS) {
@@ -48,13 +47,14 @@ impl Store {
     }
 }
 
-/// Stores the files in `texts`, skipping the digests in `known`.
+/// Stores `attachments`, skipping the digests in `known`.
 pub(super) fn put(
     transaction: &WriteTransaction,
-    texts: &Attachments,
+    attachments: &Attachments,
     known: &[Digest],
 ) -> Result<(), TransactionError> {
-    let mut new = texts.iter().filter(|(digest, _)| !known.contains(digest));
+    let mut new = attachments.iter().filter(|(digest, _)| !known.contains(digest));
+    // Opening the table would create it, so return early if there is nothing to store.
     let Some(first) = new.next() else {
         return Ok(());
     };

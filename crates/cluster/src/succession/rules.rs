@@ -71,7 +71,6 @@ impl Succession {
         self.vote.as_ref().map(TermVote::term)
     }
 
-    /// Records which leader a peer can reach.
     pub fn on_leader_response(
         &mut self,
         from: &NodeId,
@@ -83,6 +82,7 @@ impl Succession {
         match response {
             Ok(None) => drop(self.leaderless.insert(from.clone())),
             Ok(leader) => self.reported_leader = leader,
+            // A peer that fails to respond counts for neither side.
             Err(_) => {}
         }
         if self.view.forms_quorum(&self.leaderless) {
@@ -121,6 +121,7 @@ impl Succession {
         let Some(vote) = &mut self.vote else {
             return SuccessionAction::Wait;
         };
+        // The outer `None` is an unexpected response, and the inner `None` an undecided vote.
         match vote.record(from, has_promised).then(|| vote.outcome()) {
             Some(Some(true)) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
             Some(Some(false)) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),

@@ -25,7 +25,6 @@ pub(crate) struct SuccessionRunner {
     pub(crate) membership: Arc<Mutex<Membership>>,
     /// The timeout per RPC.
     pub(crate) timeout: Duration,
-    /// Wakes the driver.
     pub(crate) wake: Arc<Notify>,
 }
 
@@ -87,6 +86,7 @@ impl SuccessionRunner {
         };
         let requests = peers.into_iter().map(|id| async {
             let has_promised = match self.peer(&id) {
+                // The `heads` RPC is also the request for a promise.
                 Some(mut peer) => peer.heads(term).await.is_ok(),
                 None => false,
             };

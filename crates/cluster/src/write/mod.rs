@@ -66,7 +66,6 @@ impl std::fmt::Debug for WriteRequest {
     }
 }
 
-/// The result of a successful write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteReceipt {
     pub header: Header,
@@ -131,12 +130,10 @@ pub enum WriteError {
     PreconditionFailed {
         kind: DocumentKind,
         expected: Expect,
-        /// The actual newest revision.
         found: Option<Revision>,
     },
     #[error("the {what} is {len} bytes, which exceeds the limit of {limit}")]
     TooLarge {
-        /// The name of the oversized part.
         what: &'static str,
         len: usize,
         limit: usize,

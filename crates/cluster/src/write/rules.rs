@@ -112,6 +112,7 @@ impl PendingWrite {
         let local_head = documents
             .newest(self.kind())
             .map(|newest| newest.revision_id());
+        // Give up if a peer has promised a later term.
         let later = responses
             .iter()
             .filter_map(|(_, response)| response.as_ref().err().and_then(later_term_of))
@@ -131,10 +132,11 @@ impl PendingWrite {
         if !self.view.forms_quorum(responders.iter().copied()) && !self.skips_quorum {
             return reject(self.too_few_responses(responders.len(), responses));
         }
-        let origin = documents.effective_origin();
+        // Catch up first if a peer of this fleet has a newer revision.
+        let fleet_id = documents.effective_origin();
         let is_foreign = |id: &NodeId| {
             let holder = self.view.member(id);
-            holder.is_some_and(|holder| self.view.is_foreign(origin, holder))
+            holder.is_some_and(|holder| self.view.is_foreign(fleet_id, holder))
         };
         let same_fleet = responses.iter().filter(|(id, _)| !is_foreign(id));
         let heads = same_fleet.flat_map(|(id, response)| {
@@ -158,7 +160,6 @@ impl PendingWrite {
         }
     }
 
-    /// Processes the result of fetching the newest revision.
     pub fn on_fetched(&self, result: Result<(), RepairError>) -> WriteStep {
         match result {
             Ok(()) => WriteStep::Append,
@@ -183,8 +184,8 @@ impl PendingWrite {
         entropy: u128,
         still_leads: impl FnOnce(Term) -> bool,
     ) -> Result<Arc<Document>, WriteError> {
-        let origin = documents.effective_origin();
-        let origin = origin.or_else(|| {
+        let fleet_id = documents.effective_origin();
+        let fleet_id = fleet_id.or_else(|| {
             self.can_generate_origin()
                 .then(|| FleetId::generate(self.view.known_count(), entropy))
         });
@@ -195,7 +196,7 @@ impl PendingWrite {
                 {
                     return Err(WriteError::Superseded);
                 }
-                self.build_revision(newest, origin)
+                self.build_revision(newest, fleet_id)
             })
         };
         // This node may have made a promise to another leader since its view was last refreshed.
@@ -209,8 +210,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns whether this write may generate the fleet identity. Only spec writes do, because the next spec's writer
-    /// learns of the identity from its quorum.
+    /// Returns whether this write may generate the fleet ID. Only spec writes do, because the next spec's writer learns
+    /// of the ID from its quorum.
     fn can_generate_origin(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_origin()
@@ -220,7 +221,7 @@ impl PendingWrite {
     fn build_revision(
         &self,
         newest: Option<RevisionId>,
-        origin: Option<FleetId>,
+        fleet_id: Option<FleetId>,
     ) -> Result<Document, WriteError> {
         let request = &self.request;
         let current = newest.map(|newest| newest.revision);
@@ -247,7 +248,7 @@ impl PendingWrite {
             author: request.author.clone(),
             comment: request.comment.clone(),
             written_at_ms: self.now_ms,
-            origin,
+            origin: fleet_id,
             kept: request.texts.iter().map(|(digest, _)| digest).collect(),
         });
         Ok(document.with_attachments(&request.texts))
@@ -266,7 +267,7 @@ impl PendingWrite {
         }
     }
 
-    /// Persists the identity in a spec as the fleet identity, once a quorum has stored that spec.
+    /// Persists the fleet ID in a spec, once a quorum has stored that spec.
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
@@ -275,12 +276,12 @@ impl PendingWrite {
         documents: &Documents,
         receipt: &WriteReceipt,
     ) -> Result<(), StoreError> {
-        let Header { kind, origin, .. } = receipt.header;
+        let Header { kind, origin: fleet_id, .. } = receipt.header;
         let is_committed = receipt.committed && kind == DocumentKind::Spec && !self.request.force;
-        match origin.filter(|_| is_committed && documents.origin().is_none()) {
-            Some(origin) => {
-                tracing::info!(%origin, "a quorum has stored the fleet identity");
-                documents.set_origin(Some(origin))
+        match fleet_id.filter(|_| is_committed && documents.origin().is_none()) {
+            Some(fleet_id) => {
+                tracing::info!(origin = %fleet_id, "a quorum has stored the fleet identity");
+                documents.set_origin(Some(fleet_id))
             }
             None => Ok(()),
         }

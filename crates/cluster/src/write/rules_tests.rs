@@ -13,7 +13,7 @@ fn node() -> NodeId {
     NodeId::new("a").unwrap()
 }
 
-/// Returns the view of a single node that leads `term`.
+/// Returns the view of the single node `a`, which leads `term`.
 fn view(term: Term) -> Arc<View> {
     fleet(&["a"], term)
 }
@@ -155,16 +155,16 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 }
 
 #[test]
-fn revision_adopted_before_the_identity_is_served_as_local() {
+fn revision_adopted_before_the_fleet_id_is_served_as_local() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
-    let (local_origin, foreign_origin) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
+    let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, 1 << 64, |_| true);
-    let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_origin);
+    let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
     let other = open(&directory, "other");
     other.adopt(foreign.clone(), &[], true).unwrap();
     for documents in [&other, &b] {
-        documents.set_origin(Some(local_origin)).unwrap();
+        documents.set_origin(Some(local_fleet_id)).unwrap();
     }
     let (document, ancestry) = handlers::fetch(&other, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();

@@ -28,7 +28,6 @@ use crate::vote::TermVote;
 /// The delay before a temporarily unavailable peer is queried again.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Writes documents while this node leads.
 #[derive(Debug)]
 pub(crate) struct Writer {
     pub(crate) local_id: NodeId,
@@ -61,6 +60,7 @@ impl Writer {
                 .write_once(request.clone(), &view, &mut prepared_term)
                 .await
             {
+                // Repeat the write if this node is re-elected in a later term.
                 Err(WriteError::Superseded)
                     if self.is_reelected(view.leadership.term, deadline).await => {}
                 result => return result,
@@ -102,9 +102,9 @@ impl Writer {
                 }
                 WriteStep::Reject {
                     error,
-                    later_term: learned,
+                    later_term: later_term,
                 } => {
-                    if let Some(later) = learned {
+                    if let Some(later) = later_term {
                         self.learn_term(later).await;
                     }
                     return Err(error);

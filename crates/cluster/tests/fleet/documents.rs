@@ -231,10 +231,10 @@ async fn large_document_replicates_and_oversized_one_is_rejected() {
     );
 }
 
-/// Returns a spec write with `texts` attached.
-fn write_with_texts(body: &str, texts: &[&str]) -> WriteRequest {
+/// Returns a spec write that has one attachment for each of `contents`.
+fn write_with_texts(body: &str, contents: &[&str]) -> WriteRequest {
     let mut request = write_spec(body, Expect::Any);
-    for text in texts {
+    for text in contents {
         request.texts.add(*text);
     }
     request
@@ -252,16 +252,16 @@ async fn attached_files_replicate_with_the_spec() {
         .await;
     let receipt = receipt.unwrap();
     assert_eq!(receipt.stored_by.len(), 3, "{receipt:?}");
-    let has_texts = |node: &Node, texts: &[&str]| {
+    let has_attachments = |node: &Node, contents: &[&str]| {
         let newest = node.newest(DocumentKind::Spec).unwrap();
         let is_attached = |text: &&str| {
             let attached = newest.attachments().get(Digest::of(text.as_bytes()));
             attached.is_some_and(|attached| **attached == **text)
         };
-        newest.missing_attachments().is_empty() && texts.iter().all(is_attached)
+        newest.missing_attachments().is_empty() && contents.iter().all(is_attached)
     };
     for node in fleet.nodes() {
-        assert!(has_texts(node, &[&map, &page]), "{}", node.id);
+        assert!(has_attachments(node, &[&map, &page]), "{}", node.id);
     }
 
     // A node that was down fetches the files that it lacks.
@@ -272,7 +272,7 @@ async fn attached_files_replicate_with_the_spec() {
     fleet.start(offline).await;
     let restarted = fleet.node(offline);
     restarted.wait_for_spec("two").await;
-    assert!(has_texts(restarted, &[&map, "new"]));
+    assert!(has_attachments(restarted, &[&map, "new"]));
     let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
     let first = first.last().unwrap().stamp.revision;
     let first = restarted

@@ -103,6 +103,7 @@ async fn ineligible_leader_is_replaced() {
 async fn node_from_another_ca_cannot_join() {
     let fleet = Fleet::launch(1).await;
     let untrusted = fleet.start_untrusted_node().await;
+    // A nonzero term shows that the node has given up waiting for its seeds and elected itself.
     untrusted
         .wait_until("the untrusted node has been rejected", |node| {
             fleet.nodes().all(|member| {

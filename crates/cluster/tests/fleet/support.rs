@@ -84,7 +84,6 @@ impl Node {
         resume_sender
     }
 
-    /// Writes a spec unconditionally.
     pub(crate) async fn write(&self, body: &str) -> WriteReceipt {
         let result = self.cluster.write(write_spec(body, Expect::Any)).await;
         result.unwrap()
@@ -261,7 +260,7 @@ impl Fleet {
         self.machines.get_mut(id).unwrap().directory = tempfile::tempdir().unwrap();
     }
 
-    /// Returns the agreed leader and the other running nodes.
+    /// Returns the IDs of the agreed leader and of the other running nodes.
     pub(crate) async fn leader_and_others(&self) -> (NodeId, Vec<NodeId>) {
         let leader = self.agreed_leader().await.id.clone();
         let others = self.running.keys().filter(|id| **id != leader);
@@ -340,6 +339,7 @@ impl Fleet {
     }
 }
 
+/// Binds `address`, retrying until the killed node has released the port.
 async fn rebind(address: SocketAddr) -> TcpListener {
     let bound = tokio::time::timeout(WAIT_TIMEOUT, async {
         loop {

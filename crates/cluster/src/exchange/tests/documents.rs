@@ -11,6 +11,7 @@ use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::{WriteRequest, proto};
 
+/// Builds a spec revision whose digest is always that of "one", so that any other `body` is invalid.
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     let revision_id = |sequence| proto::Stamp {
         term,
@@ -52,6 +53,7 @@ async fn invalid_pushes_are_rejected() {
     };
     let mut unknown_kind = document(5, 1, "one");
     unknown_kind.header.as_mut().unwrap().kind = "dreams".into();
+    // In order: no header, wrong digest, sequence 0, a term above the leader's, a term out of range, an unknown kind.
     let cases = [
         push(5, without_header),
         push(5, document(5, 1, "another body")),
