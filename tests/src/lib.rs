@@ -15,7 +15,7 @@
 //! - [`namespace`], [`network`], [`delay`]: namespaces, the switch, partitions and latency.
 //! - [`fleet`], [`node`], [`agent`], [`process`]: the fleet under test and its processes.
 //! - [`ca`], [`client`], [`terminal`]: identities, and the CLI with and without a terminal.
-//! - [`systemd`], [`site`], [`package`]: machine_loss with a real systemd, and the Debian package that they install.
+//! - [`systemd`], [`site`], [`package`]: machines with a real systemd, and the Debian package that they install.
 //! - [`deadline`], [`scratch`]: polling with timeouts, and temporary directories.
 //!
 //! # Traffic and specs

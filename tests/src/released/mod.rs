@@ -1,7 +1,7 @@
 //! Backward compatibility checks against the snapshots in `tests/released`, which has one directory per release.
 //!
 //! - [`fleet`]: restores a release's stored fleet and runs it with the binary under test.
-//! - [`responses`]: recorded_outcome responses, and their comparison with current ones.
+//! - [`responses`]: recorded responses, and their comparison with current ones.
 //! - [`command_line`]: the command lines that a binary accepts.
 //! - [`protocol`]: the protobuf messages, fields and RPCs.
 //! - [`schema`]: the properties of the spec.

@@ -254,7 +254,7 @@ async fn wait_for_server(sockets: Vec<PathBuf>, server: &str, started: Instant) 
     for socket in sockets {
         let socket = RuntimeSocket::new(socket);
         // HAProxy responds with "<weight> (initial <weight>)" once it has the server.
-        while !matches!(socket.query(&command).await, Ok(answer) if answer.contains("initial")) {
+        while !matches!(socket.query(&command).await, Ok(reply) if reply.contains("initial")) {
             assert!(
                 started.elapsed() < CHANGE_TIMEOUT,
                 "timed out waiting for {server}"

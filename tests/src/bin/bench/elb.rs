@@ -11,7 +11,6 @@ use crate::measurement::Measurement;
 
 const BALANCERS: u32 = 1_000;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let Some(python) = python() else {
         eprintln!("skipping the ELB benchmarks; run `make test-tools` to install boto3");

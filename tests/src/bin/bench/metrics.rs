@@ -20,7 +20,6 @@ const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 /// The number of reloads in the StatsD benchmark.
 const RELOADS: u32 = 50;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = scrape_cost(scale(100));
     results.push(memory_overhead(scale(8)));

@@ -5,7 +5,6 @@ mod issuance;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = issuance::measure(scale(20));
     results.extend(handshakes::measure(scale(600)));

@@ -13,7 +13,6 @@ mod mock_ec2;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
         ec2::measure(scale(50)),

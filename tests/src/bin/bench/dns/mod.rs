@@ -11,7 +11,6 @@ mod plan;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
         plan::measure(scale(200)),

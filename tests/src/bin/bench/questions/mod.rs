@@ -7,7 +7,6 @@ pub(crate) use rolling_restart::spec;
 
 use crate::measurement::Measurement;
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     [
         stats_page::measure(scale(100)),

@@ -6,7 +6,6 @@ mod routes;
 
 use crate::measurement::{Measurement, log_results};
 
-/// Runs the group. `scale` maps a full round count to the count for this run.
 pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let mut results = log_results(blocks::measure(&scale));
     results.extend(log_results(limits::measure()));
