@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-const PLAINTEXT: &str = "the key that nobody may see";
+const PLAINTEXT: &str = "plaintext private key";
 
 struct Fixture {
     directory: TempDir,

@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn first_failure_reports_task_name_and_cause() {
         let mut tasks = Tasks::default();
-        tasks.spawn("patient", std::future::pending());
+        tasks.spawn("pending", std::future::pending());
         tasks.spawn("hasty", async {});
         let failure = tasks.next_failure().await;
         assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
@@ -212,7 +212,7 @@ mod tests {
     async fn waits_for_one_task_while_others_run() {
         let mut tasks = Tasks::default();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-        tasks.spawn("patient", std::future::pending());
+        tasks.spawn("pending", std::future::pending());
         tasks.spawn("awaited", async move { drop(stopped.await) });
         drop(stop);
         tasks.wait_for("awaited").await;
