@@ -39,7 +39,6 @@ impl InstalledCertificate {
         }))
     }
 
-    /// Returns the name by which binds refer to the certificate.
     pub fn name(&self) -> &CertificateName {
         &self.0.certificate.name
     }
@@ -49,7 +48,6 @@ impl InstalledCertificate {
         &self.0.path
     }
 
-    /// Returns the certificate, its chain and its key.
     pub fn pem(&self) -> &Confidential {
         &self.0.certificate.pem
     }
@@ -74,7 +72,6 @@ pub struct InstalledCertificates {
 }
 
 impl InstalledCertificates {
-    /// Creates an empty set whose files will be in `dir`.
     pub fn empty_in(dir: &Path) -> Self {
         Self {
             dir: dir.display().to_string(),
@@ -115,7 +112,6 @@ impl InstalledCertificates {
         }
     }
 
-    /// Returns a copy that also holds the `additional` certificates.
     pub fn extended_with(&self, additional: impl IntoIterator<Item = FleetCertificate>) -> Self {
         let mut extended = self.clone();
         for certificate in additional {
@@ -189,6 +185,7 @@ impl InstalledCertificates {
             return Vec::new();
         }
         let plain = format!("{}/", self.dir);
+        // Drop the closing quote, because the certificate's name follows inside the quotes.
         let quoted = quote_word(&plain).map(|word| word.trim_end_matches('\'').to_owned());
         let quoted = quoted.filter(|quoted| *quoted != plain);
         quoted.into_iter().chain([plain]).collect()

@@ -88,7 +88,6 @@ pub enum DryRunDifference {
 /// A rewritten configuration, with the data that maps its results back to the original.
 #[derive(Debug)]
 pub struct DryRun {
-    /// The configuration for HAProxy.
     pub text: String,
     /// For each line of `text`, the 1-based line in the original, or 0 if it was added.
     pub lines: Vec<usize>,
@@ -147,6 +146,7 @@ impl DryRun {
                         !word.is_some_and(|word| PROCESS_KEYWORDS.contains(word))
                     });
                 }
+                // The lines before the first section, which have no header.
                 "" => lines.copy_matching(&section, |_| true),
                 _ => {
                     lines.copy(section.line, header);
@@ -158,13 +158,14 @@ impl DryRun {
         run
     }
 
-    /// Returns the number of the socket that receives a connection to `port` and, if given, the address `to`.
+    /// Returns the number of the socket that receives a connection to `port` and, if given, the address `to`. As in the
+    /// kernel, an exact address wins over the wildcard.
     ///
     /// # Errors
     /// Fails if no frontend listens there, or if several do.
     pub fn bind(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
-        let has_port = |entrance: &&(usize, &DryRunBind)| {
-            let mut listeners = entrance.1.listeners.iter();
+        let has_port = |bind: &&(usize, &DryRunBind)| {
+            let mut listeners = bind.1.listeners.iter();
             listeners.any(|listener| listener.port == port)
         };
         let candidates: Vec<_> = self.binds.iter().enumerate().collect();
@@ -174,7 +175,7 @@ impl DryRun {
                 |listener: &Listener| (listener.port, listener.address) == (port, address);
             let matching = candidates
                 .iter()
-                .find(|(_, entrance)| entrance.listeners.iter().any(is_match));
+                .find(|(_, bind)| bind.listeners.iter().any(is_match));
             matching.map(|(index, _)| *index)
         };
         let exact = to.and_then(|to| find_by_address(Some(to)));
@@ -183,7 +184,7 @@ impl DryRun {
         }
         let mut frontends: Vec<_> = candidates
             .iter()
-            .map(|(_, entrance)| &*entrance.frontend)
+            .map(|(_, bind)| &*bind.frontend)
             .collect();
         frontends.dedup();
         match (frontends.as_slice(), to) {

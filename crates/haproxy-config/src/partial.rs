@@ -56,8 +56,7 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that HAProxy reported in `output` when it rejected the file `config`. Returns
-    /// whether any of them is new.
+    /// Records the binds in `text` that HAProxy's `output` reports for the file `config`. Returns whether any is new.
     pub fn add_from_alerts(&mut self, text: &str, config: &Path, output: &str) -> bool {
         let lines: Vec<_> = text.lines().collect();
         let mut has_new = false;
@@ -108,7 +107,6 @@ impl UnavailableBinds {
         result
     }
 
-    /// Returns a message for each bind, with its address and the reason.
     pub fn messages(&self) -> Vec<String> {
         let entries = self.0.values().flatten();
         entries
@@ -122,7 +120,6 @@ fn addresses(line: &str) -> Vec<&str> {
     Bind::parse(line).map_or_else(Vec::new, |bind| bind.addresses)
 }
 
-/// Returns the `bind` line with its addresses replaced.
 fn with_addresses(line: &str, replacements: &[&str]) -> String {
     line.replacen(&addresses(line).join(","), &replacements.join(","), 1)
 }

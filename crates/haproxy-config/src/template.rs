@@ -20,7 +20,6 @@ const MAX_STEPS: u64 = 10_000_000;
 /// The output limit in bytes.
 pub const MAX_OUTPUT: usize = 64 * 1024 * 1024;
 
-/// A template together with its inputs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Template {
     pub source: String,
@@ -33,7 +32,6 @@ pub struct Template {
 /// The certificate paths that a template can look up.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CertificateFiles {
-    /// The paths of fleet certificates, by name.
     pub fleet: BTreeMap<String, String>,
     /// The node's directory for all other certificates.
     pub dir: String,

@@ -9,7 +9,6 @@ use crate::{plain_words, sections};
 /// it.
 const SCOPING_OPTIONS: [&str; 2] = ["interface", "namespace"];
 
-/// A parsed `bind` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bind<'t> {
     /// The listening addresses, as written.
@@ -40,7 +39,6 @@ impl<'t> Bind<'t> {
 pub struct RawBind<'t> {
     /// The name of the enclosing `frontend` or `listen` section. `None` if the text is a fragment without a header.
     pub section: Option<&'t str>,
-    /// The whole line, as written.
     pub line: &'t str,
     pub ports: RangeInclusive<u16>,
     /// The IP address, if the line unconditionally binds a TCP socket to it on every node.
@@ -109,6 +107,7 @@ pub fn parse_ip_address(host: &str) -> Option<IpAddr> {
     let prefixes = ["ipv4@", "ipv6@", "tcp@", "tcp4@", "tcp6@"];
     let stripped = prefixes.iter().find_map(|prefix| host.strip_prefix(prefix));
     match stripped.unwrap_or(host) {
+        // A `6` can only come from the prefix `ipv6@` or `tcp6@`.
         "" | "*" if host.contains('6') => Some(Ipv6Addr::UNSPECIFIED.into()),
         "" | "*" => Some(Ipv4Addr::UNSPECIFIED.into()),
         host => host.trim_matches(['[', ']']).parse().ok(),

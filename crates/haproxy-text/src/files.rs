@@ -19,7 +19,6 @@ pub struct NamedFile<'t> {
 /// The purpose for which HAProxy loads a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// A map of keys to values.
     Map,
     /// A list of ACL patterns.
     List,
@@ -200,6 +199,7 @@ fn scan_reply<'a, 't: 'a>(
 /// Finds the pattern files of named and anonymous ACLs (Configuration Manual, section 7.1, "ACL basics").
 fn scan_acls<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_acl = words.first() == Some(&"acl");
+    // A named ACL's flags follow the three words `acl NAME FETCH`.
     let mut rest = words.iter().skip(if is_acl { 3 } else { 0 }).peekable();
     // Whether the next word is in the flag list that follows a sample fetch.
     let mut in_flags = is_acl;

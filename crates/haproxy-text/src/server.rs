@@ -31,6 +31,7 @@ impl<'t> Server<'t> {
         let has = |word: &str| dynamic_options.iter().any(|(option, _)| *option == word);
         let sends_proxy = has("send-proxy") || has("send-proxy-v2");
         let implied = [("check-ssl", has("ssl")), ("check-send-proxy", sends_proxy)];
+        // A health check on the traffic port inherits TLS and the PROXY protocol.
         let check_inherits = has("check") && !has("port");
         let implied =
             implied.map(|(word, applies)| (word, check_inherits && applies && !has(word)));

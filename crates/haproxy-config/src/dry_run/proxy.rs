@@ -54,9 +54,7 @@ const UNREACHABLE_ADDRESS: &str = "unix@/nowhere";
 struct SectionState {
     /// The backend of the last `use_backend` rule.
     target: Option<String>,
-    /// Whether the section has `http-request` rules.
     has_rules: bool,
-    /// The number of open `.if` blocks that started in this section.
     depth: usize,
     is_closed: bool,
 }
@@ -109,6 +107,7 @@ impl DryRun {
                         );
                     }
                 }
+                // Such a rule would see the upstream proxy's address, which a dry run does not have.
                 ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
                 _ => self.rewrite_line(lines, (*number, line), &words, section, &mut state),
             }
@@ -234,6 +233,7 @@ impl DryRun {
                 }
             }
             ["stick-table", rest @ ..] => {
+                // Remove `peers NAME`, because peers are disabled.
                 let peers_index = rest.iter().position(|word| *word == "peers");
                 let (before, after) = rest.split_at(peers_index.unwrap_or(rest.len()));
                 let after = after.get(2..).unwrap_or_default();
@@ -263,6 +263,7 @@ fn rewrite_connection_rule(lines: &mut Lines, number: usize, action: &str, rest:
         .unwrap_or_default();
     let condition = condition.join(" ");
     match action {
+        // Every dry-run bind already has `accept-proxy`.
         "expect-proxy" | "expect-netscaler-cip" => {}
         "reject" | "silent-drop" => {
             let line = number + 1;
@@ -306,7 +307,7 @@ fn template_range(range: &str) -> std::ops::RangeInclusive<u32> {
     first..=last.min(first.saturating_add(999))
 }
 
-/// Appends the dry run's own settings to the section, unless that was already done.
+/// Appends the dry run's settings once. Its final rules record line 0, which means that no earlier rule matched.
 fn close_section(lines: &mut Lines, section: &Section<'_>, state: &mut SectionState) {
     if std::mem::replace(&mut state.is_closed, true) || section.kind() == "defaults" {
         return;

@@ -68,6 +68,7 @@ backend app
     timeout tarpit 1ms
 "#;
     assert_eq!(run.text, expected);
+    // The expected line numbers refer to the input `text`.
     let line = expected.lines().position(|line| line.contains("deny if"));
     assert_eq!(run.lines[line.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
@@ -84,6 +85,7 @@ fn conditional_section_is_closed_inside_its_block() {
     let text = ".if feature(X)\nfrontend a\n bind :1\n.else\nfrontend b\n .if A\n acl x path /\n .endif\n.endif\n";
     let text = run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
+    // `timeout tarpit` is the last line that a dry run appends to each section.
     let ends = text.match_indices("timeout tarpit").map(|(at, _)| at);
     let ends: Vec<_> = ends.collect();
     let (else_, last) = (text.find(".else").unwrap(), text.rfind(".endif").unwrap());

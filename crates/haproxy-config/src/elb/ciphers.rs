@@ -72,14 +72,14 @@ fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVers
 pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
     let reference = policy.attribute(Policy::REFERENCE).or(predefined);
-    let all = || [TLS_1_2_2017_CIPHERS.as_slice(), LEGACY_CIPHERS.as_slice()].concat();
+    let all_ciphers = || [TLS_1_2_2017_CIPHERS.as_slice(), LEGACY_CIPHERS.as_slice()].concat();
     match reference {
-        Some("ELBSecurityPolicy-TLS-1-1-2017-01") => (TlsVersion::V1_1, all()),
+        Some("ELBSecurityPolicy-TLS-1-1-2017-01") => (TlsVersion::V1_1, all_ciphers()),
         // An unknown policy name gets the strictest settings.
         Some(name) if name == SECURITY_POLICIES[0] || !SECURITY_POLICIES.contains(&name) => {
             (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec())
         }
-        Some(_) => (TlsVersion::V1_0, all()),
+        Some(_) => (TlsVersion::V1_0, all_ciphers()),
         None => {
             let is_enabled = |name| policy.attribute(name) == Some("true");
             let oldest = match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {

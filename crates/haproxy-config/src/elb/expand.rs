@@ -120,7 +120,7 @@ impl ListenerPosition {
         (balancer, &balancer.listeners[self.listener_index])
     }
 
-    /// Returns the reason why this listener cannot share its port with `others`, if any.
+    /// Returns why this listener cannot share its port with `others`. ELB clients receive this text: do not reword it.
     fn port_conflict(self, spec: &Spec, others: &[Self]) -> Option<String> {
         let (balancer, listener) = self.resolve(spec);
         let (first, first_listener) = others.first()?.resolve(spec);
@@ -128,8 +128,8 @@ impl ListenerPosition {
         if first.name == balancer.name {
             return Some(format!("port {port} has a listener already"));
         }
-        let is_shared = listener.protocol.is_http() && first_listener.protocol == listener.protocol;
-        if !is_shared {
+        let can_share = listener.protocol.is_http() && first_listener.protocol == listener.protocol;
+        if !can_share {
             return Some(format!(
                 "port {port} is taken by load balancer {}, for {}: only load balancers that read requests, all with TLS or all without, can share a port; take another one",
                 first.name,
@@ -256,6 +256,7 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
         send_proxy_v2: false,
         check: true,
     };
+    // EC2 instances are resolved by discovery sources. Other instances become static servers.
     let mut servers = Vec::new();
     let mut ids = Vec::new();
     for instance in &balancer.instances {

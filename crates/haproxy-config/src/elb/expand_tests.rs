@@ -75,6 +75,7 @@ fn instances_become_ec2_sources_or_static_servers() {
 
 #[test]
 fn invalid_load_balancers_are_rejected_with_their_path() {
+    // Each case replaces `from` with `to` in the spec.
     for (from, to, expected) in [
         (
             "{port: 80, instance_port: 8081",
@@ -106,6 +107,7 @@ fn invalid_load_balancers_are_rejected_with_their_path() {
         ),
         ("web1, 192", "'web 1', 192", "is not a valid instance"),
     ] {
+        // Without the wildcard record, only `hosts` can distinguish load balancers that share a port.
         let text = TWO_BALANCERS.replace(from, to).replace("'*.lb.", "'lb.");
         let error = validation_error(&text);
         assert!(error.contains(expected), "{error}");
@@ -137,7 +139,8 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
 
 #[test]
 fn health_checks_use_target_protocol() {
-    let tls = |listener: &str, target: &str| {
+    // Returns whether the check uses HTTP, and its explicit `tls` setting.
+    let check_for = |listener: &str, target: &str| {
         let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"
         ));
@@ -145,12 +148,12 @@ fn health_checks_use_target_protocol() {
         (check.check_type == HealthCheckType::Http, check.tls)
     };
     let passthrough = "protocol: tcp, instance_port: 443";
-    assert_eq!(tls(passthrough, "HTTPS:443/up"), (true, Some(true)));
-    assert_eq!(tls(passthrough, "SSL:443"), (false, Some(true)));
-    assert_eq!(tls(passthrough, "TCP:443"), (false, None));
+    assert_eq!(check_for(passthrough, "HTTPS:443/up"), (true, Some(true)));
+    assert_eq!(check_for(passthrough, "SSL:443"), (false, Some(true)));
+    assert_eq!(check_for(passthrough, "TCP:443"), (false, None));
     let https_backend = "protocol: http, instance_protocol: https, instance_port: 443";
-    assert_eq!(tls(https_backend, "HTTPS:443/up"), (true, None));
-    assert_eq!(tls(https_backend, "TCP:443"), (false, Some(false)));
-    assert_eq!(tls(https_backend, "HTTPS:444/up"), (true, Some(true)));
-    assert_eq!(tls(https_backend, "HTTP:80/up"), (true, None));
+    assert_eq!(check_for(https_backend, "HTTPS:443/up"), (true, None));
+    assert_eq!(check_for(https_backend, "TCP:443"), (false, Some(false)));
+    assert_eq!(check_for(https_backend, "HTTPS:444/up"), (true, Some(true)));
+    assert_eq!(check_for(https_backend, "HTTP:80/up"), (true, None));
 }

@@ -28,14 +28,13 @@ pub struct AddressContext {
 /// An instance whose address an API client may not register.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InvalidInstance {
-    /// The load balancer's name.
     pub balancer: String,
     /// The instance, as listed in the load balancer.
     pub instance: String,
     pub error: InstanceAddressError,
 }
 
-/// The reason why an instance's address is not allowed.
+/// The reason why an instance's address is not allowed. ELB clients receive its messages: do not reword them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InstanceAddressError {
     /// The address is always forbidden, for the given reason.
@@ -129,7 +128,6 @@ pub fn compose(
     effective
 }
 
-/// Builds the same spec as [`compose`], without checking instance addresses.
 fn with_all_instances(
     spec: &Spec,
     endpoints: &Endpoints,
@@ -204,6 +202,7 @@ fn retain_allowed_instances(
         let admitted = servers.into_iter().filter_map(|server| {
             match address_error(backend, &server, context, &backend_addresses) {
                 None => {}
+                // A user may have written this literal address, so the server is kept.
                 Some(InstanceAddressError::Loopback(_)) if !has_host_name(&server) => {}
                 Some(_) => return None,
             }
@@ -265,7 +264,7 @@ fn address_error(
     let check_port = backend
         .health_check
         .as_ref()
-        .and_then(|check_port| check_port.port);
+        .and_then(|check| check.port);
     let mut loopback = None;
     for port in [server.port].into_iter().chain(check_port) {
         let socket_address = SocketAddr::new(address, port);

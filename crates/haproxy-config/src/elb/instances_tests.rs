@@ -17,6 +17,7 @@ fn spec(instance: &str, port: u16) -> Spec {
     load(&text.replace("INSTANCE", instance)).unwrap().spec
 }
 
+/// Returns a context in which the agent of lb1 listens on 192.0.2.11:6666.
 fn address_context() -> AddressContext {
     let agent = ("lb1".parse().unwrap(), "192.0.2.11:6666".parse().unwrap());
     let names = [
@@ -140,6 +141,7 @@ fn excluded_instances_are_removed() {
     let text = "version: 1\nload_balancers:\n- {name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, \
                 except_instances: [i-1], except_zones: [b], except_subnets: [subnet-1]}\n";
     let spec = load(text).unwrap().spec;
+    // Name, zone and weight. Discovery gives weight 0 to instances in excluded subnets.
     let discovered = [
         ("i-1", "a", 7),
         ("i-2", "a", 7),

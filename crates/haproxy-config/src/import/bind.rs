@@ -99,10 +99,7 @@ fn parse_address(text: &str, is_v4v6: bool, is_v6only: bool) -> Option<(ListenAd
     Some((listen_address, port))
 }
 
-/// Converts the words after `bind` to spec binds, one per address.
-///
-/// # Errors
-/// Returns the reason if the spec's fields cannot express the line.
+/// Converts the words after `bind` to one spec bind per address, or returns why the fields cannot express them.
 pub(super) fn to_spec(
     words: &[String],
     is_http: bool,
@@ -139,7 +136,6 @@ pub(super) fn to_spec(
     binds.collect()
 }
 
-/// Converts TLS `options` to a bind's `tls` field.
 fn tls_field(options: &[&str], is_http: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
     let (mut certificates, mut protocols, mut ca_file) = (Vec::new(), Vec::new(), None);
     let (mut has_ssl, mut is_verified, mut min_version) = (false, false, tls.min_version);

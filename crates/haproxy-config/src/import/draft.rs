@@ -42,6 +42,7 @@ fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> O
     most_used.unwrap_or_else(last_defaults)
 }
 
+/// An import in progress. `inherits` holds, for each section, the index of its `defaults` section.
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
@@ -110,7 +111,7 @@ impl<'t> ImportDraft<'t> {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
         let inherited = InheritedSettings::new(base.into_iter().flat_map(lines_of));
-        let mut parts: [Vec<Value>; 2] = Default::default();
+        let mut proxy_fields: [Vec<Value>; 2] = Default::default();
         let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
@@ -128,7 +129,8 @@ impl<'t> ImportDraft<'t> {
                 "defaults" if Some(index) == base => continue,
                 "frontend" | "backend" => match self.convert_proxy(index, &inherited) {
                     Ok((part, explanation)) => {
-                        parts[usize::from(section.kind() == "backend")].push(part);
+                        // Index 0 holds the frontends, and index 1 the backends.
+                        proxy_fields[usize::from(section.kind() == "backend")].push(part);
                         has_raw_servers |= section.kind() == "backend" && explanation.is_some();
                         notes.extend(explanation.map(to_note));
                         continue;
@@ -152,6 +154,7 @@ impl<'t> ImportDraft<'t> {
             let group = raw_groups.entry(group).or_insert_with(String::new);
             append_verbatim(group, section, from.is_some() && from == base);
         }
+        // `defaults` is converted last, because it depends on which sections remain raw.
         let global = self
             .sections
             .iter()
@@ -169,15 +172,15 @@ impl<'t> ImportDraft<'t> {
         let defaults =
             global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &dependents);
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
-        let [frontends, backends] = parts;
+        let [frontends, backends] = proxy_fields;
         for (name, fields) in [("global", global), ("defaults", defaults)] {
             if !fields.is_empty() {
                 spec.insert(name.into(), Value::Object(fields));
             }
         }
-        for (name, parts) in [("frontends", frontends), ("backends", backends)] {
-            if !parts.is_empty() {
-                spec.insert(name.into(), Value::Array(parts));
+        for (name, proxy_fields) in [("frontends", frontends), ("backends", backends)] {
+            if !proxy_fields.is_empty() {
+                spec.insert(name.into(), Value::Array(proxy_fields));
             }
         }
         if !raw_groups.is_empty() {
@@ -187,7 +190,7 @@ impl<'t> ImportDraft<'t> {
         (Value::Object(spec), notes)
     }
 
-    /// Converts the frontend or backend at `index`. Also returns a note if part of it is kept as raw text.
+    /// Converts the proxy at `index`, with a note if a part stays raw. The error says why the whole section stays raw.
     fn convert_proxy(
         &self,
         index: usize,

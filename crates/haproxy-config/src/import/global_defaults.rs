@@ -64,15 +64,13 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
 /// Facts about the rest of the configuration that affect how `defaults` is converted.
 #[derive(Debug, Default)]
 pub(super) struct DefaultsContext {
-    /// The timeouts that some proxy leaves unset.
     pub(super) unset_timeouts: BTreeSet<&'static str>,
     /// Whether raw sections or raw servers inherit from `defaults`.
     pub(super) has_raw_dependents: bool,
     pub(super) has_global_log: bool,
 }
 
-/// Converts the lines of the `defaults` section. hafleet's own defaults are overridden where they would change
-/// behaviour.
+/// Converts the `defaults` section, and overrides hafleet's own defaults where they would change behaviour.
 pub(super) fn convert_defaults<'t>(
     lines: impl Iterator<Item = &'t str>,
     context: &DefaultsContext,
@@ -89,7 +87,9 @@ pub(super) fn convert_defaults<'t>(
             ["option", name] if DEFAULT_OPTIONS.contains(name) => {
                 unset_options.retain(|option| option != name)
             }
+            // hafleet always sets this option.
             ["option", "idle-close-on-response"] => {}
+            // Structured servers have already inherited these options.
             ["default-server", ..] if !context.has_raw_dependents => {}
             words => {
                 if let ["option", name, ..] | ["no", "option", name, ..] = words {

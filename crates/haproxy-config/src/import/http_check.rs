@@ -7,17 +7,17 @@ use super::as_strs;
 /// Converts the HTTP check in `lines` to `health_check` fields. Returns `None` if there is none, or if the fields
 /// cannot express it.
 pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<Map<String, Value>> {
-    let mut request = HttpCheck::default();
+    let mut check = HttpCheck::default();
     for words in lines {
-        request.apply_line(words)?;
+        check.apply_line(words)?;
     }
-    request.is_enabled.then_some(())?;
+    check.is_enabled.then_some(())?;
     let mut fields = Map::new();
     for (name, value, default) in [
-        ("method", request.method, "GET"),
-        ("path", request.path, "/"),
-        ("host", request.host, ""),
-        ("expect_status", request.status, "200-399"),
+        ("method", check.method, "GET"),
+        ("path", check.path, "/"),
+        ("host", check.host, ""),
+        ("expect_status", check.status, "200-399"),
     ] {
         if value != default {
             fields.insert(name.into(), json!(value));

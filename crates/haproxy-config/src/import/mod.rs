@@ -43,17 +43,13 @@ pub struct ImportNote {
 /// The settings outside a line that its TLS options depend on.
 #[derive(Debug, Clone, Copy)]
 struct TlsContext<'a> {
-    /// The nodes' certificate directory.
     dir: &'a str,
     /// The default minimum TLS version of binds.
     min_version: Option<&'a str>,
 }
 
 impl TlsContext<'_> {
-    /// Returns the name by which a spec refers to `file`.
-    ///
-    /// # Errors
-    /// Fails if `file` is not directly in the certificate directory.
+    /// Returns the name by which a spec refers to `file`, which must be directly in the certificate directory.
     fn certificate_name<'f>(&self, file: &'f str) -> Result<&'f str, String> {
         let relative = file.strip_prefix(self.dir);
         let name = relative.and_then(|rest| rest.strip_prefix('/'));
@@ -92,6 +88,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
              convert the proxies to fields",
         );
     }
+    // Each pass keeps the differing sections as raw text, until the two configurations match or no section is left.
     let reason = loop {
         let (spec, mut notes) = draft.to_spec();
         let (differing, render_error) = match render_body(&spec, node, engine) {
@@ -102,7 +99,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
             Err(diagnostics) => {
                 let errors = diagnostics.0.iter();
                 let errors = errors
-                    .map(|errors| (section_at_path(&spec, &errors.path), errors.message.clone()));
+                    .map(|error| (section_at_path(&spec, &error.path), error.message.clone()));
                 (errors.collect::<Vec<_>>(), Some(diagnostics.to_string()))
             }
         };
@@ -186,7 +183,6 @@ fn split_literal(line: &str) -> Vec<String> {
     split(line)
 }
 
-/// Borrows `words` for matching against slice patterns.
 fn as_strs(words: &[String]) -> Vec<&str> {
     words.iter().map(String::as_str).collect()
 }

@@ -95,6 +95,7 @@ impl NormalizedSection {
         if is_blocklist_line(&plain.join(" ")) {
             return;
         }
+        // Health check lines are compared through `check`, unless it cannot represent them.
         if self.check.apply_line(words).is_some()
             && matches!(plain[..], ["option", "httpchk", ..] | ["http-check", ..])
         {
@@ -132,7 +133,6 @@ impl NormalizedSection {
         }
     }
 
-    /// Describes the first difference between the two sections.
     fn difference(&self, other: &Self) -> Option<String> {
         if self == other {
             return None;
@@ -175,6 +175,7 @@ impl NormalizedSection {
                 .entry("mode".into())
                 .or_insert_with(|| "tcp".into());
         }
+        // Drop settings that do not apply here, and zero durations, which mean the same as no limit.
         settings.retain(|name, value| {
             let is_for_clients =
                 ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
@@ -246,7 +247,6 @@ impl NormalizedSection {
     }
 }
 
-/// Returns whether the directive `words` takes a duration.
 fn takes_duration(words: &[&str]) -> bool {
     matches!(
         words,

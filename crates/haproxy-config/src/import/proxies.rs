@@ -26,7 +26,6 @@ pub(super) struct InheritedSettings {
 }
 
 impl InheritedSettings {
-    /// Parses the lines of the `defaults` section.
     pub(super) fn new<'t>(lines: impl Iterator<Item = &'t str>) -> Self {
         let mut inherited = Self::default();
         for line in lines {
@@ -65,10 +64,7 @@ fn split_lines<'t>(section: &Section<'t>) -> Vec<(&'t str, Vec<String>)> {
         .collect()
 }
 
-/// Converts a frontend. Also returns a note if binds are kept as raw lines or lose their names.
-///
-/// # Errors
-/// Returns the reason if the whole section must be kept as raw text.
+/// Converts a frontend, with a note if binds stay raw or lose names. The error says why the whole section stays raw.
 pub(super) fn convert_frontend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -85,6 +81,7 @@ pub(super) fn convert_frontend(
         settings.apply_line(line, words);
     }
     set_mode(&settings, &mut fields)?;
+    // Reserve the position of `binds` among the fields.
     fields.insert("binds".into(), Value::Null);
     let (mut binds, mut names, mut note) = (Vec::new(), Vec::new(), None);
     for (line, owned_words) in &lines {
@@ -143,10 +140,7 @@ pub(super) fn convert_frontend(
     Ok((finish(fields, timeouts, raw), note))
 }
 
-/// Converts a backend. Also returns a note if its servers are kept as raw lines.
-///
-/// # Errors
-/// Returns the reason if the whole section must be kept as raw text.
+/// Converts a backend, with a note if its servers stay raw. The error says why the whole section stays raw.
 pub(super) fn convert_backend(
     section: &Section<'_>,
     inherited: &InheritedSettings,
@@ -181,6 +175,7 @@ pub(super) fn convert_backend(
     if !Backend::ALGORITHMS.contains(&algorithm(&balance)) {
         return Err(format!("`balance {balance}` has no spec field"));
     }
+    // Convert the servers first, because the result decides which of the other lines become fields.
     let mut server_fields = ServerFields {
         has_weights: settings.is_consistent,
         check: None,
@@ -191,9 +186,9 @@ pub(super) fn convert_backend(
     let note = server_fields.convert(&servers, &balance, cookie, tls).err();
     let note = note.map(|reason| format!("servers are kept as raw lines: {reason}"));
     let is_structured = note.is_none() && !servers.is_empty();
-    let is_http = is_structured && server_fields.check.is_some() && !inherited.has_http_check;
-    let request =
-        http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice())).filter(|_| is_http);
+    let can_convert_http_check = is_structured && server_fields.check.is_some() && !inherited.has_http_check;
+    let http_check_fields =
+        http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice())).filter(|_| can_convert_http_check);
 
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
@@ -208,7 +203,7 @@ pub(super) fn convert_backend(
             ["mode", _] | ["balance", ..] => {}
             ["server" | "default-server", ..] if is_structured => {}
             ["cookie", ..] if server_fields.cookie.is_some() => {}
-            ["http-check", ..] | ["option", "httpchk", ..] if request.is_some() => {}
+            ["http-check", ..] | ["option", "httpchk", ..] if http_check_fields.is_some() => {}
             ["timeout", name, span]
                 if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
             _ => {
@@ -219,9 +214,9 @@ pub(super) fn convert_backend(
         raw.discard_comments();
     }
     if let Some(mut check) = server_fields.check.filter(|_| is_structured) {
-        let kind = if request.is_some() { "http" } else { "tcp" };
+        let kind = if http_check_fields.is_some() { "http" } else { "tcp" };
         let mut check_fields = Map::from_iter([("type".to_owned(), json!(kind))]);
-        check_fields.extend(request.unwrap_or_default());
+        check_fields.extend(http_check_fields.unwrap_or_default());
         check_fields.append(&mut check);
         fields.insert("health_check".into(), Value::Object(check_fields));
     }
@@ -245,10 +240,7 @@ struct ServerFields {
 }
 
 impl ServerFields {
-    /// Fills in the fields from `servers`.
-    ///
-    /// # Errors
-    /// Returns the reason if the servers must be kept as raw lines.
+    /// Fills in the fields from `servers`, or returns why the servers must be kept as raw lines.
     fn convert(
         &mut self,
         servers: &[ParsedServer],

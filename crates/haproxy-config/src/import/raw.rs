@@ -38,7 +38,6 @@ impl RawLines {
         self.lines.is_empty()
     }
 
-    /// Stores the lines as `raw` in `fields`, if there are any.
     pub(super) fn insert_into(self, fields: &mut Map<String, Value>) {
         if !self.lines.is_empty() {
             fields.insert("raw".into(), json!(self.lines));

@@ -14,7 +14,6 @@ const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
     ("send-proxy-v2", "send_proxy_v2"),
 ];
 
-/// A parsed and normalised `server` line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedServer {
     pub(super) name: String,
@@ -125,10 +124,7 @@ impl ParsedServer {
         fields
     }
 
-    /// Converts the server to a spec entry, with a `weight` if `has_weight`.
-    ///
-    /// # Errors
-    /// Names the option that has no spec field.
+    /// Converts the server to a spec entry, with a `weight` if `has_weight`. The error names an unsupported option.
     pub(super) fn to_spec(&self, has_weight: bool, tls: &TlsContext<'_>) -> Result<Value, String> {
         const FIELDS: [&str; 20] = [
             "backup",

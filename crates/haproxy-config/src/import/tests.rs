@@ -245,7 +245,7 @@ fn last_httpchk_wins() {
 }
 
 #[test]
-fn unconvertible_file_is_kept_whole() {
+fn unusual_file_is_kept_whole_or_converted_without_notes() {
     for text in [
         "",
         "\u{0}",

@@ -13,11 +13,8 @@ use super::{Entry, PatternType, PatternUsage, entries};
 pub enum PatternEdit {
     /// Changes to individual entries.
     Incremental {
-        /// The entries to append.
         added: Vec<(String, String)>,
-        /// The entries whose value changes.
         changed: Vec<(String, String)>,
-        /// The keys to delete.
         removed: Vec<String>,
     },
     /// An atomic replacement with this content.
@@ -61,20 +58,20 @@ impl PatternEdit {
     /// Returns the update from `old` to `new`, or `None` if no lookup result would change. Only the text between the
     /// first and last difference is diffed; the rest is scanned once.
     pub fn between(old: &str, new: &Arc<str>, usage: PatternUsage) -> Option<Self> {
-        let parts = DiffRegions::new(old, new);
+        let regions = DiffRegions::new(old, new);
         let parse = |text| entries(text, usage.has_values);
         let (before, after): (Vec<_>, Vec<_>) =
-            (parse(parts.old).collect(), parse(parts.new).collect());
+            (parse(regions.old).collect(), parse(regions.new).collect());
         if before == after {
             return None;
         }
-        let diff = EntryDiff::compute(&before, &after, usage, parse(parts.suffix).next().is_none());
+        let diff = EntryDiff::compute(&before, &after, usage, parse(regions.suffix).next().is_none());
         if diff.as_ref().is_some_and(|changes| changes.len() == 0) {
             return None;
         }
         let diff = diff.filter(|changes| {
             changes.len() <= MAX_INCREMENTAL_ENTRIES
-                && !changes.conflicts_with([parts.prefix, parts.suffix], usage)
+                && !changes.conflicts_with([regions.prefix, regions.suffix], usage)
         });
         Some(diff.map_or_else(|| Self::Replace(Arc::clone(new)), EntryDiff::into_edit))
     }
@@ -103,8 +100,8 @@ impl<'t> DiffRegions<'t> {
         );
         // Splitting at a newline is always on a UTF-8 boundary.
         let prefix = old.as_bytes().get(..prefix_len).unwrap_or_default();
-        let prefix = prefix.iter().rposition(|byte| *byte == b'\n');
-        let (prefix, old) = old.split_at(prefix.map_or(0, |newline| newline + 1));
+        let last_newline = prefix.iter().rposition(|byte| *byte == b'\n');
+        let (prefix, old) = old.split_at(last_newline.map_or(0, |newline| newline + 1));
         let new = new.get(prefix.len()..).unwrap_or_default();
         let suffix_len = common_len(
             old.as_bytes().rchunks(CHUNK_SIZE),
@@ -118,9 +115,9 @@ impl<'t> DiffRegions<'t> {
             .as_bytes()
             .get(old.len() - suffix_len..)
             .unwrap_or_default();
-        let suffix = suffix.iter().position(|byte| *byte == b'\n');
-        let suffix = suffix.map_or(0, |newline| suffix_len - newline - 1);
-        let (old, suffix) = old.split_at(old.len() - suffix);
+        let first_newline = suffix.iter().position(|byte| *byte == b'\n');
+        let whole_lines_len = first_newline.map_or(0, |newline| suffix_len - newline - 1);
+        let (old, suffix) = old.split_at(old.len() - whole_lines_len);
         Self {
             prefix,
             old,
@@ -150,7 +147,6 @@ fn common_len<'t>(
     count
 }
 
-/// The entries that differ between two versions.
 #[derive(Default)]
 struct EntryDiff<'t> {
     added: Vec<Entry<'t>>,
@@ -176,6 +172,7 @@ impl<'t> EntryDiff<'t> {
         let mut new_order = Vec::new();
         for (key, value) in after {
             match old.remove(key) {
+                // An existing entry follows a new one, but new entries can only be appended.
                 Some(_) if usage.is_ordered && !diff.added.is_empty() => return None,
                 Some(old_value) => {
                     new_order.push(*key);

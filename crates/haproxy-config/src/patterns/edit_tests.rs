@@ -2,8 +2,9 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn edit(old: &str, new: &str, before: &str) -> String {
-    let edit = PatternEdit::between(old, &new.into(), PatternUsage::from_line_prefix(before));
+/// Describes the edit from `old` to `new`, for a file whose name follows `line_prefix` in the configuration.
+fn edit(old: &str, new: &str, line_prefix: &str) -> String {
+    let edit = PatternEdit::between(old, &new.into(), PatternUsage::from_line_prefix(line_prefix));
     edit.map_or_else(|| "nothing".to_owned(), |edit| edit.to_string())
 }
 
@@ -19,6 +20,7 @@ fn only_differing_entries_are_edited() {
             "a 1\nb 0\nd 4\ne 5\nf 6\n",
             "2 entries added, 1 entry changed, 1 entry removed",
         ),
+        // Duplicate keys cannot be edited individually.
         ("a 1\nb 2\nc 3\nd 4\na 5\n", "replaced entirely"),
     ];
     for (new, expected) in cases {

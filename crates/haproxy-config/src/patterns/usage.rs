@@ -42,7 +42,6 @@ impl PatternUsage {
         }
     }
 
-    /// Combines two usages of the same file.
     pub fn merge(self, other: Self) -> Self {
         Self {
             has_values: self.has_values || other.has_values,
@@ -84,6 +83,7 @@ impl PatternUsage {
     fn for_acl(before: &str) -> Self {
         let words: Vec<_> = before.split_whitespace().collect();
         let sample = words.iter().rposition(|word| word.ends_with('{'));
+        // The sample follows the last `{`, or else the two words `acl NAME`.
         let sample = sample.map_or(2, |brace| brace + 1);
         let sample = words.get(sample..).unwrap_or_default();
         let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");
