@@ -50,13 +50,13 @@ impl Files {
     ) -> Result<UnsyncedFiles, FileError> {
         let dir = self.maps_dir(rendered);
         files::make_dir(&dir)?;
-        let mut pending = UnsyncedFiles::default();
+        let mut unsynced = UnsyncedFiles::default();
         for (name, text) in rendered.aux_files() {
-            write_if_changed(&mut pending, dir.join(name), &text)?;
+            write_if_changed(&mut unsynced, dir.join(name), &text)?;
         }
-        self.copy_blocklist(&dir, &mut pending)?;
+        self.copy_blocklist(&dir, &mut unsynced)?;
         if rendered.spec_files().is_empty() {
-            return Ok(pending);
+            return Ok(unsynced);
         }
         let dir = dir.join(SPEC_FILES_DIR);
         files::make_dir(&dir)?;
@@ -73,7 +73,7 @@ impl Files {
                 files::write(&path, file.text())?;
             }
         }
-        Ok(pending)
+        Ok(unsynced)
     }
 
     /// Returns the path of the master copy of the blocklist map, which is copied into each map directory.
@@ -82,20 +82,20 @@ impl Files {
     }
 
     /// Copies the blocklist map into `dir`, from which a process may soon read it.
-    fn copy_blocklist(&self, dir: &Path, pending: &mut UnsyncedFiles) -> Result<(), FileError> {
+    fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
         // Holding the lock ensures that a concurrent blocklist update reaches `dir` too.
-        let blocks = self.blocks.lock();
-        let text = match &*blocks {
+        let cached = self.blocks.lock();
+        let text = match &*cached {
             Some(text) => text.clone(),
             None => files::read(&self.blocklist_path())?.unwrap_or_default(),
         };
-        write_if_changed(pending, dir.join(BLOCKLIST_MAP), &text)
+        write_if_changed(unsynced, dir.join(BLOCKLIST_MAP), &text)
     }
 
     /// Writes `text` to every copy of the blocklist map, so that all future processes load it.
     pub(crate) fn write_blocklist(&self, text: &str) -> Result<(), FileError> {
-        let mut blocks = self.blocks.lock();
-        if blocks.as_deref() == Some(text) {
+        let mut cached = self.blocks.lock();
+        if cached.as_deref() == Some(text) {
             return Ok(());
         }
         replace_if_changed(&self.blocklist_path(), text)?;
@@ -108,7 +108,7 @@ impl Files {
         {
             replace_if_changed(&path, text)?;
         }
-        *blocks = Some(text.to_owned());
+        *cached = Some(text.to_owned());
         Ok(())
     }
 
@@ -144,6 +144,7 @@ impl Files {
                     .take(crate::render::Prelude::LINES)
                     .any(|line| line.contains(name.to_string_lossy().as_ref())),
                 Ok(None) => false,
+                // An unreadable configuration may refer to the directory, so keep it.
                 Err(_) => true,
             });
             if !is_referenced {
@@ -183,13 +184,13 @@ fn has_content(path: &Path, text: &str) -> Result<bool, FileError> {
 /// Writes `text` to `path` if the content differs. The sync is deferred, because no active configuration uses the file
 /// yet.
 fn write_if_changed(
-    pending: &mut UnsyncedFiles,
+    unsynced: &mut UnsyncedFiles,
     path: PathBuf,
     text: &str,
 ) -> Result<(), FileError> {
     match has_content(&path, text)? {
         true => Ok(()),
-        false => pending.write(path, text),
+        false => unsynced.write(path, text),
     }
 }
 

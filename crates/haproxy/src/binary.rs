@@ -30,17 +30,14 @@ pub enum BinaryError {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// `haproxy -v` timed out.
     #[error("{} -v timed out after {} s", path.display(), PROBE_TIMEOUT.as_secs())]
     TimedOut { path: PathBuf },
-    /// The binary is some other program.
     #[error("{} is not HAProxy: `-v` printed {answer:?}", path.display())]
     NotHaproxy {
         path: PathBuf,
         /// The beginning of the program's output.
         answer: String,
     },
-    /// The version lacks features that hafleet requires.
     #[error("{} is HAProxy {version}, but {} or newer is required", path.display(), Version::OLDEST)]
     TooOld { path: PathBuf, version: Version },
 }
@@ -173,12 +170,12 @@ async fn version_output(path: &Path) -> Result<String, BinaryError> {
 /// Extracts the version from `HAProxy version 2.6.12-1+deb12u4 2026/10/17 - https://haproxy.org/`. Versions before 2.4
 /// print `HA-Proxy` instead.
 fn extract_version(text: &str) -> Option<&str> {
-    let mut words = text.lines().next()?.split_whitespace();
-    let is_haproxy = matches!(words.next(), Some("HAProxy" | "HA-Proxy"));
-    if !is_haproxy || words.next() != Some("version") {
+    let mut tokens = text.lines().next()?.split_whitespace();
+    let is_haproxy = matches!(tokens.next(), Some("HAProxy" | "HA-Proxy"));
+    if !is_haproxy || tokens.next() != Some("version") {
         return None;
     }
-    words.next()
+    tokens.next()
 }
 
 #[cfg(test)]
@@ -236,9 +233,9 @@ mod tests {
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
         // The script prints the same for `-v` and `-c`: the version on stdout and the check result on stderr.
-        let early = "HAProxy version 2.4.8 2021/11/03";
+        let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
         let [without, with] = ["unknown option", "valid"]
-            .map(|word| script(word, &format!("{early}'; echo '{word}' >&2; echo '")));
+            .map(|word| script(word, &format!("{version_without_all_options}'; echo '{word}' >&2; echo '")));
         for (path, has_idle_close) in [(without, false), (with, true)] {
             let binary = Binary::find(Some(&path)).await.unwrap();
             assert_eq!(binary.has_idle_close, has_idle_close);

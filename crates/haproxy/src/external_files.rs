@@ -129,6 +129,7 @@ impl FileCollector {
         };
         // `join` leaves an absolute path unchanged.
         let path = base.map_or_else(|| PathBuf::from(name), |base| base.join(name));
+        // The process's working directory is unknown, so paths that are still relative are not tracked.
         let metadata = path.is_absolute().then(|| fs::metadata(&path).ok());
         let Some(metadata) = metadata.flatten() else {
             return;

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// have up to 7 digits.
 pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 
-/// The number of digits reserved for the generation in a socket path.
+/// The digits reserved in a socket path for the generation, which numbers the HAProxy processes started on this node.
 const GENERATION_DIGITS: usize = 8;
 
 /// The name prefixes of temporary files and directories: candidates for validation, and files that are being written
@@ -29,7 +29,6 @@ pub enum FileError {
     /// A file operation failed. This may be transient, for example if the disk is full.
     #[error("{action} {} failed", path.display())]
     Io {
-        /// The operation, such as `writing`.
         action: &'static str,
         path: PathBuf,
         source: io::Error,
@@ -39,7 +38,6 @@ pub enum FileError {
          path, such as /run/hafleet", path.display())]
     SocketPathTooLong {
         path: PathBuf,
-        /// The number of bytes over the limit.
         excess: usize,
     },
     /// Another agent has locked the directory.
@@ -202,8 +200,7 @@ impl Files {
         self.overwrite_config(text)
     }
 
-    /// Like [`Self::replace_config`], but defers the sync to `pending`, so that Runtime API commands need not wait for
-    /// the disk.
+    /// Like [`Self::replace_config`], but defers the sync, so that Runtime API commands need not wait for the disk.
     ///
     /// If the machine crashes before the sync, the agent finds a file that does not match the applied state and
     /// restores the backup. A service's configuration is synced immediately, because the service reads it without the
@@ -211,15 +208,15 @@ impl Files {
     pub(crate) fn replace_config_deferred(
         &self,
         text: &str,
-        pending: &mut UnsyncedFiles,
+        unsynced_files: &mut UnsyncedFiles,
     ) -> Result<(), FileError> {
         if self.is_shared {
-            pending.sync()?;
+            unsynced_files.sync()?;
             return self.replace_config(text);
         }
         let path = self.config();
         back_up(&path, &self.previous())?;
-        pending.write(path, text)
+        unsynced_files.write(path, text)
     }
 
     /// Overwrites the configuration without a backup. This is for content that is in place only briefly.
@@ -367,7 +364,6 @@ fn back_up(path: &Path, backup: &Path) -> Result<(), FileError> {
     }
 }
 
-/// Creates the directory `path` and its parents.
 pub(crate) fn make_dir(path: &Path) -> Result<(), FileError> {
     file::create_dir_all(path).map_err(FileError::io("creating the directory", path))
 }
@@ -391,12 +387,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = Files::open(dir.path(), dir.path()).unwrap();
         files.replace_config("one\n").unwrap();
-        let mut pending = UnsyncedFiles::default();
+        let mut unsynced_files = UnsyncedFiles::default();
         files
-            .replace_config_deferred("two\n", &mut pending)
+            .replace_config_deferred("two\n", &mut unsynced_files)
             .unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("two\n"));
-        pending.sync().unwrap();
+        unsynced_files.sync().unwrap();
         files.restore_config().unwrap();
         assert_eq!(files.read_config().unwrap().as_deref(), Some("one\n"));
     }

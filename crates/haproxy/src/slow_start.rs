@@ -22,7 +22,7 @@ struct WeightRamp {
 }
 
 impl WeightRamp {
-    /// Returns the interpolated weight at `now`.
+    /// Returns the interpolated weight at `now`. It is at least 1 unless the target weight is 0.
     fn weight_at(self, now: Instant) -> u16 {
         let elapsed = now.saturating_duration_since(self.since);
         if elapsed >= self.duration {

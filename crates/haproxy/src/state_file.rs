@@ -65,7 +65,7 @@ pub(crate) fn carry_over(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // The server is defined in a raw section.
+            // A raw server, defined in HAProxy text, keeps its row if its section, line and admin state are unchanged.
             if desired
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
@@ -83,6 +83,7 @@ pub(crate) fn carry_over(
             }
             continue;
         };
+        // A server of the spec keeps its row if its health check and form (fixed options) are unchanged.
         let forms = forms
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
@@ -92,6 +93,7 @@ pub(crate) fn carry_over(
         if !is_same_check || !is_same_form || !columns.matches_server(&row, server) {
             continue;
         }
+        // Replace HAProxy's slow start, which would restart, with the agent's weight ramp.
         let elapsed = slow_starts.elapsed(server, now);
         let elapsed = elapsed.or_else(|| columns.slow_start_elapsed(&row));
         let elapsed = elapsed.filter(|_| server.can_set_weight);

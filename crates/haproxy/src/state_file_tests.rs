@@ -12,6 +12,7 @@ fn rendered(backends: &str) -> RenderedConfig {
 }
 
 const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers: [{name: a, address: 192.0.2.1, port: 80}]}\n";
+/// `app/a`: after the address come `srv_op_state` (0, down), the admin state, two weights (7) and the age (99 s).
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
 fn carried_state(reply: &str, before: &str, after: &str) -> String {
@@ -80,12 +81,13 @@ fn malformed_reply_carries_no_state() {
 fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
     let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
+    // Starting (state 1) for 50 of 200 s, so the weight is 25 of 100.
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
     let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // The ramp also survives a second reload.
+    // The ramp survives a second reload, although HAProxy's own timer has restarted.
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
     let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
@@ -96,8 +98,6 @@ fn slow_start_continues_as_weight_ramp() {
 }
 
 proptest::proptest! {
-    /// For any reply, the result has a header and contains only rows of configured servers or unmodified rows of the
-    /// reply.
     #[test]
     fn arbitrary_reply_yields_valid_state_file(
         head in "1?\n?(# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight)?",

@@ -228,6 +228,7 @@ fn find_haproxy_account(accounts: Vec<Account>) -> Option<Account> {
 fn is_id_mapped(text: &str, id: u32) -> bool {
     text.lines().any(|line| {
         let mut fields = line.split_whitespace().map(str::parse::<u64>);
+        // The fields are the first ID inside the namespace, the first ID outside, and the count.
         let (Some(Ok(first)), Some(Ok(count))) = (fields.next(), fields.nth(1)) else {
             return false;
         };

@@ -1,3 +1,4 @@
+//! Tests the storage of fleet certificates. Binds fall back to `/certs`, the fixture node's certificate directory.
 use std::os::unix::fs::PermissionsExt as _;
 
 use hafleet_model::secrets::CertificateName;
@@ -37,7 +38,7 @@ fn spec(names: &str) -> String {
 
 fn names_used(rendered: &RenderedConfig) -> Vec<&str> {
     let used = rendered.certificates().iter();
-    used.map(|held| held.name().as_str()).collect()
+    used.map(|certificate| certificate.name().as_str()).collect()
 }
 
 #[test]
@@ -102,6 +103,7 @@ fn certificate_files_are_private_and_removed_when_unused() {
     certificates.sweep(&render_spec(&certificates, &spec("x")));
     assert!(!dir.join("a").exists() && dir.join("b").exists());
 
+    // Opening the store removes temporary files left by an interrupted check.
     fs::write(dir.join(".candidate-x.pem"), "one").unwrap();
     Certificates::open(&home.path().join("certificates")).unwrap();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "only b remains");

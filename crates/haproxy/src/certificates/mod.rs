@@ -68,21 +68,21 @@ impl FileState {
     /// Writes the file of `certificate` unless it already has the right content.
     fn ensure_written(&mut self, certificate: &InstalledCertificate) -> Result<(), FileError> {
         let path = Path::new(certificate.path());
-        let stamp = || {
+        let fingerprint = || {
             fs::metadata(path)
                 .ok()
                 .map(|metadata| FileFingerprint::from_metadata(&metadata))
         };
         let cached = self.files.get(certificate.path());
-        if stamp().is_some_and(|stamp| cached == Some(&(certificate.digest(), stamp))) {
+        if fingerprint().is_some_and(|fingerprint| cached == Some(&(certificate.digest(), fingerprint))) {
             return Ok(());
         }
         let text = files::read(path).ok().flatten();
         if text.is_none_or(|text| text != certificate.pem().expose()) {
             files::write(path, certificate.pem().expose())?;
         }
-        if let Some(stamp) = stamp() {
-            let entry = (certificate.digest(), stamp);
+        if let Some(fingerprint) = fingerprint() {
+            let entry = (certificate.digest(), fingerprint);
             self.files.insert(certificate.path().to_owned(), entry);
         }
         Ok(())
@@ -136,22 +136,22 @@ impl Certificates {
     pub fn store(&self, certificates: Vec<FleetCertificate>) -> Result<bool, FileError> {
         let mut file_state = self.shared.file_state.lock();
         let before = self.held();
-        let held = before.replaced_with(certificates);
+        let installed = before.replaced_with(certificates);
         let is_new = |certificate: &&InstalledCertificate| !before.contains(certificate);
-        if held == *before {
-            // Use the idle case to restore files that were modified or removed externally.
-            held.iter()
+        if installed == *before {
+            // Nothing has changed, but restore files that were modified or removed externally.
+            installed.iter()
                 .try_for_each(|held| file_state.ensure_written(held))?;
             return Ok(false);
         }
-        held.iter()
+        installed.iter()
             .filter(is_new)
             .try_for_each(|held| file_state.ensure_written(held))?;
-        if before.iter().any(|before| !held.has_file(before.path())) {
-            file_state.files.retain(|path, _| held.has_file(path));
+        if before.iter().any(|before| !installed.has_file(before.path())) {
+            file_state.files.retain(|path, _| installed.has_file(path));
             file_state.may_have_stale_files = true;
         }
-        *self.shared.held.write() = Arc::new(held);
+        *self.shared.held.write() = Arc::new(installed);
         Ok(true)
     }
 
@@ -159,10 +159,10 @@ impl Certificates {
     /// next configuration.
     pub fn set_acme_thumbprint(&self, thumbprint: Option<&str>) {
         let _guard = self.shared.file_state.lock();
-        let held = self.held();
-        if held.thumbprint() != thumbprint {
-            let held = InstalledCertificates::clone(&held).with_acme_thumbprint(thumbprint);
-            *self.shared.held.write() = Arc::new(held);
+        let installed = self.held();
+        if installed.thumbprint() != thumbprint {
+            let installed = InstalledCertificates::clone(&installed).with_acme_thumbprint(thumbprint);
+            *self.shared.held.write() = Arc::new(installed);
         }
     }
 
@@ -181,14 +181,14 @@ impl Certificates {
         orders: &[CertificateOrder],
         node_dir: &str,
     ) -> Arc<InstalledCertificates> {
-        let held = self.held();
+        let installed = self.held();
         let Some((pem, sha1)) = self.shared.placeholder.get() else {
-            return held;
+            return installed;
         };
         let names = orders.iter();
         let names = names.filter_map(|order| CertificateName::new(order.name()).ok());
         let missing = names.filter(|name| {
-            held.get(name).is_none() && !Path::new(node_dir).join(name.as_str()).exists()
+            installed.get(name).is_none() && !Path::new(node_dir).join(name.as_str()).exists()
         });
         let missing: Vec<_> = missing
             .map(|name| FleetCertificate {
@@ -198,16 +198,16 @@ impl Certificates {
             })
             .collect();
         if missing.is_empty() {
-            return held;
+            return installed;
         }
         let names: Vec<_> = missing
             .iter()
             .map(|certificate| certificate.name.clone())
             .collect();
-        let held = held.extended_with(missing);
+        let installed = installed.extended_with(missing);
         let mut file_state = self.shared.file_state.lock();
         file_state.may_have_stale_files = true;
-        for certificate in names.iter().filter_map(|name| held.get(name)) {
+        for certificate in names.iter().filter_map(|name| installed.get(name)) {
             let path = certificate.path().to_owned();
             file_state
                 .placeholders_needed_at
@@ -216,7 +216,7 @@ impl Certificates {
                 tracing::error!(certificate = %certificate.name(), error = %with_causes(&error), "failed to write the placeholder for an ordered certificate");
             }
         }
-        Arc::new(held)
+        Arc::new(installed)
     }
 
     /// Writes `pem` to a temporary file, so that HAProxy can check it before it is stored.
@@ -256,15 +256,16 @@ impl Certificates {
         if !file_state.may_have_stale_files {
             return;
         }
-        let held = self.held();
+        let installed = self.held();
         file_state
             .placeholders_needed_at
             .retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);
+        // Sweep again later if a file is kept only as a placeholder or for the running configuration.
         let mut used = applied.certificates().iter();
         file_state.may_have_stale_files = !file_state.placeholders_needed_at.is_empty()
-            || used.any(|used| !held.has_file(used.path()));
+            || used.any(|used| !installed.has_file(used.path()));
         let used = applied.certificates().iter();
-        let kept: BTreeSet<_> = held
+        let kept: BTreeSet<_> = installed
             .iter()
             .chain(used)
             .map(InstalledCertificate::path)

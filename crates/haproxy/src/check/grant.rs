@@ -1,8 +1,7 @@
 //! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
-//! Such a user can propose only verbatim lines that the stored spec already has (`hafleet_model::spec::examine`). The
-//! sandbox gets the files and variables that these lines refer to, but never a private key: throwaway files replace
-//! those.
+//! Such a user can propose only verbatim lines (raw HAProxy syntax) that the stored spec already has. The sandbox gets
+//! the files and variables that these lines refer to, but throwaway files replace all private keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -80,6 +79,7 @@ impl Grant {
             return Ok(line.to_owned());
         }
         let mut replaced = line.to_owned();
+        // Replace from the end, so that the ranges of earlier names stay valid.
         for file in files.iter().rev() {
             let word = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
@@ -94,6 +94,7 @@ impl Grant {
                 (FileKind::CertificateList, _) => self.replace_list(file.name, certificate)?,
                 (_, "tls-ticket-keys") if self.hide(file.name) => {
                     let keys = self.aux_dir.join("throwaway.keys");
+                    // HAProxy requires three keys of 48 bytes each, in base64.
                     aux_files::write_transient(&keys, &format!("{}\n", "A".repeat(64)).repeat(3))?;
                     Some(keys)
                 }
@@ -133,6 +134,7 @@ impl Grant {
         for entry in list.lines().map(str::trim_start) {
             let end = entry.find(|c: char| c.is_whitespace() || c == '[');
             let (file, options) = entry.split_at(end.unwrap_or(entry.len()));
+            // Present the entry's options as a `bind` line, which `named_files` can parse.
             let as_bind = format!("bind : {}", options.replace(['[', ']'], " "));
             for ca_file in named_files(&as_bind) {
                 self.allow(ca_file.name);

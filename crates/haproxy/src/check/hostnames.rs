@@ -144,6 +144,7 @@ struct UnresolvedName<'a> {
 
 fn unresolved_names<'a>(stderr: &'a str, file: &str) -> Vec<UnresolvedName<'a>> {
     let marker = format!("[{file}:");
+    // A continuation of a message has no line number, so the last one seen applies.
     let mut line = 0;
     let mut unresolved = Vec::new();
     for message in stderr.lines() {

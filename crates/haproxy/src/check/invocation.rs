@@ -16,7 +16,7 @@ use crate::sandbox::{
 };
 use crate::text::plain_words;
 
-/// Further output is discarded.
+/// The amount of HAProxy's error output that is kept.
 const MAX_STDERR_BYTES: usize = 1 << 20;
 
 /// The paths that every HAProxy reads besides those in its configuration: shared libraries, user and host databases,
@@ -121,7 +121,6 @@ impl CheckInvocation<'_> {
         })
     }
 
-    /// Builds the sandbox request, with its file access and resource limits.
     pub(crate) fn check_request(&self) -> CheckRequest {
         CheckRequest {
             binary: self.checker.binary.path.clone(),
@@ -207,7 +206,8 @@ impl CheckInvocation<'_> {
         }
     }
 
-    /// An admin's configuration may name any file but the agent's own. Others get the system's files and their [`Grant`].
+    /// Returns the readable paths: all but the agent's files for admins, or the system's files and the [`Grant`] for
+    /// others.
     fn read_access(&self) -> ReadAccess {
         let checker = self.checker;
         let canonicalize = |paths: &[PathBuf]| -> Vec<_> {

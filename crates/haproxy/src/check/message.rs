@@ -23,7 +23,7 @@ pub(crate) fn parse_diagnostics(
     rendered: &RenderedConfig,
 ) -> Vec<(Severity, Diagnostic)> {
     let file = file.display().to_string();
-    let messages_found = split_messages(stderr);
+    let messages = split_messages(stderr);
     let is_summary = |message: &str| {
         let message = message.trim_start_matches("config : ");
         let is_exit_notice =
@@ -38,9 +38,10 @@ pub(crate) fn parse_diagnostics(
             .iter()
             .any(|prefix| message.starts_with(prefix))
     };
-    let (summaries, details): (Vec<_>, Vec<_>) = messages_found
+    let (summaries, details): (Vec<_>, Vec<_>) = messages
         .into_iter()
         .partition(|(_, message)| is_summary(message));
+    // Summaries such as "Fatal errors found" are kept only if no specific alert explains the failure.
     let kept = if details
         .iter()
         .any(|(severity, _)| *severity == Severity::Alert)
@@ -108,6 +109,7 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
+/// Maps the message `text` to a spec path, by its line number in `file` or else by the section that it names.
 fn locate(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {

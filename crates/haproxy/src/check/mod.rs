@@ -59,10 +59,8 @@ pub enum ToolError {
 /// A configuration that HAProxy rejected or could not check.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
-    /// HAProxy rejects the configuration. Permanent until the spec changes.
     #[error("HAProxy rejects the configuration: {0}")]
     Invalid(Diagnostics),
-    /// The check could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
 }
@@ -129,7 +127,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns the sandbox restrictions for a user with `permission`. An admin has none.
+    /// Returns what HAProxy may read for a user with `permission`, or `None` for an admin, who is not restricted.
     pub(crate) fn grant(
         &self,
         rendered: &RenderedConfig,
@@ -179,7 +177,8 @@ impl Checker<'_> {
             grant,
         };
         let mut resolver = HostnameResolver::new(permission);
-        let mut rounds = 1..MAX_ROUNDS;
+        // Repeat the check while HAProxy rejects hostnames that the agent can replace with addresses.
+        let mut retries = 1..MAX_ROUNDS;
         let output = loop {
             aux_files::write_transient(candidate.path(), &text).map_err(write_error)?;
             let output = invocation.run(false).await?;
@@ -187,7 +186,7 @@ impl Checker<'_> {
             let is_changed = resolver
                 .substitute_addresses(&mut text, &output.stderr, &file)
                 .await;
-            if !is_changed || rounds.next().is_none() {
+            if !is_changed || retries.next().is_none() {
                 break output;
             }
         };

@@ -144,6 +144,7 @@ fn find_quoted(text: &str) -> Option<(usize, usize)> {
     let mut end = None;
     for mark in &marks[open + 1..] {
         match end {
+            // The next quoted part starts here.
             Some(_) if mark.may_open && !mark.may_close => break,
             _ if mark.may_close => end = Some(mark.offset),
             _ => {}

@@ -74,6 +74,7 @@ impl LogEntry {
     }
 }
 
+/// The status code and headers of a response.
 pub(super) type ResponseHead = (u16, HeaderMap);
 
 /// The clients of one dry-run HAProxy. A unique source port identifies each client in the log.
@@ -120,11 +121,8 @@ impl Clients {
             .await;
     }
 
-    /// Sends the request of `test` for `target` over the socket with index `socket`. HAProxy sees it as coming from
-    /// `port` and going to `destination`.
-    ///
-    /// # Errors
-    /// Fails if HAProxy does not respond in time.
+    /// Sends the request of `test` over the socket with index `socket`, as if from `port` to `destination`. Returns the
+    /// response and the log entry, each if there is one, or an error if HAProxy does not respond in time.
     pub(super) async fn send(
         &self,
         test: &RouteTest,

@@ -41,7 +41,7 @@ pub fn failed_tests(tests: &[RouteTest], traces: &[Result<RouteTrace, String>]) 
     failures.collect()
 }
 
-/// Further uncovered rules are only counted.
+/// The number of uncovered rules that get their own warning. Further rules are only counted.
 const MAX_LISTED_RULES: usize = 10;
 
 /// Returns warnings for uncovered `rules`, in line order.
@@ -85,9 +85,9 @@ pub fn uncovered_rules(
         .iter()
         .enumerate()
         .flat_map(|(frontend_index, frontend)| {
-            let plain = frontend.routes.iter().enumerate();
-            let plain = plain.filter(|(_, route)| route.matches_only_host_and_path());
-            plain.map(move |(index, _)| {
+            let mapped_routes = frontend.routes.iter().enumerate();
+            let mapped_routes = mapped_routes.filter(|(_, route)| route.matches_only_host_and_path());
+            mapped_routes.map(move |(index, _)| {
                 Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), "")
             })
         });

@@ -1,6 +1,6 @@
 //! Traces how HAProxy would route requests under a configuration that is not deployed yet.
 //!
-//! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::format_dry_run`]).
+//! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::dry_run`]).
 //! The agent sends it the requests and learns from its log which rules decided.
 
 mod client;
@@ -81,6 +81,7 @@ impl Checker<'_> {
         let dir = dir.map_err(write_error)?;
         let dir = dir.path();
         aux_files::write_aux_files(dir, rendered).map_err(write_error)?;
+        // Traffic splits are random, so remove them to make the traces reproducible.
         for map in rendered.maps() {
             let unsplit = without_percentages(map);
             if unsplit != *map {
@@ -134,6 +135,7 @@ impl Checker<'_> {
             clients.ready().await;
             let (mut traces, mut in_flight) =
                 (Vec::with_capacity(tests.len()), FuturesOrdered::new());
+            // Each request gets its own source port, which identifies it in the log.
             for (test, port) in tests.iter().zip(1..) {
                 if in_flight.len() == MAX_CONCURRENT_REQUESTS {
                     traces.extend(in_flight.next().await);
@@ -260,6 +262,7 @@ impl RouteTracer<'_> {
         } = entry;
         // A `listen` section is its own backend.
         let backend = (backend != frontend || has_server).then_some(backend);
+        // In HAProxy's termination state, `L` means handled locally and `P` means blocked by the proxy.
         let is_local_response = state.starts_with(['L', 'P']) || backend.is_none();
         let outcome = match (is_local_response, response) {
             (false, _) => RouteOutcome::Server,

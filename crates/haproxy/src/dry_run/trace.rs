@@ -24,7 +24,6 @@ pub struct RouteTrace {
     pub differences: Vec<(Diagnostic, DryRunDifference)>,
 }
 
-/// The final handling of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteOutcome {
     /// The request is forwarded to a server of the backend.

@@ -48,10 +48,7 @@ const PREFERENCE_ORDER: [Strategy; 5] = [
     Strategy::None,
 ];
 
-/// Selects the strategy for one reload.
-///
-/// # Errors
-/// Fails if a specific strategy is configured and is unavailable.
+/// Selects the strategy for one reload. Fails if a specific strategy is configured and is unavailable.
 pub(crate) fn choose(
     requested: HandoverChoice,
     obstacles: &HandoverObstacles,
@@ -60,6 +57,7 @@ pub(crate) fn choose(
         strategy,
         reason,
         stops_old_first: strategy != Strategy::PassFds && obstacles.reuse_port.is_some(),
+        // In `auto` mode, migration also protects the sockets that the new process does not inherit.
         migrates: strategy == Strategy::Migrate
             || (requested == HandoverChoice::Auto
                 && strategy == Strategy::PassFds

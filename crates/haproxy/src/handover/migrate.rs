@@ -30,9 +30,6 @@ pub(crate) fn obstacle() -> Option<String> {
 }
 
 /// Sets the sysctl to 1 unless it is already enabled.
-///
-/// # Errors
-/// Fails if the sysctl cannot be read or written.
 pub(crate) fn enable() -> io::Result<()> {
     if fs::read_to_string(SYSCTL_PATH)?.trim() != "0" {
         return Ok(());

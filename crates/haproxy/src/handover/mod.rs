@@ -39,7 +39,8 @@ pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obsta
 pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
-/// The upper bound of the configured settle time. It leaves room in the window for the remaining steps.
+/// The maximum *settle* time, which handshakes in progress get to complete. It leaves room within [`ARM_TTL`] for the
+/// remaining steps.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
 /// The method by which the old process hands its listeners over to the new one.

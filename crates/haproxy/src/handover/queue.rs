@@ -39,10 +39,7 @@ pub(super) struct SynQueue {
 }
 
 impl SynQueue {
-    /// Binds the queue number `first`, or the next free one.
-    ///
-    /// # Errors
-    /// Fails if the kernel does not support NFQUEUE or denies access.
+    /// Binds the queue number `first`, or the next free one. Fails if the kernel lacks NFQUEUE or denies access.
     pub(super) fn open(first: u16) -> io::Result<Self> {
         let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for number in first..first.saturating_add(MAX_BIND_ATTEMPTS) {
@@ -141,6 +138,7 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
     loop {
         let (_, length) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty())?;
         let response = buffer.get(..length).unwrap_or_default();
+        // Skip packet notifications. Bytes 4..6 are the message type, and an acknowledgement has its code at 16..20.
         if response.get(4..6) != Some(&ERROR.to_ne_bytes()) {
             continue;
         }
@@ -159,6 +157,7 @@ fn encode_message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])
     bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
     bytes[6..8].copy_from_slice(&flags.to_ne_bytes());
     bytes[18..20].copy_from_slice(&number.to_be_bytes());
+    // Each attribute has a 4-byte header (length and type) and is padded to a multiple of 4 bytes.
     for (kind, value) in attributes {
         let length = u16::try_from(4 + value.len()).unwrap_or_default();
         bytes.extend(length.to_ne_bytes());
@@ -178,6 +177,7 @@ mod tests {
     #[test]
     fn length_fields_match_encoded_message() {
         let bytes = encode_message(CONFIG, REQUEST, 7, &[(2, &[0, 0, 0, 0, 1])]);
+        // 20 bytes of headers, then an attribute of 4 + 5 bytes that is padded to 12.
         assert_eq!(bytes.len(), 32);
         assert_eq!(bytes[..4], 32_u32.to_ne_bytes());
         assert_eq!(bytes[20..22], 9_u16.to_ne_bytes());

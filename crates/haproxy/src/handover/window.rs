@@ -60,11 +60,8 @@ impl Window {
         })
     }
 
-    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. On an overloaded
-    /// machine, a handover can take longer than one arming lasts.
-    ///
-    /// # Errors
-    /// Fails if the rules cannot be armed. All packets pass in that case.
+    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`, because an
+    /// overloaded machine can outlast one arming. If arming fails, all packets pass.
     pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
         if let Err(error) = self.firewall.arm().await {
             // The address families are armed one after the other, so IPv4 may already be armed.
@@ -94,10 +91,7 @@ impl Window {
         Ok(())
     }
 
-    /// Releases the held packets and disarms the rules.
-    ///
-    /// # Errors
-    /// Fails if the rules cannot be disarmed. They then match until the kernel expires them.
+    /// Releases the held packets and disarms the rules. If disarming fails, they match until the kernel expires them.
     pub(crate) async fn close(&mut self) -> Result<(), FirewallError> {
         if let Some(task) = self.rearm_task.take() {
             task.abort();
@@ -108,6 +102,7 @@ impl Window {
             queue.release();
         }
         let result = self.firewall.disarm().await;
+        // Packets that matched before the disarm may still be on their way to the queue.
         if let Some(queue) = &self.queue {
             queue.release();
             tokio::time::sleep(IN_FLIGHT_DELAY).await;

@@ -202,12 +202,13 @@ mod tests {
             config: path_of("etc"),
             working_dir: path_of("run"),
         };
-        let read = |head: &str, name: &str| {
-            let text = format!("{head}\nacl x src -f {name} -f {name}\n");
+        let read = |global_line: &str, name: &str| {
+            let text = format!("{global_line}\nacl x src -f {name} -f {name}\n");
             let files = referenced_files(&text, &base_dirs);
             assert_eq!((files.len(), files[0].line), (1, 2));
             files[0].read(FileAudience::Caller)
         };
+        // Each file contains its own path, which shows how the name was resolved.
         assert_eq!(read("", "a.lst").unwrap(), "run/a.lst");
         assert_eq!(read("", "b.lst").unwrap(), "etc/b.lst");
         let config = "default-path config";

@@ -163,8 +163,8 @@ impl HaproxyInstance {
         self.process.environment()
     }
 
-    /// Returns whether root can trust the process to be HAProxy, rather than merely named so. Containers are trusted,
-    /// because their executables are their own concern.
+    /// Returns whether root can trust the process to be HAProxy, rather than merely named so. An instance in a
+    /// container is trusted without inspecting its executable.
     pub fn is_trusted(&self) -> bool {
         self.container.is_some() || self.executable().is_ok()
     }

@@ -39,8 +39,8 @@ pub(super) fn statistics_pages(text: &str) -> Vec<StatisticsPage> {
         for (_, line) in &section.lines {
             match plain_words(line).as_slice() {
                 ["bind", _, options @ ..] if !options.contains(&"accept-proxy") => {
-                    let plain = listeners_in_line(line).into_iter().filter(|bind| !bind.tls);
-                    binds.extend(plain);
+                    let plain_http = listeners_in_line(line).into_iter().filter(|bind| !bind.tls);
+                    binds.extend(plain_http);
                 }
                 ["stats", ..] => settings.apply_line(&split(line)),
                 _ => {}
@@ -91,6 +91,8 @@ mod tests {
 
     #[test]
     fn only_plain_unscoped_stats_pages_are_found() {
+        // Not found: the TLS bind, `three` (PROXY protocol), `four` (a backend), `five` (scoped) and `six` (no
+        // `stats`).
         let text = "global\n stats socket /run/a.sock\n stats timeout 30s\n\
                     defaults\n mode http\n stats auth ada:p:w\n\
                     listen one\n bind 192.0.2.1:9000\n bind :9001 ssl crt x\n stats uri /\n\

@@ -86,7 +86,7 @@ fn write_response(response: &impl Serialize) -> Result<(), Error> {
     Ok(serde_json::to_writer(io::stdout().lock(), response)?)
 }
 
-/// Executes `haproxy -c` in the sandbox. Returns only on failure.
+/// Executes `haproxy -c` in the sandbox. Returns only on failure: `Ok` for a failed `exec`, `Err` for a failed setup.
 fn exec_check(check: &CheckRequest) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let mut haproxy = check.haproxy_command();
@@ -95,7 +95,7 @@ fn exec_check(check: &CheckRequest) -> Result<Error, Error> {
     Ok(exec_error(check, &error))
 }
 
-/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns only on failure.
+/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns like [`exec_check`].
 fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;
@@ -103,6 +103,7 @@ fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
     for (index, path) in dry_run.sockets.iter().enumerate() {
         let socket = UnixListener::bind(path)?;
         socket.set_nonblocking(true)?;
+        // Clear `FD_CLOEXEC`.
         fcntl_setfd(&socket, FdFlags::empty())?;
         haproxy.env(
             format!("{SOCKET_VAR_PREFIX}{index}"),

@@ -102,6 +102,7 @@ mod tests {
                 "{limit}"
             );
         }
+        // A raw wait status has the exit code in its second byte.
         assert_eq!(classify(1 << 8, ""), ExitReason::Normal);
         let failed = i32::from(EXIT_SETUP_FAILED) << 8;
         assert_eq!(

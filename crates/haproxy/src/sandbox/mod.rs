@@ -40,7 +40,7 @@ const SUBCOMMAND: &str = "sandboxed";
 const EXIT_SETUP_FAILED: u8 = 125;
 /// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
 pub(crate) const READY_LINE: &str = "hafleet listens";
-/// HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
+/// The limits of a check. HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
 pub(crate) const CHECK_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 30,
@@ -51,7 +51,7 @@ const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
 };
 /// The stack size for template expansion. The engine recurses for each part of an expression.
 const TEMPLATE_STACK_BYTES: usize = 256 << 20;
-/// Fits the largest template output with every byte JSON-escaped.
+/// Fits the largest template output with every byte JSON-escaped, as in `\u0000`.
 const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
 const MAX_STDERR_BYTES: u64 = 64 * 1024;
 
@@ -100,7 +100,6 @@ pub(crate) struct CheckRequest {
 }
 
 impl CheckRequest {
-    /// Builds the `haproxy -c` command.
     pub(crate) fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.binary);
         haproxy.arg("-c").arg("-f").arg(&self.config);

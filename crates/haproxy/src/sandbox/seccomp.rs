@@ -86,6 +86,7 @@ pub(super) fn confine(serves_clients: bool) -> Result<(), FilterError> {
 }
 
 fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> {
+    // A call with an empty rule list is always denied. Otherwise it is denied if any rule matches.
     let mut forbidden: BTreeMap<i64, Vec<SeccompRule>> = FORBIDDEN
         .iter()
         .chain(FORBIDDEN_LEGACY)
@@ -104,6 +105,7 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
         vec![SeccompRule::new(vec![other_process])?],
     );
     if serves_clients {
+        // Argument 4 of `sendto` is the destination, which is null on an accepted connection.
         let has_destination =
             SeccompCondition::new(4, SeccompCmpArgLen::Qword, SeccompCmpOp::Ne, 0)?;
         forbidden.insert(
@@ -116,10 +118,10 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
     }
     // Opening for writing is allowed because HAProxy opens /dev/null that way. Creating and truncating are not.
     let [create, truncate] = [flag_bits(libc::O_CREAT), flag_bits(libc::O_TRUNC)];
-    let open_rules = |argument| -> Result<_, BackendError> {
+    let open_rules = |flags_index| -> Result<_, BackendError> {
         Ok(vec![
-            masked_rule(argument, create, create)?,
-            masked_rule(argument, truncate, truncate)?,
+            masked_rule(flags_index, create, create)?,
+            masked_rule(flags_index, truncate, truncate)?,
         ])
     };
     forbidden.insert(libc::SYS_openat, open_rules(2)?);

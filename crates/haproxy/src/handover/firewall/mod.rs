@@ -113,7 +113,6 @@ pub enum FirewallError {
     },
     #[error("{program} timed out after {} s", COMMAND_TIMEOUT.as_secs())]
     TimedOut { program: &'static str },
-    /// The program exited with an error.
     #[error("{program} {arguments} failed: {stderr}")]
     Failed {
         program: &'static str,
@@ -182,7 +181,6 @@ impl Firewall {
         }
     }
 
-    /// Stops the rules from matching.
     pub(crate) async fn disarm(&self) -> Result<(), FirewallError> {
         match self {
             Self::Recent(rules) => rules.disarm(),

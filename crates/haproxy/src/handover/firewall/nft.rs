@@ -54,7 +54,6 @@ impl NftTable {
         run_script(&format!("flush set inet {name} armed\n{add}")).await
     }
 
-    /// Stops the rules from matching.
     pub(super) async fn disarm(&self) -> Result<(), FirewallError> {
         run_script(&format!("flush set inet {} armed\n", self.name)).await
     }
@@ -62,12 +61,14 @@ impl NftTable {
     /// Removes the node's table and returns whether it is gone.
     pub(super) async fn remove(chain: &str) -> bool {
         let name = table_name(chain);
+        // `add` first, so that `delete` succeeds if there is no table.
         match run_script(&format!(
             "add table inet {name}\ndelete table inet {name}\n"
         ))
         .await
         {
             Ok(()) => true,
+            // If `nft` is not installed, it cannot have left rules.
             Err(FirewallError::Run { source, .. }) => source.kind() == std::io::ErrorKind::NotFound,
             Err(_) => false,
         }
@@ -81,6 +82,7 @@ fn table_name(chain: &str) -> String {
 fn rule(socket: SocketAddr, target: Target) -> String {
     let port = socket.port();
     let destination = match socket {
+        // A wildcard IPv6 socket also accepts IPv4, so the rule matches both families.
         _ if socket.ip().is_unspecified() && socket.is_ipv6() => String::new(),
         SocketAddr::V4(_) if socket.ip().is_unspecified() => "meta nfproto ipv4 ".to_owned(),
         SocketAddr::V4(address) => format!("ip daddr {} ", address.ip()),

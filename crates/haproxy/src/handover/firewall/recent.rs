@@ -104,8 +104,8 @@ impl RecentRules {
         self.write_lists(|family| format!("+{}\n", family.unspecified))
     }
 
-    /// Stops the rules from matching.
     pub(super) fn disarm(&self) -> Result<(), FirewallError> {
+        // Writing `/` empties a list.
         self.write_lists(|_| "/\n".to_owned())
     }
 
@@ -160,6 +160,7 @@ impl Family {
         if let Some(address) = address {
             rule.push_str(&format!(" -d {address}"));
         }
+        // With an all-zero mask, the single list entry matches every packet.
         let mask = self.unspecified;
         rule.push_str(&format!(
             " -m recent --name {list} --rcheck --seconds {seconds} --rdest --mask {mask}"
@@ -173,6 +174,7 @@ impl Family {
 
     async fn remove(self, chain: &str) -> bool {
         let jump = ["-D", "INPUT", "-p", "tcp", "--syn", "-j", chain];
+        // Each `-D` deletes one jump rule, so repeat until none is left.
         loop {
             match self.run(&jump).await {
                 Ok(()) => {}
