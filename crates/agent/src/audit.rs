@@ -221,6 +221,7 @@ impl AuditFile {
                 tracing::error!(%error, "{file}: failed to write the audit log; records appear only in this log");
                 self.is_failing = true;
             }
+            // This run of failures has already been logged.
             Err(_) => {}
         }
     }

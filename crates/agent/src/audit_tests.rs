@@ -11,6 +11,7 @@ fn record(subject: &str) -> v1::AuditRecord {
     }
 }
 
+/// Opens a log whose file is rotated at `max_bytes`, keeping `keep` old files.
 fn log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
     let config = AuditConfig {
         file: Some(file.to_owned()),
@@ -47,7 +48,7 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let log = log(&file, 1 << 20, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
     let record_unauthenticated =
-        |last: u8| log.record_unauthenticated([127, 0, 0, last].into(), record("stranger"));
+        |last_octet: u8| log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");
@@ -55,7 +56,7 @@ fn unauthenticated_callers_do_not_evict_other_records() {
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
         ("stranger", "999")
     );
-    // Requests from many addresses do not evict them either.
+    // Requests from many addresses, limited to 30 records in total, do not evict authenticated records either.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 30);

@@ -90,6 +90,7 @@ pub fn join_tokens(path: &Path) {
 
 /// Checks that a node's report of its Docker containers survives a protobuf round trip.
 pub fn container_report(request: v1::PublishFoundRequest) {
+    // `said` is the wire name of the report. Malformed messages and reported errors are skipped.
     let Some(Ok(Ok(report))) = request.said.map(|message| decode_report(message, "lb2")) else {
         return;
     };

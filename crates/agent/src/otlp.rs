@@ -62,11 +62,11 @@ impl OtlpLoop {
         }
     }
 
-    fn enqueue(&mut self, traced: TraceRecord) {
+    fn enqueue(&mut self, record: TraceRecord) {
         if self.unsent.len() >= MAX_UNSENT {
             self.unsent.pop_front();
         }
-        self.unsent.push_back(traced);
+        self.unsent.push_back(record);
     }
 
     fn channel(&self) -> Result<Channel, String> {
@@ -91,9 +91,6 @@ impl OtlpLoop {
     }
 
     /// Exports all buffered traces in one request.
-    ///
-    /// # Errors
-    /// The error indicates whether the export can be retried.
     async fn send(&self) -> Result<(), ExportError> {
         let spans = self.unsent.iter().flat_map(spans).collect();
         let request = ExportTraceServiceRequest {
@@ -138,14 +135,14 @@ impl Reconcile for OtlpLoop {
 
     async fn changed(&mut self) {
         match self.receiver.recv().await {
-            Some(traced) => self.enqueue(traced),
+            Some(record) => self.enqueue(record),
             None => std::future::pending().await,
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        while let Ok(traced) = self.receiver.try_recv() {
-            self.enqueue(traced);
+        while let Ok(record) = self.receiver.try_recv() {
+            self.enqueue(record);
         }
         if self.unsent.is_empty() {
             return Outcome::Done;
@@ -176,6 +173,7 @@ enum ExportError {
 fn is_permanent(status: &tonic::Status) -> bool {
     use tonic::Code;
     match status.code() {
+        // With an error source, these codes come from the transport and not from the collector.
         Code::Unknown | Code::Internal => std::error::Error::source(status).is_none(),
         Code::InvalidArgument
         | Code::NotFound
@@ -188,14 +186,15 @@ fn is_permanent(status: &tonic::Status) -> bool {
 }
 
 /// Builds a span for the node's part of a trace, with a child span for each step.
-fn spans(traced: &TraceRecord) -> Vec<Span> {
-    let TraceRecord { revision, id, part } = traced;
+fn spans(record: &TraceRecord) -> Vec<Span> {
+    let TraceRecord { revision, id, part } = record;
     let trace_id = id.to_bytes().to_vec();
     let is_root = part.work() == Work::Write;
     let digest = |name: &str| {
         let text = format!("{id} {} {name}", part.node_id);
         Digest::of(text.as_bytes()).to_string()
     };
+    // Span IDs are the first 64 bits of a digest, so a retried export produces the same IDs.
     let span_id = |name: &str| {
         let digits = digest(name);
         let number = u64::from_str_radix(digits.get(..16).unwrap_or_default(), 16);

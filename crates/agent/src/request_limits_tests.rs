@@ -1,3 +1,4 @@
+//! Tests of the per-caller limits on request rate, body time and in-flight bytes.
 use bytes::Bytes;
 use hafleet_identity::{Principal, Role, UserName};
 use hafleet_model::{FleetName, NodeId};
@@ -34,6 +35,7 @@ fn rate_limit_is_per_caller() {
             .count()
     };
     let ada = admitted(&user("ada"));
+    // The burst is twice the rate; a slow test run may earn a few more.
     assert!((10..50).contains(&ada), "{ada}");
     let status = guard.shared.admit(&user("ada")).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);

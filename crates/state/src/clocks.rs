@@ -190,8 +190,7 @@ pub fn with_date_header<B>(mut response: http::Response<B>) -> http::Response<B>
     response
 }
 
-/// Returns the live nodes with significant clock skew, and their skew in seconds. A positive value means that the clock
-/// is ahead.
+/// Returns the live nodes with significant clock skew, and how many seconds each is ahead (negative if behind).
 ///
 /// Nodes measure their offset from the leader, whose clock is the reference unless most nodes disagree with it.
 pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
@@ -205,11 +204,11 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
     });
     let offsets: Vec<_> = offsets.collect();
     let reference = median(offsets.iter().map(|(_, ahead_s)| *ahead_s).collect());
-    let apart = offsets
+    let skewed = offsets
         .into_iter()
         .map(|(id, ahead_s)| (id.clone(), ahead_s.saturating_sub(reference)));
-    let apart = apart.filter(|(_, ahead_s)| ClockOffset::is_significant(*ahead_s));
-    apart.collect()
+    let skewed = skewed.filter(|(_, ahead_s)| ClockOffset::is_significant(*ahead_s));
+    skewed.collect()
 }
 
 /// Returns the median. For an even count, returns the value closest to zero between the two middle values.

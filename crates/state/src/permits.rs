@@ -85,6 +85,7 @@ impl Permits {
                 self.work
             ))
         };
+        // Each queued request holds a reference to the caller's semaphore.
         if Arc::strong_count(&per_caller) > MAX_WAITING {
             return Err(busy());
         }

@@ -210,6 +210,7 @@ mod tests {
 
     const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(5_000, 12_000);
 
+    /// Runs a loop that returns `outcomes`. Returns its rounds, a trigger for input changes, and its stop token.
     fn spawn_loop(
         outcomes: Vec<Outcome>,
     ) -> (

@@ -63,11 +63,11 @@ pub struct Draft {
 impl Draft {
     /// Returns a draft without files.
     pub fn new(body: impl Into<Arc<str>>, comment: String) -> Self {
-        let (body, texts) = (body.into(), Attachments::default());
+        let (body, attachments) = (body.into(), Attachments::default());
         Self {
             body,
             comment,
-            texts,
+            texts: attachments,
         }
     }
 }
@@ -169,6 +169,7 @@ impl<T: Content> Replicated<T> {
             };
             match self.cluster.write(request).await {
                 Ok(written) => return Ok(Some(written)),
+                // Another write came first, so retry with the newer revision.
                 Err(WriteError::PreconditionFailed { .. }) => {}
                 Err(error) => return Err(UpdateError::Write(error).into()),
             }

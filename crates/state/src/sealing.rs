@@ -1,4 +1,4 @@
-//! The control loop that keeps the fleet's secrets sealed (encrypted) and fetches the key that this node needs to read
+//! The control loop that keeps the fleet's secrets sealed (encrypted), and fetches the key that this node needs for
 //! them.
 
 use std::sync::Arc;

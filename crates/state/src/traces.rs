@@ -48,7 +48,8 @@ impl TraceId {
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// Returns the ID of the root span, which belongs to the leader.
+    /// Returns the ID of the root span, which belongs to the leader: the 16 digest digits that follow the 32 of the
+    /// trace ID.
     pub fn root_span_id(self) -> [u8; 8] {
         self.hex_slice(32, 16).to_be_bytes()[8..]
             .try_into()

@@ -189,13 +189,12 @@ impl Vault {
                 }
             }
         });
-        let mut addressees: Recipients = members.collect();
-        addressees.insert(self.shared.node.clone(), self.recipient());
-        addressees
+        let mut recipients: Recipients = members.collect();
+        recipients.insert(self.shared.node.clone(), self.recipient());
+        recipients
     }
 
-    /// Decrypts a fleet key from a peer and adds it to the keyring if its ID is `id`. Returns whether the key was
-    /// accepted.
+    /// Decrypts a fleet key from a peer and adds it to the keyring if its ID is `id`. Returns whether it was accepted.
     pub fn import_key(&self, id: &KeyId, sealed: &str) -> bool {
         let imported = sealed
             .parse()

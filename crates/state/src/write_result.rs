@@ -38,14 +38,14 @@ impl WriteResult {
             .await;
         let ConfirmedRevision {
             header,
-            replication: holding,
+            replication: replication,
         } = confirmed;
         Self {
             is_unchanged: header.stamp == current.revision_id(),
             header,
-            stored_by: holding.nodes,
-            known_nodes: holding.known_members,
-            is_committed: holding.is_committed,
+            stored_by: replication.nodes,
+            known_nodes: replication.known_members,
+            is_committed: replication.is_committed,
             warnings: Vec::new(),
         }
     }
@@ -154,7 +154,6 @@ pub fn describe_role(role: &Role) -> String {
     }
 }
 
-/// Converts a cluster write error to an API failure.
 pub fn write_failure(error: WriteError) -> Failure {
     let message = with_causes(&error);
     match error {

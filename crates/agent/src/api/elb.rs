@@ -1,5 +1,5 @@
-//! The agent's side of the ELB gateway ([`hafleet_gateways::elb_config`]). It serves Elastic Load Balancing API calls from the
-//! fleet's spec.
+//! The agent's side of the ELB gateway ([`hafleet_gateways::elb_config`]), which serves ELB API calls from the fleet's
+//! spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -134,6 +134,7 @@ impl Elb for ElbAdapter {
                 (revision.revision.parse().ok(), true)
             }
             Err(status) => match hafleet_api::failure::newest_revision(&status) {
+                // The spec changed since `base`. The caller can retry once this node has the newer revision.
                 Some(newest) => (Some(newest), false),
                 None => return Err(Failure::Remote(Box::new(status))),
             },

@@ -1,5 +1,5 @@
 //! The agent's side of the lb-agent gateway ([`hafleet_gateways::lb_agent`]). It applies requests to the fleet or to
-//! this node only.
+//! one node.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +68,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Returns a function that identifies the local user behind a connection, or `None` if loopback callers are not
-/// trusted.
+/// Returns a lookup of the local user behind a connection, or `None` if loopback callers are not trusted.
 fn local_user_resolver(auth: AuthConfig, api: &AdminApi) -> Option<UidLookup> {
     let inspector = api.local.renderer.inspector.clone();
     let users = auth.users;
@@ -221,6 +220,7 @@ impl LbAgentAdapter {
     /// Waits until this node's HAProxy runs `revision` or a later one.
     async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut view = self.api.fleet.cluster.view();
+        // Yields `None` while the outcome is pending.
         let apply_outcome = |view: &View| {
             let apply = view.local_member().map(|own| own.report.apply.clone())?;
             match apply {

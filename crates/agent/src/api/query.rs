@@ -198,16 +198,16 @@ impl QueryApi {
     /// Computes this node's part, or returns the reason why it is unavailable.
     async fn local_part(&self, request: &PartRequest) -> Result<Part, String> {
         let view = self.fleet.view();
-        let own = view.local_member().ok_or("this node is still starting")?;
+        let local_member = view.local_member().ok_or("this node is still starting")?;
         let observed = self.local.observation.borrow().clone();
-        let figures = match request.counters {
+        let traffic = match request.counters {
             true => {
-                let figures = self.local.traffic().await;
-                let figures = figures.map_err(|error| with_causes(&error))?;
-                if !figures.is_serving {
+                let traffic = self.local.traffic().await;
+                let traffic = traffic.map_err(|error| with_causes(&error))?;
+                if !traffic.is_serving {
                     return Err("HAProxy is not running".to_owned());
                 }
-                Some(figures)
+                Some(traffic)
             }
             false => None,
         };
@@ -224,12 +224,12 @@ impl QueryApi {
                 .overrides
                 .unexpired()
                 .nodes
-                .contains_key(&own.report.id),
+                .contains_key(&local_member.report.id),
             old_processes: u32::try_from(observed.old_processes.len()).unwrap_or(u32::MAX),
-            old_connections: figures
+            old_connections: traffic
                 .as_ref()
                 .map_or_else(old_connections, NodeTraffic::old_connections),
-            ..part_from_report(&view, own)
+            ..part_from_report(&view, local_member)
         };
         // The traffic counters were already read above.
         let stats_request = PartRequest {
@@ -238,7 +238,7 @@ impl QueryApi {
         };
         let (statistics, info) = self.statistics(&stats_request).await?;
         let certificates = match request.certificates_until {
-            Some(_) => self.certificate_expiries(&own.report.id).await?,
+            Some(_) => self.certificate_expiries(&local_member.report.id).await?,
             None => Vec::new(),
         };
         Ok(request.extract(&NodeReading {
@@ -247,7 +247,7 @@ impl QueryApi {
             info,
             certificates,
             problems: (request.problems).then(|| self.security_problems()),
-            counters: figures.map(|figures| figures.total),
+            counters: traffic.map(|traffic| traffic.total),
             age: Duration::ZERO,
         }))
     }
@@ -287,8 +287,7 @@ impl QueryApi {
         block_in_place(|| self.security.problems(cluster, renderer, &revocations))
     }
 
-    /// Returns the validity periods of the certificates that this node's HAProxy serves, and of the agent's
-    /// certificate.
+    /// Returns the validity periods of the certificates that this node's HAProxy serves, and of the node certificate.
     async fn certificate_expiries(&self, id: &NodeId) -> Result<Vec<v1::CertificateEnd>, String> {
         let to_proto = |at: Timestamp| timestamp(at.as_millisecond());
         let served = query_certificates(&self.local.renderer).await?.into_iter();
@@ -298,15 +297,15 @@ impl QueryApi {
             name: certificate.name,
         });
         let mut expiries: Vec<_> = served.collect();
-        let own = self.credentials.certificate_details();
+        let node_certificate = self.credentials.certificate_details();
         // The node renews its certificate until the intermediate CA expires, so report the CA's validity. The
         // certificate's own expiry matters only if renewal is overdue.
-        let is_renewal_on_schedule = Timestamp::now() < own.renewable_from();
+        let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let ca = self
             .status
             .intermediate_ca()
             .filter(|_| is_renewal_on_schedule);
-        let (not_before, not_after) = ca.map_or((own.not_before, own.not_after), |ca| {
+        let (not_before, not_after) = ca.map_or((node_certificate.not_before, node_certificate.not_after), |ca| {
             (ca.not_before, ca.not_after)
         });
         expiries.push(v1::CertificateEnd {
@@ -337,7 +336,7 @@ fn missing(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns a result without parts. It contains the newest revisions, and lists the seeds that were never contacted as
+/// Returns a result without parts, but with the newest revisions. Seeds that were never contacted are listed as
 /// missing.
 fn empty_result(view: &View) -> GatheredParts {
     let newest = |kind| {
@@ -348,13 +347,13 @@ fn empty_result(view: &View) -> GatheredParts {
             .map(|revision| revision.to_string())
             .unwrap_or_default()
     };
-    let unmet = view.unreached_seeds.iter().map(|seed| Missing {
+    let unreached = view.unreached_seeds.iter().map(|seed| Missing {
         node_id: seed.clone(),
         reason: "this seed has not been contacted yet".to_owned(),
     });
     GatheredParts {
         parts: Vec::new(),
-        missing: unmet.collect(),
+        missing: unreached.collect(),
         newest_revision: newest(DocumentKind::Spec),
         newest_endpoints: newest(DocumentKind::Endpoints),
         at: Timestamp::now(),
@@ -364,12 +363,13 @@ fn empty_result(view: &View) -> GatheredParts {
 /// Builds a member's part from its gossiped report.
 fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
     let report = &member.report;
-    let text = |revision: Option<hafleet_model::Revision>| {
+    let format_revision = |revision: Option<hafleet_model::Revision>| {
         revision
             .map(|revision| revision.to_string())
             .unwrap_or_default()
     };
     let held = report.held.get(&DocumentKind::Spec);
+    // `tries` marks a canary, which reports the candidate spec as its `own_configuration`.
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => {
             local_config.error.clone().unwrap_or_default()
@@ -393,10 +393,10 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
         zone: report.zone.clone().unwrap_or_default(),
         address: report.data_address.to_string(),
         agent_version: report.version.clone(),
-        held_revision: text(held.map(|revision_id| revision_id.revision)),
-        applied_revision: text(report.apply.running()),
+        held_revision: format_revision(held.map(|revision_id| revision_id.revision)),
+        applied_revision: format_revision(report.apply.running()),
         apply_error,
-        applied_endpoints: text(report.endpoints.applied),
+        applied_endpoints: format_revision(report.endpoints.applied),
         tries: report.tries.is_some(),
         leader: view.leadership.leader.as_ref() == Some(&report.id),
         ..v1::NodePart::default()

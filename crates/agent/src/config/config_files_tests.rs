@@ -68,6 +68,7 @@ fn fixtures_cover_every_key() {
     let sections: BTreeSet<_> = sections.into_iter().map(|(section, _)| section).collect();
     // The keys of `dns_keys` are user-defined.
     let sections = sections.into_iter().filter(|name| *name != "dns_keys");
+    // "" is the top level. The error for an unknown key lists the section's valid keys.
     for section in sections.chain([""]) {
         let (header, prefix) = match section {
             "" => (String::new(), String::new()),

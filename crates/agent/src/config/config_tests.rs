@@ -1,3 +1,4 @@
+//! Tests of defaults, validation and error messages of `agent.toml`.
 use hafleet_haproxy::{FirewallChoice, ProcessMode};
 
 use super::*;
@@ -346,5 +347,6 @@ fn detects_plaintext_elb_listener_outside_loopback() {
 fn ports_includes_every_listener() {
     let sections = "[lb_agent]\nscope = \"node\"\ndefault_backend = \"app\"\n[elb]\n[http]\nlisten = \"127.0.0.1:9100\"\n";
     let config = load(&format!("{VALID_CONFIG}\n{sections}")).unwrap();
+    // The defaults of lb-agent, gRPC, the join listener and ELB, then the configured HTTP port.
     assert_eq!(config.ports(), [6666, 7440, 7441, 7442, 9100].into());
 }

@@ -54,13 +54,13 @@ impl DockerConfig {
             }
             Some(("https", address)) => {
                 let files = (&self.ca, &self.certificate, &self.key);
-                let (Some(authority), Some(certificate), Some(key)) = files else {
+                let (Some(ca), Some(certificate), Some(key)) = files else {
                     let missing = tls_keys(false);
                     return Err(format!("{missing}: required for an https endpoint"));
                 };
                 return Ok(Some(DockerEngine::Tls {
                     address: address.to_owned(),
-                    ca: authority.clone(),
+                    ca: ca.clone(),
                     certificate: certificate.clone(),
                     key: key.clone(),
                 }));
@@ -84,8 +84,8 @@ impl DockerConfig {
 mod tests {
     use super::*;
 
-    fn read(endpoint: &str, with_files: bool) -> Result<Option<DockerEngine>, String> {
-        let file = |name: &str| with_files.then(|| PathBuf::from(name));
+    fn read(endpoint: &str, with_tls_files: bool) -> Result<Option<DockerEngine>, String> {
+        let file = |name: &str| with_tls_files.then(|| PathBuf::from(name));
         let docker = DockerConfig {
             endpoint: Some(endpoint.to_owned()),
             ca: file("/ca"),

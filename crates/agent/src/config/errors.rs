@@ -90,6 +90,7 @@ fn find_section(name: &str) -> Option<String> {
         let result: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
         result.err()
     };
+    // The error for the unknown key "?" lists all top-level keys.
     let Kind::UnknownField(_, sections) = parse_error("\"?\" = 1".to_owned())?.kind else {
         return None;
     };

@@ -47,8 +47,7 @@ pub struct HaproxyConfig {
     /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// How long handshakes in progress may take before the old process is stopped, for handover methods that need this
-    /// delay.
+    /// How long pending handshakes may take before the old process is stopped, for handover methods that need a delay.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }

@@ -30,8 +30,7 @@ impl Default for IssuerConfig {
 }
 
 impl IssuerConfig {
-    /// Returns the certificate and key of a node-specific intermediate CA. Without one, the fleet's intermediate CA is
-    /// used.
+    /// Returns the certificate and key paths of a per-node intermediate CA. Without one, the fleet's CA is used.
     pub fn local_ca_files(&self) -> Option<[&Path; 2]> {
         let files = self.certificate.as_deref().zip(self.key.as_deref())?;
         Some(files.into())

@@ -44,7 +44,6 @@ use node::AddressesConfig;
 
 /// The prefix of environment variables. Two underscores separate a section from its key.
 const ENVIRONMENT_PREFIX: &str = "HAFLEET_AGENT_";
-/// The default gRPC port of an agent.
 pub const DEFAULT_PORT: u16 = 7440;
 /// With a shorter interval, a CPU-starved node would be declared dead.
 const MIN_GOSSIP_INTERVAL: TimeSpan = TimeSpan::from_millis(500);
@@ -127,7 +126,6 @@ struct TlsSection {
     key: PathBuf,
 }
 
-/// The `[secrets]` section.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecretsConfig {
@@ -260,8 +258,8 @@ impl Config {
         }
     }
 
-    /// Returns the directory for the renewed node certificate and key. It also holds an intermediate CA until the fleet
-    /// has stored it.
+    /// Returns the directory for the renewed node certificate and key, and for an intermediate CA that is not stored
+    /// yet.
     pub fn identity_directory(&self) -> PathBuf {
         self.data_dir.join("identity")
     }

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// The minimum value of `audit.max_bytes`.
 const MIN_BYTES: u64 = 10_000;
 /// The maximum number of rotated audit files.
 const MAX_KEEP: u32 = 100;
@@ -33,7 +32,6 @@ impl Default for LogConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
@@ -113,7 +111,6 @@ fn default_prefix() -> String {
     "hafleet".to_owned()
 }
 
-/// The StatsD dialect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StatsdFormat {

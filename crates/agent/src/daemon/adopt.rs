@@ -20,7 +20,6 @@ use super::resources::open_local_config;
 use super::settings::{create_directories, haproxy_settings};
 use crate::config::Config;
 
-/// The result of a successful adoption.
 #[derive(Debug, Clone)]
 pub struct AdoptedHaproxy {
     /// The ID of the HAProxy process that now serves traffic.
@@ -82,6 +81,7 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
     let proxy = Proxy::open(settings.clone()).await?;
     let (_, rendered) = render_haproxy_cfg(&proxy.inspector(), text)?;
     proxy.check(&rendered).await?;
+    // Show the configured directories instead of the temporary ones.
     let display = |path: &std::path::Path| path.display().to_string();
     let preview = proxy.inspector().preview(&rendered);
     let preview = preview.replace(

@@ -19,8 +19,8 @@ pub async fn check(config: &Config) -> Vec<String> {
     let mut report = |problem: Option<String>| problems.extend(problem);
     report(log::filter(&config.log).err());
     let credentials = node_certificate::load(config);
-    if let (Ok(credentials), Some(issuer)) = (&credentials, config.issuer.local_ca_files()) {
-        report(joins::load_node_ca(&config.fleet, issuer, credentials).err());
+    if let (Ok(credentials), Some(ca_files)) = (&credentials, config.issuer.local_ca_files()) {
+        report(joins::load_node_ca(&config.fleet, ca_files, credentials).err());
     }
     if let (Ok(credentials), Some(lb_agent)) = (&credentials, &config.lb_agent) {
         let (unreadable, invalid) = lb_agent.check_files(credentials);

@@ -11,7 +11,6 @@ use hafleet_model::NodeId;
 use super::tasks::TaskFailure;
 use crate::trust::node_certificate::NodeCertificateError;
 
-/// An error that prevents the agent from starting or makes it exit.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
     #[error("{0}")]
@@ -71,7 +70,6 @@ pub enum AgentError {
     /// An essential task of the cluster layer failed after startup.
     #[error("{0}")]
     ClusterFailed(Arc<ClusterError>),
-    /// A task exited unexpectedly or panicked.
     #[error("{0}")]
     TaskFailed(TaskFailure),
     #[error("failed to start the gRPC server: {0}")]

@@ -77,7 +77,7 @@ pub(super) fn spawn_leader_tasks(
         LeaderLoop::new(fleet, members),
         members::controller::SCHEDULE,
     );
-    let machine = HostCheck {
+    let host_check = HostCheck {
         pending_check: None,
         data_dir: config.data_dir.clone(),
         credentials: Arc::clone(&api.credentials),
@@ -86,7 +86,7 @@ pub(super) fn spawn_leader_tasks(
     let (cluster, required) = (&fleet.cluster, RequiredResources::new(fleet.clone()));
     let access = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
     tasks.reconcile(access, fitness::SCHEDULE);
-    let fitness = FitnessLoop::new(cluster.clone(), &fitness, machine, features, required);
+    let fitness = FitnessLoop::new(cluster.clone(), &fitness, host_check, features, required);
     tasks.reconcile(fitness, fitness::SCHEDULE);
 }
 

@@ -8,10 +8,7 @@ use crate::config::{LogConfig, LogFormat};
 
 pub(crate) use writer::FlushGuard;
 
-/// Builds the log filter from `config`.
-///
-/// # Errors
-/// Fails if the filter is not valid `EnvFilter` syntax.
+/// Builds the log filter. Fails if `config.filter` is not valid `EnvFilter` syntax.
 pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     EnvFilter::try_new(with_agent_crates(&config.filter)).map_err(|error| {
         format!(
@@ -21,10 +18,8 @@ pub(crate) fn filter(config: &LogConfig) -> Result<EnvFilter, String> {
     })
 }
 
-/// Installs the global subscriber, unless one is already installed. The returned guard flushes the log when dropped.
-///
-/// # Errors
-/// See [`filter`].
+/// Installs the global subscriber, unless one exists. The returned guard flushes the log when dropped. Fails if
+/// [`filter`] does.
 pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     let filter = filter(config)?;
     let (writer, flush) = writer::spawn(std::io::stderr());
@@ -60,6 +55,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns whether debug logging is enabled for the agent, changes, controllers and cluster crates, in that order.
     fn debug_targets(directives: &str) -> [bool; 4] {
         let config = LogConfig {
             filter: directives.to_owned(),

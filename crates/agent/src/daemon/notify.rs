@@ -66,14 +66,14 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
 /// Formats the status text. The CLI's `systemd` module, also in 0.3.0, takes the prefix "in fleet" to mean that the node
 /// has joined, so the text starts differently while there is no leader.
 fn status_text(view: &View, fleet: &str) -> String {
-    let Some(own) = view.local_member() else {
+    let Some(local) = view.local_member() else {
         return format!("in fleet {fleet}");
     };
-    let running = match own.report.apply.running() {
+    let running = match local.report.apply.running() {
         Some(revision) => format!("HAProxy runs spec {revision}"),
         None => "HAProxy is not running the fleet's spec".to_owned(),
     };
-    let id = &own.report.id;
+    let id = &local.report.id;
     let leader = match &view.leadership.leader {
         Some(leader) if leader == id => "this node is the leader".to_owned(),
         Some(leader) => format!("the leader is {leader}"),
@@ -82,7 +82,6 @@ fn status_text(view: &View, fleet: &str) -> String {
     format!("in fleet {fleet} as {id}; {leader}; {running}")
 }
 
-/// Reports that the agent is shutting down.
 pub(crate) fn stopping() {
     send(&[NotifyState::Stopping]);
 }

@@ -114,8 +114,8 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate. If it expired while the agent was down, renews it with the intermediate CA from the
-/// locally stored secrets.
+/// Loads the node certificate. If it expired while the agent was down, renews it with the locally stored intermediate
+/// CA.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,
@@ -131,8 +131,8 @@ fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError>
         }
         let mut reason =
             "the fleet had no intermediate CA when this node was last connected".to_owned();
-        for issuer in intermediate_ca::candidates(config, &stored_secrets(config)?) {
-            intermediate_ca::renew_node_certificate(config, &issuer, &expired)?;
+        for ca in intermediate_ca::candidates(config, &stored_secrets(config)?) {
+            intermediate_ca::renew_node_certificate(config, &ca, &expired)?;
             match node_certificate::load(config) {
                 Ok(credentials) => return Ok(credentials),
                 Err(error) => reason = with_causes(&error),
@@ -216,8 +216,7 @@ fn open_revocations(
     })
 }
 
-/// Validates the node's own intermediate CA, if it has one, and returns the join tokens and the port of the join
-/// listener.
+/// Validates the per-node intermediate CA, if any, and returns the join tokens and the join listener's port.
 fn open_joins(
     config: &Config,
     credentials: &Credentials,

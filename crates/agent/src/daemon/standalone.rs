@@ -85,8 +85,7 @@ impl Standalone {
         while !stop.is_cancelled() {
             let start = Instant::now();
             let opened = AgentResources::open(config).await;
-            // The agent is now either listening or about to report why not, so the service manager need not wait any
-            // longer.
+            // The agent is either listening or about to report why not, so the service manager can stop waiting.
             notify::ready();
             let error = match opened {
                 Ok(resources) => {
@@ -131,6 +130,7 @@ impl Standalone {
         }
     }
 
+    /// Restarts HAProxy if it is down, or else restores the parts of its configuration that it had to omit.
     async fn restore(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;

@@ -78,26 +78,27 @@ pub(super) fn start(
     config: &Config,
     features: Features,
     standalone: Standalone,
-    parts: AgentResources,
+    resources: AgentResources,
     hangups: Signal,
     stop: &CancellationToken,
 ) -> Result<(Cluster, LeaveSignal, Tasks), AgentError> {
     let Standalone {
         proxy, inspector, ..
     } = standalone;
-    let (cluster, credentials, http) = (parts.cluster, parts.credentials, parts.http);
+    let (cluster, credentials, http) = (resources.cluster, resources.credentials, resources.http);
     tracing::info!(node = %config.node_id, fleet = %config.fleet, address = %config.address(), "agent started");
 
+    // The documents, then the handles that the API holds.
     let mut tasks = Tasks::new(stop);
     let (name, node) = (config.fleet.clone(), config.node_id.clone());
-    let fleet = Fleet::new(name, node, cluster.clone(), parts.vault, &config.data_dir);
+    let fleet = Fleet::new(name, node, cluster.clone(), resources.vault, &config.data_dir);
     let renderer = Renderer {
         shares_machine: config.haproxy.shares_machine,
         is_witness: config.witness,
         ..Renderer::new(fleet.clone(), inspector, &config.data_dir)
     };
-    let (tokens, join_port) = parts.joins;
-    let issuing = Arc::new(Enrollment {
+    let (tokens, join_port) = resources.joins;
+    let enrollment = Arc::new(Enrollment {
         ca_provider: IntermediateCaProvider {
             config: Arc::new(config.clone()),
             credentials: Arc::clone(&credentials),
@@ -108,12 +109,12 @@ pub(super) fn start(
         listener: JoinListener::new(join_port),
         credentials: Arc::clone(&credentials),
         cluster: cluster.clone(),
-        audit: parts.audit.clone(),
+        audit: resources.audit.clone(),
     });
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
-    let incoming = Incoming::with_limits(parts.listener, &credentials, config.limits.connections())
+    let incoming = Incoming::with_limits(resources.listener, &credentials, config.limits.connections())
         .map_err(|error| AgentError::Server(error.to_string()))?;
-    let local = LocalNode::new(renderer.clone(), parts.local_config, &config.data_dir);
+    let local = LocalNode::new(renderer.clone(), resources.local_config, &config.data_dir);
     let status = StatusSource {
         fleet: fleet.clone(),
         local: local.clone(),
@@ -156,8 +157,8 @@ pub(super) fn start(
         blocklist,
         trust: TrustApi {
             fleet: fleet.clone(),
-            revocations: parts.revocations,
-            enrollment: Arc::clone(&issuing),
+            revocations: resources.revocations,
+            enrollment: Arc::clone(&enrollment),
             certificates: certificates.clone(),
         },
         certificates,
@@ -171,7 +172,7 @@ pub(super) fn start(
         queries,
         credentials: Arc::clone(&credentials),
         logins: Logins::new(http.as_ref(), config.address().ip()),
-        audit: parts.audit,
+        audit: resources.audit,
         traces,
     };
     // HAProxy's loops start before all others.
@@ -184,11 +185,11 @@ pub(super) fn start(
         let traces = OtlpLoop::new(collector, names, cluster.clone(), receiver);
         tasks.reconcile(traces, otlp::SCHEDULE);
     }
-    spawn_node(&mut tasks, config, &api, parts.ports);
-    tasks.reconcile(parts.addresses, metadata::ADDRESSES_SCHEDULE);
-    tasks.reconcile(parts.instance, metadata::INSTANCE_SCHEDULE);
+    spawn_node(&mut tasks, config, &api, resources.ports);
+    tasks.reconcile(resources.addresses, metadata::ADDRESSES_SCHEDULE);
+    tasks.reconcile(resources.instance, metadata::INSTANCE_SCHEDULE);
     spawn_trust(&mut tasks, &api.trust);
-    let joins = join_listener::serve(issuing, config.limits.connections(), stop.clone());
+    let joins = join_listener::serve(enrollment, config.limits.connections(), stop.clone());
     tasks.spawn_fallible("issuer", joins);
     // Loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
@@ -203,7 +204,7 @@ pub(super) fn start(
     let rollouts = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
     tasks.reconcile(rollouts, rollout::controller::SCHEDULE);
     let lb_agent_server = lb_agent::serve(
-        parts.lb_agent,
+        resources.lb_agent,
         api.clone(),
         gate.clone(),
         config.limits.clone(),
@@ -211,7 +212,7 @@ pub(super) fn start(
     );
     tasks.spawn_fallible("listener for callers of lb-agent", lb_agent_server);
     let elb = elb::serve(
-        parts.elb,
+        resources.elb,
         api.clone(),
         features.connect_ec2(),
         gate.clone(),
@@ -232,11 +233,11 @@ pub(super) fn start(
         let logs = logs.write(inspector, newest, stop.clone());
         tasks.spawn("access logs", logs);
     }
-    let (health, services) = services(api.clone(), parts.peers)?;
+    let (health, services) = services(api.clone(), resources.peers)?;
     let guard = RequestGuard::new(limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
     let dashboard_service = guard.layer(gate.layer(relay.layer(services.clone())));
-    let sources = HttpHandles {
+    let http_handles = HttpHandles {
         fleet,
         local: api.local,
         status: api.status,
@@ -251,7 +252,7 @@ pub(super) fn start(
     };
     let http_server = http::serve(
         http,
-        sources,
+        http_handles,
         Arc::clone(&credentials),
         dashboard_service,
         config.limits.connections(),
@@ -277,8 +278,7 @@ pub(super) fn start(
     Ok((cluster, leaving, tasks))
 }
 
-/// Reloads HAProxy on each SIGHUP, which `systemctl reload` sends. HAProxy then rereads the files that its
-/// configuration refers to.
+/// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that it rereads the files that its configuration refers to.
 async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
     while hangups.recv().await.is_some() {
         tracing::info!(
@@ -298,8 +298,8 @@ fn spawn_haproxy(
     stop: &CancellationToken,
 ) {
     let (cluster, renderer) = (&api.fleet.cluster, &api.local.renderer);
-    let pace = ReloadLimiter::new(config.haproxy.reload_min_interval.duration());
-    let data_plane = DataPlaneLoop::new(proxy, api.local.clone(), pace, api.traces.clone());
+    let reload_limiter = ReloadLimiter::new(config.haproxy.reload_min_interval.duration());
+    let data_plane = DataPlaneLoop::new(proxy, api.local.clone(), reload_limiter, api.traces.clone());
     let data_plane = reconcile::run(data_plane, control_loop::SCHEDULE, stop.clone());
     tasks.spawn(DATA_PLANE, data_plane);
     if let Some(blocks) = BlocklistController::new(&api.blocklist) {
@@ -334,8 +334,8 @@ fn spawn_haproxy(
     );
     if let Some(statsd) = &config.statsd {
         let metrics = StatsdLoop::new(statsd.clone(), api.local.clone());
-        let pace = metrics.pace();
-        tasks.reconcile(metrics, pace);
+        let reload_limiter = metrics.pace();
+        tasks.reconcile(metrics, reload_limiter);
     }
 }
 
@@ -345,8 +345,8 @@ fn spawn_node(tasks: &mut Tasks, config: &Config, api: &AdminApi, ports: Ports) 
     let resolver_loop = ResolverLoop::new(renderer.resolver.clone(), fleet.specs.clone());
     tasks.reconcile(resolver_loop, resolver::SCHEDULE);
     let vrrp_condition = UnsupervisedVips::default();
-    let machine = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
-    tasks.reconcile(machine, conditions::SCHEDULE);
+    let host_monitor = HostMonitor::new(config, ports, renderer, vrrp_condition.clone());
+    tasks.reconcile(host_monitor, conditions::SCHEDULE);
     if !config.witness {
         let vips = VrrpController::new(fleet.clone(), &config.data_dir, vrrp_condition);
         tasks.reconcile(vips, vrrp::controller::SCHEDULE);

@@ -19,8 +19,7 @@ tokio::task_local! {
     static NAME: &'static str;
 }
 
-/// The environment variable that names a task to panic at startup. It exists only in debug builds, for supervision
-/// tests.
+/// The environment variable with which supervision tests make a task panic at startup. Debug builds only.
 #[cfg(debug_assertions)]
 const PANIC_VARIABLE: &str = "HAFLEET_TEST_PANIC";
 
@@ -57,8 +56,8 @@ impl Tasks {
     }
 
     /// Spawns a control loop under its `Reconcile::NAME`.
-    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, pace: Schedule) {
-        self.spawn(R::NAME, reconcile::run(reconciler, pace, self.stop.clone()));
+    pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, schedule: Schedule) {
+        self.spawn(R::NAME, reconcile::run(reconciler, schedule, self.stop.clone()));
     }
 
     pub(crate) fn spawn(
@@ -216,6 +215,7 @@ mod tests {
         tasks.spawn("awaited", async move { drop(stopped.await) });
         drop(stop);
         tasks.wait_for("awaited").await;
+        // Waiting for a task that has exited or never existed returns immediately.
         tasks.wait_for("awaited").await;
         tasks.wait_for("never started").await;
     }

@@ -1,7 +1,6 @@
-//! A ten-minute history of this node's request rate, error rate and response time, for troubleshooting without a
-//! monitoring system.
+//! A ten-minute history of this node's request rate, error rate and response time, for use without a monitoring system.
 //!
-//! Response times come from the statistics that [`crate::health`] already polls.
+//! Response times come from the statistics that [`super::backend_monitor`] already polls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -49,20 +48,20 @@ impl ActivityHistory {
 
     /// Records the response times in the backend rows of `statistics`.
     pub(crate) fn record_timings(&self, statistics: &Statistics) {
-        let times = statistics.rows_of_kind(RowKind::Backend).map(|row| {
+        let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
             let mean = ["qtime", "ctime", "rtime"].map(number).iter().sum();
             (row.proxy().to_owned(), (number("stot"), mean))
         });
-        self.0.lock().timings = times.collect();
+        self.0.lock().timings = timings.collect();
     }
 
     /// Appends a sample, computed from the cumulative counters of all HAProxy processes.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));
-        let times = state.timings.clone();
-        let times_before = std::mem::replace(&mut state.previous_timings, times);
+        let timings = state.timings.clone();
+        let previous_timings = std::mem::replace(&mut state.previous_timings, timings);
         let Some((last_at, before)) = last else {
             return;
         };
@@ -75,7 +74,7 @@ impl ActivityHistory {
             }),
             requests: rate(counters.requests, before.requests),
             errors: rate(counters.errors, before.errors),
-            response_ms: response_ms(&state.timings, &times_before),
+            response_ms: response_ms(&state.timings, &previous_timings),
         };
         state.samples.push_back(sample);
         if state.samples.len() > MAX_SAMPLES {
@@ -85,9 +84,9 @@ impl ActivityHistory {
 }
 
 /// Returns the mean response time weighted by the requests since `before`, or `None` if there were none.
-fn response_ms(times: &BackendTimings, before: &BackendTimings) -> Option<f64> {
+fn response_ms(timings: &BackendTimings, before: &BackendTimings) -> Option<f64> {
     let (mut requests, mut time) = (0, 0.0);
-    for (name, (total, mean)) in times {
+    for (name, (total, mean)) in timings {
         let earlier = before.get(name).map_or(0, |(total, _)| *total);
         // A reload resets the counter, so the whole total is new.
         let new = total.checked_sub(earlier).unwrap_or(*total);
@@ -107,8 +106,8 @@ impl Reconcile for ActivityLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         match self.inspector.traffic().await {
-            Ok(figures) => {
-                self.activity.record_sample(figures.total, Instant::now());
+            Ok(traffic) => {
+                self.activity.record_sample(traffic.total, Instant::now());
                 Outcome::Done
             }
             // The data plane reports the failure. The next sample covers the gap.
@@ -125,6 +124,7 @@ fn saturating_f64(number: u64) -> f64 {
 mod tests {
     use super::*;
 
+    /// Returns statistics with the request totals of two backends, whose response times are 10 ms and 100 ms.
     fn page(fast: u64, slow: u64) -> Statistics {
         let page = format!(
             "# pxname,svname,type,stot,qtime,ctime,rtime,\n\
@@ -151,9 +151,9 @@ mod tests {
             // A reload resets backend counters, but not the node's totals.
             (page(10, 0), counters(310, 23)),
         ];
-        for ((page, figures), at) in polls.into_iter().zip(0..) {
+        for ((page, totals), at) in polls.into_iter().zip(0..) {
             activity.record_timings(&page);
-            activity.record_sample(figures, start + SAMPLE_INTERVAL * at);
+            activity.record_sample(totals, start + SAMPLE_INTERVAL * at);
         }
         let samples = activity.samples();
         let rates: Vec<_> = samples.iter().map(|at| (at.requests, at.errors)).collect();
@@ -171,6 +171,7 @@ mod tests {
             activity.record_sample(counters(number * number, 0), at);
         }
         let newest = activity.samples();
+        // The oldest remaining sample is number 10: (10² - 9²) requests in 10 s.
         assert_eq!((newest.len(), newest[0].requests), (MAX_SAMPLES, 1.9));
     }
 }

@@ -1,7 +1,6 @@
 //! Polls the local HAProxy for backends with failed servers and gossips them.
 //!
-//! Each poll fetches only frontend and backend rows. Server rows are fetched only for backends that lack servers,
-//! because dumping all servers of a large configuration delays requests.
+//! Server rows are fetched only for backends below full capacity, because dumping all servers delays requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +25,7 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// The number of polls between such queries while backend counters are unchanged. Different servers may be DOWN even if
-/// the counts are equal.
+/// The polls between all-server queries while counters are unchanged, since equal counts may hide different failures.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 /// The cause reported for an empty backend.
@@ -102,17 +100,18 @@ impl BackendMonitor {
         }
     }
 
-    /// Fetches the rows selected by `mask`. Returns `None` if HAProxy is down or unresponsive, which the data plane
-    /// reports.
+    /// Fetches the rows selected by `mask`. Returns `None` if HAProxy is down or unresponsive.
     async fn fetch_stats(&self, mask: u8) -> Option<Statistics> {
         let output = self.inspector.raw_stats(mask, false).await.ok()??;
         block_in_place(|| Statistics::parse(&output.stat)).ok()
     }
 
+    /// Updates the backend snapshots. Returns `None` if HAProxy does not respond.
     async fn poll(&mut self) -> Option<()> {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let statistics = self.fetch_stats(mask).await?;
         self.activity.record_timings(&statistics);
+        // `running.0` is the spec revision, and `running.2` the PID.
         self.traffic
             .observe(&statistics, self.running.0, self.running.2);
         self.poll_count = self.poll_count.wrapping_add(1);
@@ -128,6 +127,7 @@ impl BackendMonitor {
             };
             self.backends.insert(row.proxy().to_owned(), snapshot);
         }
+        // Fetch the servers of degraded backends: one query each if there are few, otherwise one for all.
         let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES
             || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
@@ -177,13 +177,13 @@ impl BackendMonitor {
     fn record_backend(&mut self, backend: Row<'_>, servers: &[Row<'_>]) {
         let needs_servers = self.inspector.needs_servers(backend.proxy());
         let now_ms = jiff::Timestamp::now().as_millisecond();
-        let mut trouble = backend_failure(backend, servers, needs_servers, now_ms);
-        if let Some(trouble) = &mut trouble {
-            self.failure_starts.record(trouble);
+        let mut failure = backend_failure(backend, servers, needs_servers, now_ms);
+        if let Some(failure) = &mut failure {
+            self.failure_starts.record(failure);
         }
         let snapshot = BackendSnapshot {
             fingerprint: backend_fingerprint(backend),
-            failure: trouble,
+            failure: failure,
             full_count: all_serving(backend, servers),
         };
         self.backends.insert(backend.proxy().to_owned(), snapshot);
@@ -293,18 +293,19 @@ fn backend_failure(
             .filter(move |(row, _)| is_backup(*row) == backups);
         tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
+    // `up` counts backup servers only if no active server is up.
     let is_active_up = enabled_servers(false).any(|(_, state)| is_serving(*state));
     let up = enabled_servers(!is_active_up).filter(|(_, state)| is_serving(*state));
-    let seconds = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
-    let since = match serving {
-        0 => seconds(backend),
+    let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
+    let failing_for_s = match serving {
+        0 => state_age_s(backend),
         _ => down
             .iter()
-            .map(|(row, _)| seconds(*row))
+            .map(|(row, _)| state_age_s(*row))
             .max()
             .unwrap_or_default(),
     };
-    let since_ms = i64::try_from(since)
+    let failing_for_ms = i64::try_from(failing_for_s)
         .unwrap_or_default()
         .saturating_mul(1_000);
     Some(DegradedBackend {
@@ -322,7 +323,7 @@ fn backend_failure(
             .take(DegradedBackend::MAX_LISTED_SERVERS)
             .map(|(row, _)| row.service().to_owned())
             .collect(),
-        since_ms: now_ms.saturating_sub(since_ms),
+        since_ms: now_ms.saturating_sub(failing_for_ms),
     })
 }
 
@@ -362,8 +363,8 @@ impl Reconcile for BackendMonitor {
             self.backends.clear();
         }
         self.report();
-        let is_sampled = has_responded && self.traffic.is_analysing();
-        if Instant::now() < self.fast_poll_until || is_sampled {
+        let needs_fast_samples = has_responded && self.traffic.is_analysing();
+        if Instant::now() < self.fast_poll_until || needs_fast_samples {
             return Outcome::defer(
                 FAST_POLL_INTERVAL,
                 "monitoring health checks after a configuration change",
@@ -397,6 +398,7 @@ mod tests {
         all.remove(name).unwrap_or_default()
     }
 
+    /// Returns the failure of a backend in `PAGE` at Unix time 100 s. `lastchg` is the failure's age in seconds.
     fn failure_of(name: &str) -> Option<DegradedBackend> {
         let page = Statistics::parse(PAGE).unwrap();
         backend_failure(

@@ -43,6 +43,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
 }
 
 impl BackendState<'_> {
+    /// Returns a critical problem if any node has no server up, and otherwise a warning about the failed servers.
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let down: Vec<_> = self
             .reports

@@ -31,6 +31,7 @@ impl HealthSnapshot<'_> {
         for member in self.live_balancers() {
             let served = &member.report.served;
             for certificate in &served.ending {
+                // Whether the fleet stores the certificate, and whether the fleet renews it.
                 let management = (certificate.is_fleets, certificate.is_renewed);
                 let nodes =
                     expiring.entry((&certificate.name, management, certificate.not_after_ms));

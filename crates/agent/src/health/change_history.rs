@@ -102,13 +102,13 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
         (global, defaults, spec.discovery.clone())
     };
     let is_same_text = |before: &Option<String>, after: &Option<String>| {
-        let about = |text: &'_ Option<String>| {
+        let relevant_tokens = |text: &'_ Option<String>| {
             let tokens = text
                 .as_deref()
                 .map(|text| words_affecting_proxy(text, backend));
             tokens.unwrap_or_default().join(" ")
         };
-        before == after || about(before) == about(after)
+        before == after || relevant_tokens(before) == relevant_tokens(after)
     };
     find_backend(before) != find_backend(after)
         || balancer(before) != balancer(after)

@@ -1,4 +1,5 @@
-//! Turns the conditions that nodes report, about their hosts or their controllers, into problems.
+//! Turns the conditions that nodes report about their hosts or controllers into problems. `troubles` is their wire
+//! name.
 
 use std::collections::BTreeMap;
 
@@ -73,6 +74,7 @@ fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
             format!("The spec fails a routing test: {subject}"),
             "hafleet route URL",
         ),
+        // `NodeCondition::Names`, the only other condition that is passed here.
         _ => (
             "dns-not-as-wanted",
             Level::Warning,
@@ -88,8 +90,7 @@ fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
     }
 }
 
-/// Describes a faulty address list. `detail` has the form `name: reason`; an absolute path names a local file on
-/// `nodes`.
+/// Describes a faulty address list. `detail` is `name: reason`, where an absolute path is a local file on `nodes`.
 fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<String>) -> Problem {
     let (file, reason) = detail.split_once(": ").unwrap_or((detail, ""));
     let file = truncate_text(file);
@@ -131,7 +132,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     let mut problems = Vec::new();
     // Maps each unreachable peer to the nodes that cannot reach it.
     let mut unreachable: BTreeMap<&str, Vec<String>> = BTreeMap::new();
-    let mut lost_addresses = Vec::new();
+    let mut lost_address_prefixes = Vec::new();
     // Maps each address list error to the nodes that report it.
     let mut lists: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for member in live {
@@ -145,7 +146,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     "`df -h` and `dmesg` on the node",
                 ),
                 NodeCondition::Address => {
-                    lost_addresses.push(format!("{id} at "));
+                    lost_address_prefixes.push(format!("{id} at "));
                     (
                         "address-lost",
                         format!("{id} has lost its IP address"),
@@ -245,9 +246,9 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     );
     for (peer, reporters) in unreachable {
         // `address-lost` already explains why this peer is unreachable.
-        if lost_addresses
+        if lost_address_prefixes
             .iter()
-            .any(|lost_addresses| peer.starts_with(lost_addresses))
+            .any(|prefix| peer.starts_with(prefix))
         {
             continue;
         }

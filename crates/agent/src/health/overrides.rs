@@ -39,6 +39,7 @@ impl HealthSnapshot<'_> {
     fn rollout_problem(&self) -> Option<Problem> {
         let rollout = self.overrides.rollout_for(self.spec?.stamp.digest)?;
         let provenance = &rollout.provenance;
+        // A rollout without canaries has nothing to report.
         if rollout.nodes.is_empty() {
             return None;
         }
@@ -87,7 +88,8 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports an automatic rollback for a day, or until the next spec or rollout.
+    /// Reports an automatic rollback for a day, or until the next spec or rollout. `tried` is the wire name of the last
+    /// rollback.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides

@@ -45,15 +45,15 @@ pub(crate) struct HealthSnapshot<'a> {
 }
 
 /// Returns all problems, sorted by descending severity and then oldest first.
-pub(crate) fn detect_problems(scene: &HealthSnapshot<'_>) -> Vec<Problem> {
-    let mut problems = scene.membership_problems();
-    problems.extend(scene.haproxy_problems());
-    problems.extend(super::vips::detect_problems(scene));
-    problems.extend(backends::detect_problems(scene));
-    problems.extend(scene.certificate_problems());
-    problems.extend(super::traffic::detect_problems(scene));
-    problems.extend(scene.agent_problems());
-    problems.extend(scene.override_problems());
+pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
+    let mut problems = snapshot.membership_problems();
+    problems.extend(snapshot.haproxy_problems());
+    problems.extend(super::vips::detect_problems(snapshot));
+    problems.extend(backends::detect_problems(snapshot));
+    problems.extend(snapshot.certificate_problems());
+    problems.extend(super::traffic::detect_problems(snapshot));
+    problems.extend(snapshot.agent_problems());
+    problems.extend(snapshot.override_problems());
     let age = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
     problems.sort_by(|left, right| {
         let by_level = right.level.cmp(&left.level);
@@ -175,7 +175,7 @@ impl<'a> HealthSnapshot<'a> {
 
     /// Returns this node's ID and the reason, if a peer rejects this node's certificate.
     fn certificate_rejection(&self, dead: &[&'a Member]) -> Option<(&'a NodeId, &'a str)> {
-        let refusal = dead.iter().find_map(|member| match &member.link {
+        let rejection = dead.iter().find_map(|member| match &member.link {
             Some(LinkState::Unreachable {
                 reason,
                 rejected_by: Some(ConnectionSide::Remote),
@@ -183,7 +183,7 @@ impl<'a> HealthSnapshot<'a> {
             }) => Some(&**reason),
             _ => None,
         });
-        Some((&self.view.local_member()?.report.id, refusal?))
+        Some((&self.view.local_member()?.report.id, rejection?))
     }
 
     fn unreachable_node(&self, member: &Member) -> Problem {

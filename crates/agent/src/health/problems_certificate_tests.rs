@@ -5,7 +5,7 @@ use super::*;
 /// With an intermediate CA, a certificate gets this close to expiry only if renewal fails.
 #[test]
 fn unrenewed_node_certificates_are_reported() {
-    let problems_at = |days_left: i64, has_issuer| {
+    let problems_at = |days_left: i64, has_ca| {
         let (mut view, spec) = fleet();
         let report = Arc::make_mut(&mut view.members[1].report);
         report.certificate = Some(CertificateState {
@@ -21,7 +21,7 @@ fn unrenewed_node_certificates_are_reported() {
             find_change: &|_, _| None,
             conflicts: &[],
             vips: &[],
-            has_intermediate_ca: has_issuer,
+            has_intermediate_ca: has_ca,
             caller: None,
             now_ms: NOW,
         });

@@ -1,3 +1,4 @@
+//! Tests of the problems that are derived from node reports.
 #[path = "problems_certificate_tests.rs"]
 mod certificates;
 
@@ -65,14 +66,14 @@ fn fleet() -> (View, Header) {
             term: Term(4),
         },
     };
-    let stamp = |sequence| RevisionId {
+    let revision_id = |sequence| RevisionId {
         revision: revision(sequence),
         digest: Digest::of(b"spec"),
     };
     let spec = Header {
         kind: DocumentKind::Spec,
-        stamp: stamp(32),
-        parent: Some(stamp(31)),
+        stamp: revision_id(32),
+        parent: Some(revision_id(31)),
         author: "ada (admin)".into(),
         comment: String::new(),
         written_at_ms: NOW - 150_000,
@@ -126,6 +127,7 @@ fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -
     }
 }
 
+/// Makes the members at the indices `nodes` report `failure`. Index 0 is lb1.
 fn report_failure(view: &mut View, nodes: &[usize], failure: &DegradedBackend) {
     for node in nodes {
         let report = Arc::make_mut(&mut view.members[*node].report);
@@ -503,7 +505,7 @@ fn leader_dns_and_discovery_failures_are_reported() {
 #[test]
 fn remedy_matches_haproxy_failure() {
     let (mut view, spec) = fleet();
-    let next = |view: &mut View, data_plane: DataPlane| {
+    let remedies_for = |view: &mut View, data_plane: DataPlane| {
         Arc::make_mut(&mut view.members[1].report).data_plane = data_plane;
         let problems = detect(view, &spec, &Overrides::default());
         let remedies = problems
@@ -511,19 +513,19 @@ fn remedy_matches_haproxy_failure() {
             .map(|problem| (problem.id, problem.next));
         remedies.collect::<Vec<_>>()
     };
-    let down = |standstill| DataPlane {
+    let down = |stall_reason| DataPlane {
         health: DataPlaneHealth::Down,
         pid: Some(812),
-        standstill: Some(standstill),
+        standstill: Some(stall_reason),
         ..DataPlane::default()
     };
-    let expected = |id: &str, next: &str| vec![(id.to_owned(), next.to_owned())];
-    let remedies = next(&mut view, down(StallReason::Stopped));
+    let expected = |id: &str, remedies_for: &str| vec![(id.to_owned(), remedies_for.to_owned())];
+    let remedies = remedies_for(&mut view, down(StallReason::Stopped));
     assert_eq!(
         remedies,
         expected("haproxy-down", "`kill -CONT 812` on the node")
     );
-    let remedies = next(&mut view, down(StallReason::Silent));
+    let remedies = remedies_for(&mut view, down(StallReason::Silent));
     assert_eq!(
         remedies,
         expected("haproxy-down", "`kill -KILL 812` on the node")
@@ -534,7 +536,7 @@ fn remedy_matches_haproxy_failure() {
         installed: Some("2.6.12-1+deb12u9".into()),
         ..DataPlane::default()
     };
-    let remedies = next(&mut view, up.clone());
+    let remedies = remedies_for(&mut view, up.clone());
     assert_eq!(
         remedies,
         expected("haproxy-outdated", "hafleet node reload lb2")

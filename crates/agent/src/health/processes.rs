@@ -14,12 +14,11 @@ const MAX_APPLY_LAG_MS: i64 = 60_000;
 /// The number of old processes that a few slow clients no longer explain.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
-/// Reports that HAProxy is not serving. A suspended or hung process needs manual action, because it blocks a
-/// replacement.
+/// Reports that HAProxy is not serving. A suspended or hung process blocks its replacement, so it needs manual action.
 fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
-    let (pid, standstill) = (report.data_plane.pid, report.data_plane.standstill);
-    let (cause, next) = match (pid.zip(standstill), &report.apply) {
+    let (pid, stall_reason) = (report.data_plane.pid, report.data_plane.standstill);
+    let (cause, next) = match (pid.zip(stall_reason), &report.apply) {
         (Some((pid, StallReason::Stopped)), _) => (
             format!("Process {pid} is suspended (SIGSTOP); SIGCONT resumes it"),
             format!("`kill -CONT {pid}` on the node"),
@@ -167,6 +166,7 @@ impl HealthSnapshot<'_> {
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
+        // `tries` marks a canary, which reports the candidate spec as its `own_configuration`.
         let local_config = report.own_configuration.as_ref();
         if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.

@@ -27,7 +27,6 @@ pub(crate) struct RouteMonitor {
     spec: watch::Receiver<Option<Arc<Document>>>,
     /// Whether this node was responsible for the tests in the last round.
     is_responsible: bool,
-    /// The spec that was tested last.
     tested_spec: Option<RevisionId>,
     last_run: Instant,
     reported_failure: Option<String>,
@@ -109,16 +108,16 @@ impl Reconcile for RouteMonitor {
             return Outcome::Done;
         }
         self.last_run = Instant::now();
-        let fault = match self.first_failure(&document).await {
-            Ok(fault) => fault,
+        let failure = match self.first_failure(&document).await {
+            Ok(failure) => failure,
             Err(reason) => return Outcome::Failed(reason),
         };
         self.tested_spec = Some(document.revision_id());
-        if let Some(fault) = &fault {
+        if let Some(failure) = &failure {
             let (revision, author) = (document.revision(), &document.header().author);
-            tracing::warn!(%revision, author, fault, "the current spec fails a routing test");
+            tracing::warn!(%revision, author, fault = failure, "the current spec fails a routing test");
         }
-        self.report_failure(fault);
+        self.report_failure(failure);
         Outcome::Done
     }
 }

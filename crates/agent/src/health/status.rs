@@ -56,6 +56,7 @@ pub(crate) async fn node(
     source: &StatusSource,
     request: Request<v1::GetNodeRequest>,
 ) -> RpcResult<v1::NodeDetail> {
+    // Validates the node ID. The relay has already routed the call to that node.
     this_node(&request.get_ref().node_id)?;
     let view = source.fleet.view();
     let status = source.status(&view);
@@ -86,8 +87,7 @@ pub(crate) async fn node(
     }))
 }
 
-/// Lists the old processes with their current connection counts, oldest first. Includes processes that were replaced
-/// after `observed` was recorded.
+/// Lists the old processes with their connection counts, oldest first, including those replaced since `observed`.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| {
         counters
@@ -142,17 +142,17 @@ impl StatusSource {
             .borrow()
             .clone();
         let loaded = self.fleet.specs.newest();
-        let addresses = loaded
+        let vips = loaded
             .iter()
             .flat_map(|loaded| loaded.spec.virtual_routers());
-        let addresses: Vec<_> = addresses.map(|(address, _)| address).collect();
+        let vips: Vec<_> = vips.map(|(address, _)| address).collect();
         detect_problems(&HealthSnapshot {
             view,
             overrides: &self.fleet.overrides.unexpired(),
             spec: spec.as_ref().map(|spec| spec.header()),
             find_change: &|backend, since_ms| self.history.change_before(backend, since_ms),
             conflicts: &self.fleet.open_conflicts(DocumentKind::Spec),
-            vips: &addresses,
+            vips: &vips,
             has_intermediate_ca: self.intermediate_ca().is_some(),
             caller,
             now_ms: jiff::Timestamp::now().as_millisecond(),
@@ -187,8 +187,7 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.tries.is_some() && !is_canary {
-                // The node is about to revert to the fleet's spec, so clients that wait for convergence must include
-                // it.
+                // The node is about to revert to the fleet's spec, so waits for convergence must include it.
                 status.own_configuration = None;
                 status.tries.clear();
             }
@@ -208,10 +207,10 @@ impl StatusSource {
         };
         let conflicts = self.fleet.open_conflicts(DocumentKind::Spec).into_iter();
         let blocked = self.fleet.blocks.unexpired().networks.len();
-        let majority = quorum_size(view.known_count());
-        let issuer = self
+        let quorum = quorum_size(view.known_count());
+        let ca_serial = self
             .intermediate_ca()
-            .map(|issuer| issuer.serial.to_string());
+            .map(|ca_serial| ca_serial.serial.to_string());
         v1::FleetStatus {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),
@@ -219,14 +218,14 @@ impl StatusSource {
             nodes: nodes.collect(),
             spec: newest(DocumentKind::Spec),
             conflicts: conflicts.map(Into::into).collect(),
-            majority: u32::try_from(majority).unwrap_or(u32::MAX),
+            majority: u32::try_from(quorum).unwrap_or(u32::MAX),
             at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),
             endpoints: newest(DocumentKind::Endpoints),
             unmet_seeds: view.unreached_seeds.clone(),
             removed: overrides.removed.into_iter().map(removed_node).collect(),
             problems: problems.into_iter().map(Into::into).collect(),
             judged: true,
-            issuer: issuer.unwrap_or_default(),
+            issuer: ca_serial.unwrap_or_default(),
             rollout: rollout.map(|rollout| rollout_message(view, &rollout)),
             blocked_networks: u32::try_from(blocked).unwrap_or(u32::MAX),
             addresses: floating_ip_statuses(&self.fleet, view),
@@ -264,7 +263,7 @@ fn node_status(member: &Member) -> v1::NodeStatus {
             report
                 .held
                 .get(&kind)
-                .map(|stamp: &RevisionId| stamp.revision),
+                .map(|revision_id: &RevisionId| revision_id.revision),
         )
     };
     let address = |kind| string_or_empty(report.addresses.get(&kind).map(IpAddr::to_string));

@@ -31,6 +31,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The node's monitor. The API reads its baseline.
 pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
+/// The traffic fields of the node's report, whose wire names are `answers`, `paces` and `analysis`.
 #[derive(PartialEq)]
 struct Report {
     answers: TrafficFailures,
@@ -83,8 +84,7 @@ impl TrafficTracker {
         (monitor.change_report()).is_some_and(|report| report.conclusion.is_none())
     }
 
-    /// Records a sample of frontend and backend statistics. `revision` and `process` identify what was running when it
-    /// was requested.
+    /// Records a sample of the statistics. `revision` and the PID `process` are those at the time of the request.
     pub(crate) fn observe(
         &mut self,
         statistics: &Statistics,
@@ -92,10 +92,10 @@ impl TrafficTracker {
         process: Option<u32>,
     ) {
         let view = self.cluster.view().borrow().clone();
-        let Some(own) = view.local_member() else {
+        let Some(local) = view.local_member() else {
             return;
         };
-        let report = &own.report;
+        let report = &local.report;
         // During a change it is unknown which spec the counters belong to.
         let is_changing = matches!(report.apply, ApplyState::Applying { .. });
         if is_changing || (report.apply.running(), report.data_plane.pid) != (revision, process) {
@@ -112,7 +112,8 @@ impl TrafficTracker {
         self.publish_report(&view);
     }
 
-    /// Starts the analysis if HAProxy now runs another revision.
+    /// Starts the analysis if HAProxy now runs another revision. A promoted canary spec gets no scope, as it already
+    /// ran here.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
         if let Some(rollout) = report.tries.filter(|rollout| rollout.runs) {
             self.canary = Some(rollout.spec);
@@ -161,9 +162,9 @@ impl TrafficTracker {
     }
 
     fn publish_report(&mut self, view: &View) {
-        let paces = view.live_peers().flat_map(|member| &member.report.paces);
-        let notable = paces.filter(|pace| pace.is_degraded());
-        let requested = notable.map(|pace| pace.backend.as_str()).collect();
+        let peer_stats = view.live_peers().flat_map(|member| &member.report.paces);
+        let degraded = peer_stats.filter(|stats| stats.is_degraded());
+        let requested = degraded.map(|stats| stats.backend.as_str()).collect();
         let monitor = self.monitor.lock();
         let new = Report {
             answers: monitor.report(),
@@ -188,13 +189,14 @@ impl TrafficTracker {
 }
 
 impl Report {
-    /// Returns what the report is about, without its numbers.
+    /// Returns the report without its numbers: each incident with its start time, and each backend with -1 if degraded,
+    /// else 0.
     fn subjects(&self) -> BTreeSet<(&str, i64)> {
         let incidents = self.answers.unanswered.iter().chain(&self.answers.failing);
         let incidents = incidents.map(|incident| (incident.name.as_str(), incident.since_ms));
-        let paces = self.paces.iter();
-        let paces = paces.map(|pace| (pace.backend.as_str(), -i64::from(pace.is_degraded())));
-        incidents.chain(paces).collect()
+        let backends = self.paces.iter();
+        let backends = backends.map(|stats| (stats.backend.as_str(), -i64::from(stats.is_degraded())));
+        incidents.chain(backends).collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Problems with VIPs. Exactly one load balancer should hold each VIP.
+//! Problems with VIPs, each of which exactly one load balancer should hold. A report lists its VIPs in `moving`.
 
 use std::net::IpAddr;
 
@@ -41,6 +41,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
                 });
             }
             ([], _) => problems.push(unassigned_vip_problem(snapshot, *address)),
+            // One holder, or a brief overlap.
             _ => {}
         }
     }

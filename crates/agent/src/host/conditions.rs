@@ -53,7 +53,7 @@ impl HostMonitor {
         config: &Config,
         ports: Ports,
         renderer: &Renderer,
-        unserved_vips: UnsupervisedVips,
+        unsupervised_vips: UnsupervisedVips,
     ) -> Self {
         let addresses = [config.listen().ip(), config.haproxy.address].into_iter();
         // An address behind NAT is never local, so it is not monitored.
@@ -74,7 +74,7 @@ impl HostMonitor {
             inspector: renderer.inspector.clone(),
             specs: renderer.fleet.specs.clone(),
             lists: renderer.lists.clone(),
-            unserved_vips,
+            unserved_vips: unsupervised_vips,
             reported: BTreeMap::new(),
         }
     }
@@ -191,7 +191,7 @@ impl Reconcile for HostMonitor {
             ),
             (
                 NodeCondition::Twin,
-                self.cluster.duplicate_node().map(|twin| twin.to_string()),
+                self.cluster.duplicate_node().map(|address| address.to_string()),
             ),
         ];
         let conditions = conditions
@@ -210,6 +210,7 @@ impl Reconcile for HostMonitor {
         }
         for (kind, detail) in &conditions {
             match kind {
+                // Log each condition only when it first appears.
                 _ if self.reported.contains_key(kind) => {}
                 NodeCondition::Path => {
                     tracing::warn!("cannot reach {detail}, although other nodes can");
@@ -249,6 +250,7 @@ impl Reconcile for HostMonitor {
         }
         self.reported.clone_from(&conditions);
         self.cluster.update_report(|report| {
+            // Replace only the host's conditions; other loops report the fleet-wide ones.
             report.troubles.retain(|kind, _| kind.is_fleet_wide());
             report.troubles.extend(conditions);
         });

@@ -75,8 +75,7 @@ async fn with_startup_timeout<T>(
     None
 }
 
-/// Updates `known` from IMDS and removes addresses that the instance no longer has. A failed query keeps the previous
-/// value.
+/// Updates `known` from IMDS, removing addresses that the instance has lost. A failed query keeps the previous value.
 async fn refresh_addresses(
     sources: &BTreeMap<NodeAddress, ValueSource<IpAddr>>,
     known: &mut BTreeMap<NodeAddress, IpAddr>,
@@ -91,6 +90,7 @@ async fn refresh_addresses(
             NodeAddress::Public => MetadataAddress::Public,
             NodeAddress::Private => MetadataAddress::Private,
             NodeAddress::Ipv6 => MetadataAddress::Ipv6,
+            // VIPs do not come from IMDS.
             NodeAddress::Moving => continue,
         };
         match metadata.address(category).await {

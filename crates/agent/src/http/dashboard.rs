@@ -1,5 +1,5 @@
-//! Hosts the shared dashboard. Users sign in with a client certificate or a one-time link, and pages call the API with
-//! their identity.
+//! Hosts the dashboard. Users sign in with a client certificate or a one-time link; pages call the API with their
+//! identity.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -104,25 +104,23 @@ impl Logins {
     }
 }
 
-/// Returns the dashboard's routes.
 pub(super) fn router(
     config: &HttpConfig,
     logins: Logins,
     credentials: Arc<Credentials>,
     services: Services,
 ) -> Router {
-    let host = SessionStore {
+    let sessions = SessionStore {
         logins,
         credentials,
         services,
         cache: Arc::default(),
         sessions: Mutex::default(),
     };
-    let authenticator = Authenticator::new(Arc::new(host), config.tls);
+    let authenticator = Authenticator::new(Arc::new(sessions), config.tls);
     hafleet_dashboard::router(Arc::new(authenticator))
 }
 
-/// The sessions of all dashboard users.
 struct SessionStore {
     logins: Logins,
     credentials: Arc<Credentials>,

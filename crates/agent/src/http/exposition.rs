@@ -111,8 +111,8 @@ impl Exposition {
         }
     }
 
-    pub(crate) fn set_filter(&mut self, selection: FamilyFilter) {
-        self.selection = selection;
+    pub(crate) fn set_filter(&mut self, filter: FamilyFilter) {
+        self.selection = filter;
     }
 
     /// Starts the family of one of the agent's own metrics.
@@ -177,6 +177,7 @@ impl Exposition {
         if !self.is_included {
             return self;
         }
+        // Start a new chunk early, so that this sample fits without a reallocation.
         if self.text.len() > CHUNK_SIZE - CHUNK_SIZE / 16 {
             let chunk = std::mem::replace(&mut self.text, String::with_capacity(CHUNK_SIZE));
             self.chunks.push(chunk);

@@ -17,16 +17,16 @@ use super::exposition::Exposition;
 pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) {
     let view = handles.fleet.view();
     let status = handles.status.status(&view);
-    let own = status.nodes.iter().find(|node| node.id == status.node_id);
+    let local_node = status.nodes.iter().find(|node| node.id == status.node_id);
     let leader = status.leadership.clone().unwrap_or_default();
     write_membership(exposition, &status, &leader);
-    if let Some(own) = own {
-        write_node(exposition, own, &status);
+    if let Some(local_node) = local_node {
+        write_node(exposition, local_node, &status);
     }
     write_applies(handles, exposition);
     write_rollouts(handles, exposition, &status);
     write_agent(handles, exposition);
-    write_certificates(handles, exposition, own);
+    write_certificates(handles, exposition, local_node);
     // Only the leader exports `hafleet_problem`, to avoid duplicates. An agent that knows no leader exports it too.
     let is_reporter = leader.leader.is_empty() || leader.leader == status.node_id;
     let current = status.problems.iter().cloned().map(Problem::from);
@@ -40,8 +40,7 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_discovery_and_dns(handles, exposition);
 }
 
-/// Writes client traffic metrics, which are cumulative across reloads. They are omitted on a witness or if HAProxy is
-/// unresponsive.
+/// Writes client traffic metrics, which accumulate across reloads. Omitted on a witness or if HAProxy is unresponsive.
 pub(super) async fn write_client_metrics(handles: &HttpHandles, exposition: &mut Exposition) {
     if let Some(blocker) = &handles.blocklist.blocker {
         let (rejected, _) = blocker.counts().await;
@@ -91,14 +90,14 @@ fn write_membership(
         .sample(&[], status.conflicts.len());
 }
 
-fn write_node(exposition: &mut Exposition, own: &v1::NodeStatus, status: &v1::FleetStatus) {
-    let apply = own.apply.clone().unwrap_or_default();
-    let haproxy = own.haproxy.clone().unwrap_or_default();
+fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: &v1::FleetStatus) {
+    let apply = local_node.apply.clone().unwrap_or_default();
+    let haproxy = local_node.haproxy.clone().unwrap_or_default();
     let newest = status.spec.clone().unwrap_or_default();
     let info = [
-        ("version", own.version.as_str()),
+        ("version", local_node.version.as_str()),
         ("haproxy_version", &haproxy.version),
-        ("zone", &own.zone),
+        ("zone", &local_node.zone),
     ];
     exposition.metric(&catalog::INFO).sample(&info, 1);
     let revisions = [
@@ -114,7 +113,7 @@ fn write_node(exposition: &mut Exposition, own: &v1::NodeStatus, status: &v1::Fl
             .metric(&catalog::SPEC_WRITTEN_TIMESTAMP_SECONDS)
             .sample(&[], written.seconds);
     }
-    if !own.witness {
+    if !local_node.witness {
         exposition
             .metric(&catalog::HAPROXY_UP)
             .sample(&[], u8::from(haproxy.health() == Health::Up));
@@ -125,13 +124,13 @@ fn write_node(exposition: &mut Exposition, own: &v1::NodeStatus, status: &v1::Fl
     exposition.metric(&catalog::ADDRESS_HELD);
     for address in &status.addresses {
         let mut holders = address.holders.iter();
-        let is_holder = holders.any(|holder| holder.node_id == own.id);
+        let is_holder = holders.any(|holder| holder.node_id == local_node.id);
         exposition.sample(&[("address", &address.address)], u8::from(is_holder));
     }
     exposition
         .metric(&catalog::DRAINED)
-        .sample(&[], u8::from(own.drained.is_some()));
-    let ahead = own.clock_ahead.as_ref().map_or(0, |ahead| ahead.seconds);
+        .sample(&[], u8::from(local_node.drained.is_some()));
+    let ahead = local_node.clock_ahead.as_ref().map_or(0, |ahead| ahead.seconds);
     exposition
         .metric(&catalog::CLOCK_AHEAD_SECONDS)
         .sample(&[], ahead);
@@ -197,10 +196,10 @@ fn write_agent(handles: &HttpHandles, exposition: &mut Exposition) {
 fn write_certificates(
     handles: &HttpHandles,
     exposition: &mut Exposition,
-    own: Option<&v1::NodeStatus>,
+    local_node: Option<&v1::NodeStatus>,
 ) {
     exposition.metric(&catalog::CERTIFICATE_EXPIRY_TIMESTAMP_SECONDS);
-    let node_expiry = own.and_then(|own| own.certificate.as_ref()?.not_after);
+    let node_expiry = local_node.and_then(|local_node| local_node.certificate.as_ref()?.not_after);
     if let Some(expiry) = node_expiry {
         exposition.sample(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
@@ -225,8 +224,8 @@ fn write_certificates(
     let warning_starts: BTreeMap<_, _> = warning_starts
         .filter_map(|certificate| Some((&certificate.name, certificate.expiry_warning_at()?)))
         .collect();
-    for (name, warning_starts) in warning_starts {
-        exposition.sample(&[("name", name)], warning_starts.as_second());
+    for (name, warning_at) in warning_starts {
+        exposition.sample(&[("name", name)], warning_at.as_second());
     }
 }
 
@@ -238,6 +237,7 @@ fn write_problems(exposition: &mut Exposition, metric: &Metric, problems: &[Prob
         .filter(|problem| problem.level > Level::Information)
     {
         let nodes = problem.nodes.join(",");
+        // A series may appear only once.
         if written.insert((&problem.id, &problem.subject, nodes.clone())) {
             let labels = [
                 ("id", problem.id.as_str()),

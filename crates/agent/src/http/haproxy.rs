@@ -197,8 +197,7 @@ fn write_row_kind(
     }
 }
 
-/// Writes the counters of HAProxy's modules. Their columns follow the `-` column and start with the module name, as in
-/// `h2_headers_rcvd`.
+/// Writes the counters of HAProxy's modules, which follow the `-` column and are named like `h2_headers_rcvd`.
 fn write_extra_counters(
     exposition: &mut Exposition,
     statistics: &Statistics,
@@ -380,8 +379,8 @@ mod tests {
     #[track_caller]
     fn assert_exported(query: &str, line: &str, is_exported: bool) {
         let lines = scrape(query);
-        let is_present = lines.iter().any(|is_present| is_present.starts_with(line));
-        assert_eq!(is_present, is_exported, "{line} in {lines:#?}");
+        let exported = lines.iter().any(|exported| exported.starts_with(line));
+        assert_eq!(exported, is_exported, "{line} in {lines:#?}");
     }
 
     #[test]

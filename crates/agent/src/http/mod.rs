@@ -141,6 +141,7 @@ impl HttpConfig {
             };
             return self.token_rejection_reason(Digest::of(token.trim().as_bytes()));
         }
+        // Only loopback scrapers may omit credentials. Browsers are excluded to prevent CSRF and DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
         (!is_local || is_browser || !self.tokens.is_empty()).then_some(

@@ -15,8 +15,9 @@ pub(super) struct Column {
     pub(super) is_ms: bool,
 }
 
-/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a number, `ms` for a time),
-/// the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric name.
+/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a number, or `ms`,
+/// recognized by its length), the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric
+/// name.
 macro_rules! columns {
     ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $suffix:literal;)*) => {
         &[$(Column {

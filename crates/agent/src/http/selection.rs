@@ -1,5 +1,5 @@
-//! Parses the query parameters that filter HAProxy's metrics. They match those of HAProxy's built-in exporter (see
-//! "metrics filtering" in its README).
+//! Parses the query parameters that filter HAProxy's metrics. See "metrics filtering" in the README of HAProxy's
+//! exporter.
 
 use std::collections::BTreeSet;
 

@@ -22,8 +22,8 @@ use tokio::sync::watch;
 
 pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 
-/// The capacity of the record. When it is full, the oldest nodes are dropped before any user, because autoscaling keeps
-/// adding nodes.
+/// The record's capacity. When it is full, the oldest nodes are dropped before any user, as autoscaling keeps adding
+/// nodes.
 const MAX_ADMISSIONS: usize = 20_000;
 /// The timeout for fetching one peer's record.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,6 +35,7 @@ type Entries = BTreeMap<[String; 3], Admission>;
 #[derive(Clone)]
 pub(crate) struct Admissions {
     path: Arc<Path>,
+    /// The entries, and the digest of their file if it exists.
     state: Arc<Mutex<(Entries, Option<Digest>)>>,
 }
 
@@ -138,6 +139,7 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     }
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
+        // Nodes have an empty role, so they sort before users.
         let mut by_age: Vec<_> = entries
             .iter()
             .map(|(key, entry)| {

@@ -39,8 +39,8 @@ impl IntermediateCaProvider {
         candidates.find(|ca| self.credentials.trusts_intermediate_ca(ca))
     }
 
-    /// Waits up to [`REPLICATION_TIMEOUT`] for the intermediate CA. A node that has just joined must first fetch the
-    /// fleet's secrets.
+    /// Waits up to [`REPLICATION_TIMEOUT`] for the intermediate CA, because a new node must first fetch the fleet's
+    /// secrets.
     pub(crate) async fn wait_for_current(&self) -> Option<IntermediateCa> {
         let poll = async {
             loop {

@@ -80,7 +80,6 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Waits until the listener is no longer needed.
 async fn wait_until_unneeded(enrollment: &Enrollment) {
     while enrollment.accepts_joins() {
         sleep(POLL_INTERVAL).await;

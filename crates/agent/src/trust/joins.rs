@@ -171,8 +171,7 @@ impl Enrollment {
         removed.map_err(|error| Failure::Internal(format!("cannot remove the token: {error}")))
     }
 
-    /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and records the attempt in the
-    /// audit log.
+    /// Issues a certificate with the same names as `caller`'s for the key in `csr`, and audits the attempt.
     pub(crate) fn renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let result = self.try_renew(caller, csr);
         let (outcome, message) = match &result {
@@ -194,8 +193,8 @@ impl Enrollment {
         result
     }
 
-    /// Renews a certificate only in the last third of its lifetime, so that a stolen key cannot be used earlier to
-    /// extend access.
+    /// Renews a certificate only in the last third of its lifetime, so that a stolen key cannot extend its access
+    /// earlier.
     fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;
@@ -251,8 +250,7 @@ impl Enrollment {
         })
     }
 
-    /// Validates the token, issues a certificate and redeems the token. Returns the node's ID and the certificate in
-    /// PEM.
+    /// Validates the token, issues a certificate and redeems the token. Returns the node's ID and the PEM certificate.
     fn join(
         &self,
         request: &wire::JoinRequest,
@@ -298,9 +296,9 @@ impl Enrollment {
 
     /// Records a new certificate. It must not be handed out if this fails.
     pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
-        let facts = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
+        let details = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
         self.admissions
-            .record(&facts, admitted_by, &self.cluster)
+            .record(&details, admitted_by, &self.cluster)
             .map_err(|error| format!("cannot record the certificate: {error}"))
     }
 
@@ -383,7 +381,6 @@ enum IssueError {
     Ca(String),
 }
 
-/// The reason why a join request failed.
 #[derive(Debug, thiserror::Error)]
 enum JoinError {
     #[error(transparent)]
@@ -516,6 +513,7 @@ impl JoinService {
         }
         let result = self.enrollment.join(request, address);
         let is_invalid_token = matches!(result, Err(JoinError::Token(_)));
+        // Count the invalid token, and warn if it used up the address's allowance.
         if is_invalid_token
             && self.invalid_tokens.allow(source, Instant::now())
             && !self.invalid_tokens.would_allow(&source, Instant::now())

@@ -1,7 +1,7 @@
 //! Loads and validates the certificate that this node presents to peers and clients.
 //!
 //! The certificate and key come either from the files that `agent.toml` names or from the self-renewed pair in the data
-//! directory ([`super::load_node_ca`]), whichever is newer. Renewal therefore works even if the configured files are
+//! directory ([`super::renewal`]), whichever is newer. Renewal therefore works even if the configured files are
 //! read-only.
 
 use std::net::IpAddr;

@@ -38,12 +38,10 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(60_000).backoff_ms(1_00
 /// The minimum interval between warnings that the certificate expires soon.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
-/// The minimum interval between renewals. If the CA is about to expire, a renewed certificate may immediately be due
-/// again.
+/// The minimum interval between renewals. If the CA is about to expire, a renewed certificate may be due again at once.
 const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(60);
 
-/// The period during which a permanently removed node may still rejoin automatically, in case the removal was a
-/// mistake.
+/// How long a permanently removed node may still rejoin automatically, in case the removal was a mistake.
 const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
 
 /// The delay before retrying to store a pending CA while there is no leader.
@@ -218,7 +216,7 @@ impl RenewalLoop {
     async fn renew_if_due(&mut self, ca: Option<&IntermediateCa>) -> Result<(), String> {
         let details = self.credentials.certificate_details();
         let now = Timestamp::now();
-        let is_last_third = now >= details.renewable_from() || now < details.not_before;
+        let is_due = now >= details.renewable_from() || now < details.not_before;
         let ca_serial = ca.map(|ca| ca.details().serial.clone());
         // Use the wall clock, because a clock jump is a reason to check again.
         if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
@@ -228,10 +226,10 @@ impl RenewalLoop {
             return Ok(());
         }
         match ca {
-            Some(ca) if is_last_third || !self.credentials.is_signed_by(ca) => {
+            Some(ca) if is_due || !self.credentials.is_signed_by(ca) => {
                 intermediate_ca::renew_node_certificate(&self.config, ca, &details)?;
             }
-            None if is_last_third && self.credentials.is_issued_by_intermediate_ca() => {
+            None if is_due && self.credentials.is_issued_by_intermediate_ca() => {
                 self.renew_via_peer().await?
             }
             _ => return Ok(()),
@@ -287,6 +285,7 @@ impl Reconcile for RenewalLoop {
         for watch in &mut self.watches {
             watch.renew();
         }
+        // Mark the secrets as seen, so that `changed` waits for the next revision.
         self.secrets.borrow_and_update();
         self.reject_removed_nodes();
         let mut result = self.reload();

@@ -31,7 +31,6 @@ const CRL_SUFFIX: &str = ".crl";
 /// The number of digest digits in a file name, which distinguish the CRLs of one CA.
 const DIGEST_PREFIX_LEN: usize = 16;
 
-/// The reason why a CRL was not added to the store.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum AddCrlError {
     /// The CRL is malformed or not signed by a trusted CA.
@@ -241,6 +240,7 @@ pub(crate) struct RevocationLoop {
 impl RevocationLoop {
     pub(crate) fn new(store: RevocationStore, cluster: Cluster) -> Self {
         let is_missing = DocumentKind::ALL.map(|kind| cluster.document(kind).borrow().is_none());
+        // A node with neither CRLs nor documents must wait for a peer's response, however long that takes (I11).
         let may_time_out = !store.numbers().is_empty() || is_missing.contains(&false);
         Self {
             store,
@@ -295,8 +295,7 @@ impl RevocationLoop {
         None
     }
 
-    /// Fetches the CRLs that peers advertise and this node lacks. A peer that fails does not prevent fetching from the
-    /// others.
+    /// Fetches the CRLs that peers advertise and this node lacks. One failing peer does not block the others.
     async fn catch_up(&mut self) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let mut result = Ok(());

@@ -1,4 +1,4 @@
-//! Tests of storing CRLs across restarts, and of choosing the peers to fetch them from.
+//! Tests of storing CRLs and of choosing the peers to fetch them from. `add(..).1` is whether the CRL was applied.
 
 use std::time::SystemTime;
 

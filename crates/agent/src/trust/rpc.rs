@@ -1,4 +1,4 @@
-//! RPC handlers for CRLs, join tokens, the intermediate CA and certificate renewal.
+//! RPC handlers for CRLs, join tokens, the intermediate CA and renewal. A token's `issuer` is the node that stores it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -84,7 +84,7 @@ pub(crate) async fn create_token(
     trust: &TrustApi,
     request: Request<v1::CreateJoinTokenRequest>,
 ) -> RpcResult<v1::CreateJoinTokenResponse> {
-    let (note, author) = (audit_context(&request), caller(&request)?.clone());
+    let (audit, author) = (audit_context(&request), caller(&request)?.clone());
     if trust.confirm_caller(&author).await?.is_temporary {
         // A node's key grants permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
@@ -94,14 +94,14 @@ pub(crate) async fn create_token(
         "" => "any new node".to_owned(),
         node => node.to_owned(),
     };
-    note.set_subject(node.as_str());
+    audit.set_subject(node.as_str());
     let may_create_here = request.issuer.is_empty() || request.issuer == trust.fleet.node.as_str();
     let created = match may_create_here && trust.enrollment.signing_ca().is_ok() {
         true => trust.enrollment.create_token(&request, &author).await?,
         false => trust.create_token_on_peer(request).await?,
     };
     if let Some(info) = &created.info {
-        note.set_subject(format!("{} for {node}", info.id));
+        audit.set_subject(format!("{} for {node}", info.id));
     }
     Ok(Response::new(created))
 }
@@ -135,9 +135,9 @@ pub(crate) async fn remove_token(
     trust: &TrustApi,
     request: Request<v1::RemoveJoinTokenRequest>,
 ) -> RpcResult<v1::RemoveJoinTokenResponse> {
-    let note = audit_context(&request);
+    let audit = audit_context(&request);
     let v1::RemoveJoinTokenRequest { id, this_node_only } = request.into_inner();
-    note.set_subject(id.as_str());
+    audit.set_subject(id.as_str());
     let removed_by = |issuer: &NodeId| {
         Ok(Response::new(v1::RemoveJoinTokenResponse {
             issuer: issuer.to_string(),
@@ -167,14 +167,14 @@ pub(crate) async fn put_issuer(
     trust: &TrustApi,
     request: Request<v1::PutIssuerRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author) = (audit_context(&request), author(&request)?);
+    let (audit, author) = (audit_context(&request), author(&request)?);
     let is_node = caller(&request)?.identity.node_id().is_some();
     let request = request.into_inner();
     let pem = [&*request.certificate_pem, &request.key_pem];
     let files = ["certificate_pem", "key_pem"].map(Path::new);
     let ca = IntermediateCa::from_pem(&trust.fleet.name, pem, files);
     let ca = ca.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
-    note.set_subject(ca.details().serial.to_string());
+    audit.set_subject(ca.details().serial.to_string());
     let intent = WriteIntent::new(author, request.comment, false);
     let credentials = trust.revocations.credentials();
     let replace = request.replace && !is_node;
@@ -191,7 +191,7 @@ pub(crate) async fn put_issuer(
         credentials.set_intermediate_ca(ca);
         publish_crl(trust, list.as_bytes()).await?;
     }
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
 /// Issues a certificate for the caller's new key, with the same names as the current certificate.
@@ -221,11 +221,10 @@ pub(crate) async fn renew(
 }
 
 impl TrustApi {
-    /// Checks the certificate of `caller` again before a call that grants long-term access, and returns the
-    /// certificate's details.
+    /// Rechecks the certificate of `caller` before a call that grants long-term access, and returns its details.
     ///
-    /// An agent accepts connections as soon as it starts, and may have missed revocations while it was down. This
-    /// method waits until the agent has fetched them from the reachable peers.
+    /// An agent may have missed revocations while it was down, so this waits until it has fetched them from reachable
+    /// peers.
     pub(crate) async fn confirm_caller(
         &self,
         caller: &Caller,

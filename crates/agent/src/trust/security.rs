@@ -94,9 +94,9 @@ impl SecurityChecker {
         let status_problems = status_problems
             .into_iter()
             .filter(|problem| STATUS_PROBLEM_IDS.contains(&&*problem.id));
-        let own = view.local_member().into_iter();
+        let local = view.local_member().into_iter();
         let outdated =
-            outdated_haproxy_problem(own.map(|own| &*own.report)).map(|problem| Problem {
+            outdated_haproxy_problem(local.map(|local| &*local.report)).map(|problem| Problem {
                 sentence: "The running HAProxy is older than the installed version".to_owned(),
                 next: "hafleet node reload NODE".to_owned(),
                 ..problem
@@ -179,8 +179,8 @@ impl SecurityChecker {
         Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
-    /// Detects a spec that routes clients to an agent. Users may do that deliberately, but versions up to 0.2.0 did not
-    /// warn them.
+    /// Detects a spec that routes clients to an agent. That may be deliberate, but versions up to 0.2.0 gave no
+    /// warning.
     fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
@@ -261,10 +261,10 @@ impl SecurityChecker {
         Some(self.problem(id, level, texts))
     }
 
-    fn check_revocations(&self, view: &View, revoked: &Revocations) -> Option<Problem> {
-        let numbers = revoked.numbers();
+    fn check_revocations(&self, view: &View, local_crls: &Revocations) -> Option<Problem> {
+        let numbers = local_crls.numbers();
         let local_number = |authority| numbers.get(authority).copied().unwrap_or_default();
-        let sources = revocations::crl_sources(view, revoked, &BTreeSet::new());
+        let sources = revocations::crl_sources(view, local_crls, &BTreeSet::new());
         let source = sources
             .iter()
             .find(|source| source.number > local_number(&source.authority))?;
@@ -281,10 +281,10 @@ impl SecurityChecker {
         Some(self.problem("revocation-missing", Level::Warning, texts))
     }
 
-    /// Detects a fleet without an identity. A fleet cannot have an identity until it has a spec.
+    /// Detects a fleet that has a spec but no fleet ID (`origin`). Without a spec, it cannot have an ID yet.
     fn check_fleet_identity(&self, view: &View) -> Option<Problem> {
-        let own = &view.local_member()?.report;
-        if own.origin.is_some() || !own.held.contains_key(&DocumentKind::Spec) {
+        let report = &view.local_member()?.report;
+        if report.origin.is_some() || !report.held.contains_key(&DocumentKind::Spec) {
             return None;
         }
         let texts = [

@@ -23,6 +23,7 @@ const MAX_VALID_TOKENS: usize = 1_000;
 /// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
+    /// The public part of the token. `secret` is the digest of the private part.
     pub(crate) id: String,
     pub(crate) secret: Digest,
     pub(crate) node: Option<NodeId>,

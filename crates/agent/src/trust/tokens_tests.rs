@@ -12,6 +12,7 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
+/// Returns a token with the secret "secret" that expires at `at(60_000)`.
 fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),

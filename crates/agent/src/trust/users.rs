@@ -20,12 +20,12 @@ pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
 ) -> RpcResult<v1::CertifyPersonResponse> {
-    let (audit_note, caller) = (audit_context(&request), caller(&request)?.clone());
+    let (audit, caller) = (audit_context(&request), caller(&request)?.clone());
     let request = request.into_inner();
     let name: UserName = required("name", &request.name)?;
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
-    audit_note.set_subject(principal.to_string());
+    audit.set_subject(principal.to_string());
     // Other nodes are denied. This node is allowed, because a caller with its key is already root on this machine.
     if caller
         .identity
@@ -79,9 +79,9 @@ pub(crate) async fn revoke(
     trust: &TrustApi,
     request: Request<v1::RevokePersonRequest>,
 ) -> RpcResult<v1::PublishRevocationsResponse> {
-    let note = audit_context(&request);
+    let audit = audit_context(&request);
     let name: UserName = required("name", &request.get_ref().name)?;
-    note.set_subject(name.to_string());
+    audit.set_subject(name.to_string());
     trust.confirm_caller(caller(&request)?).await?;
     let ca = trust.require_intermediate_ca().await?;
     let credentials = trust.revocations.credentials();

@@ -7,6 +7,7 @@ use crate::replicated::Replicated;
 
 pub type BlocksCache = Replicated<Timed<Blocklist>>;
 
+// The methods delegate to the inherent methods of the same names.
 impl Expiring for Blocklist {
     const KIND: DocumentKind = DocumentKind::Blocks;
     const CONTENTION_MESSAGE: &'static str =

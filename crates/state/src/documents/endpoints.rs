@@ -26,7 +26,6 @@ impl EndpointsRevision {
     }
 }
 
-/// The cached state of the endpoints document.
 #[derive(Debug, Clone, Default)]
 pub struct LatestEndpoints {
     /// The newest readable revision.
@@ -36,7 +35,6 @@ pub struct LatestEndpoints {
     pub error: Option<String>,
 }
 
-/// The result of looking up the endpoints that preceded a revision.
 #[derive(Debug)]
 pub enum PreviousEndpoints {
     /// The closest earlier revision that is readable.
@@ -119,6 +117,7 @@ impl PreviousEndpoints {
                 return Self::Found(previous);
             }
         }
+        // Sequence 1 is the first revision ever, so nothing was pruned before it.
         match oldest.revision.sequence {
             1 => Self::Absent,
             _ => Self::Unknown,

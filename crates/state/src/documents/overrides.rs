@@ -41,6 +41,7 @@ impl OverridesUpdate {
 
 pub type OverridesCache = Replicated<Timed<Overrides>>;
 
+// The methods delegate to the inherent methods of the same names.
 impl Expiring for Overrides {
     const KIND: DocumentKind = DocumentKind::Overrides;
     const CONTENTION_MESSAGE: &'static str =
@@ -124,8 +125,7 @@ impl OverridesCache {
         confirmed.await.replication.is_committed
     }
 
-    /// Converts the newest revision's timestamps from the writer's clock to this node's, preserving each entry's
-    /// remaining time.
+    /// Converts the timestamps from the writer's clock to this node's, preserving each entry's remaining time.
     fn to_local_clock(&self, stored: Overrides) -> Overrides {
         let now_ms = now_ms();
         // This node is the leader, so its own clock is the reference.

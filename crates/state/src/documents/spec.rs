@@ -24,8 +24,7 @@ type RegisteredFiles = Vec<(Digest, Weak<str>)>;
 pub struct SpecCache {
     cluster: Cluster,
     recent: Arc<Mutex<RecentSpecs>>,
-    /// Held while a stored spec is parsed, so that concurrent readers share the result. Proposed specs never take this
-    /// lock.
+    /// Held while a stored (never a proposed) spec is parsed, so that concurrent readers share the result.
     parsing: Arc<Mutex<()>>,
     /// Files that were submitted with specs. Each is available as long as a strong reference to it exists.
     registered_files: Arc<Mutex<RegisteredFiles>>,
@@ -64,11 +63,12 @@ impl SpecCache {
         })
     }
 
-    /// Makes `texts` available to specs that reference them by digest, for as long as the caller keeps them alive.
-    pub fn register_files(&self, texts: &Attachments) {
+    /// Makes `attachments` available to specs that reference them by digest, for as long as the caller keeps them
+    /// alive.
+    pub fn register_files(&self, attachments: &Attachments) {
         let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
-        for (digest, text) in texts.iter() {
+        for (digest, text) in attachments.iter() {
             if !files.iter().any(|(registered, _)| *registered == digest) {
                 files.push((digest, Arc::downgrade(text)));
             }
@@ -109,7 +109,7 @@ impl SpecCache {
     }
 
     /// Returns the cached spec, or parses it. The cache stays unlocked meanwhile, because a hostile text can take seconds.
-    fn load(&self, text: &str, texts: &Attachments) -> Result<Arc<LoadedSpec>, Diagnostics> {
+    fn load(&self, text: &str, attachments: &Attachments) -> Result<Arc<LoadedSpec>, Diagnostics> {
         let cached = self.recent.lock().clone();
         let loaded = match cached.iter().find(|entry| entry.text() == text) {
             Some(loaded) => Arc::clone(loaded),
@@ -122,7 +122,7 @@ impl SpecCache {
                 Arc::new(loaded)
             }
         };
-        let loaded = self.resolve_files(loaded, texts);
+        let loaded = self.resolve_files(loaded, attachments);
         let mut recent = self.recent.lock();
         recent.retain(|entry| !Arc::ptr_eq(entry, &loaded) && entry.text() != text);
         recent.push_front(Arc::clone(&loaded));
@@ -130,8 +130,8 @@ impl SpecCache {
         Ok(loaded)
     }
 
-    /// Replaces the file digests in `loaded` with their contents, from `texts` or any other local source.
-    fn resolve_files(&self, loaded: Arc<LoadedSpec>, texts: &Attachments) -> Arc<LoadedSpec> {
+    /// Replaces the file digests in `loaded` with their contents, from `attachments` or any other local source.
+    fn resolve_files(&self, loaded: Arc<LoadedSpec>, attachments: &Attachments) -> Arc<LoadedSpec> {
         let is_attachment = |file: &SpecFile| file.attachment_digest().is_some();
         if !loaded.spec.files.values().any(is_attachment) {
             return loaded;
@@ -141,7 +141,7 @@ impl SpecCache {
             let Some(digest) = file.attachment_digest() else {
                 continue;
             };
-            let text = texts.get(digest).cloned();
+            let text = attachments.get(digest).cloned();
             if let Some(text) = text.or_else(|| self.file_content(digest)) {
                 *file = SpecFile::Text(text);
             }

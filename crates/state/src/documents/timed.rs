@@ -19,7 +19,6 @@ pub trait Expiring: Clone + Default {
     /// See [`Content::CONTENTION_MESSAGE`].
     const CONTENTION_MESSAGE: &'static str;
 
-    /// Parses a document's body.
     fn parse(body: &str) -> Result<Self, BodyError>;
 
     /// Returns the Unix time in milliseconds at which the next entry expires.

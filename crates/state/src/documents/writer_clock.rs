@@ -1,12 +1,10 @@
-//! The clock against which overrides and blocks expire: the clock of the leader that wrote them, extrapolated by each
-//! node.
+//! The clock against which overrides and blocks expire: that of the leader that wrote them, extrapolated by each node.
 //!
 //! A node measures an entry's remaining time on its monotonic clock, from the moment it stores the document. Expiry is
 //! therefore unaffected by skew between the node and the leader, and by later steps of either wall clock.
 //!
-//! A document's age on arrival is unknown at first, because a node that was offline receives it late. The document is
-//! assumed to be new until the leader's time is known. This briefly errs on the side of keeping what operators
-//! requested.
+//! A document's age on arrival is unknown at first, because a node that was offline receives it late. It is assumed to
+//! be new until the leader's time is known, which briefly errs on the side of keeping what operators requested.
 
 use std::time::Duration;
 
@@ -25,8 +23,7 @@ pub struct WriterClock {
     /// The clock's Unix time in milliseconds at `base_instant`.
     base_ms: i64,
     base_instant: Instant,
-    /// The agent's downtime since its last checkpoint, by the local wall clock. `None` if the revision had no
-    /// checkpoint.
+    /// The agent's downtime since its last checkpoint, by the local wall clock, or `None` without a checkpoint.
     downtime_ms: Option<i64>,
     /// Whether the clock has been synchronized with the leader's.
     is_synced: bool,
@@ -107,8 +104,7 @@ impl WriterClock {
     }
 }
 
-/// A saved reading of a [`WriterClock`]. It preserves elapsed time across any number of restarts, regardless of the
-/// wall clock.
+/// A saved reading of a [`WriterClock`], which preserves elapsed time across restarts regardless of the wall clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockCheckpoint {
     version: u32,

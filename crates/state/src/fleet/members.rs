@@ -46,8 +46,8 @@ impl Fleet {
             .collect()
     }
 
-    /// Runs `query` concurrently for all live peers and appends their items to `results`. Returns the errors of the
-    /// peers that failed.
+    /// Runs `query` concurrently for all live peers and appends their items to `results`. Returns the failed peers'
+    /// errors.
     pub async fn query_peers<T, A: Future<Output = Result<Vec<T>, String>>>(
         &self,
         query: impl Fn(NodeId) -> A,

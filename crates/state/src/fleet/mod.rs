@@ -1,4 +1,4 @@
-//! The fleet as this node sees it: its documents and its members.
+//! The fleet as this node sees it: its documents and its members. A header's `stamp` is its revision ID.
 
 mod capabilities;
 mod members;
@@ -58,8 +58,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the current rollout and the text of its candidate spec, which the canaries run instead of the newest
-    /// spec.
+    /// Returns the current rollout and the text of its candidate spec, which the canaries run.
     pub fn rollout(&self) -> Option<(Arc<Rollout>, String)> {
         let spec = self.specs.document()?;
         let overrides = self.overrides.unexpired();
@@ -125,7 +124,6 @@ impl Fleet {
     }
 }
 
-/// Converts a store error to an API failure.
 pub fn store_failure(error: &StoreError) -> Failure {
     Failure::Internal(with_causes(error))
 }

@@ -1,4 +1,4 @@
-//! A client for the RPCs that this agent sends to other agents. Incoming requests are forwarded by `hafleet_api::Relay`
+//! A client for the RPCs that this agent sends to other agents. `hafleet_api::Relay` forwards incoming requests
 //! instead.
 
 mod trust;
@@ -83,8 +83,8 @@ impl Peer {
         })
     }
 
-    /// Asks `node` to plan `spec`, sending `files` in case the node lacks them. Failures are returned in the plan's
-    /// `error` field.
+    /// Requests a plan for `spec` from `node`, sending `files` in case it lacks them. Failures appear in the plan's
+    /// `error`.
     pub async fn plan(
         cluster: &Cluster,
         node: NodeId,
@@ -272,6 +272,7 @@ fn default_request<T>(message: T) -> Request<T> {
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
+    // Errors that an agent returns itself carry details.
     let has_details = !status.details().is_empty();
     matches!(
         status.code(),

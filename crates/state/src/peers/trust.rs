@@ -80,8 +80,7 @@ impl Peer {
         response.map(drop).map_err(|status| status_message(&status))
     }
 
-    /// Sends a certificate signing request for this node's new key to the peer, and returns the certificate in PEM
-    /// format.
+    /// Sends a certificate signing request for this node's new key to the peer, and returns the PEM certificate.
     pub async fn renew(mut self, request: Vec<u8>) -> Result<String, String> {
         let message = v1::RenewCertificateRequest { request };
         let response = self.admin.renew_certificate(default_request(message)).await;

@@ -161,6 +161,7 @@ mod tests {
         let output = MockOutput::default();
         let (mut writer, flush) = spawn(output.clone());
         write_entry(&mut writer, "one\n");
+        // Dropping a guard waits until the queued lines are written.
         drop(flush);
         *output.is_full.lock().unwrap() = true;
         write_entry(&mut writer, "two\n");
@@ -195,6 +196,7 @@ mod tests {
         for _ in 0..2 * MAX_QUEUED_LINES {
             write_entry(&mut writer, "x\n");
         }
+        // The blocked thread has taken at most one line off the queue, so about half of the lines are dropped.
         assert!(writer.dropped.load(Ordering::Relaxed) >= MAX_QUEUED_LINES as u64 - 2);
         let start = std::time::Instant::now();
         drop(flush);

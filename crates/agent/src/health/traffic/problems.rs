@@ -1,4 +1,5 @@
-//! Turns the traffic reports of all nodes into problems.
+//! Turns the traffic reports of all nodes into problems. On the wire, `answers` are failures and `paces` backend
+//! performance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,6 @@ const CRITICAL_UNANSWERED: f64 = 0.05;
 /// The fraction and number of 5xx responses that are critical. Applications have some errors of their own.
 const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
-/// Returns the problems with clients' requests.
 pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let outliers = find_outliers(snapshot);
     let mut problems = incident_problems(snapshot, &outliers);
@@ -40,6 +40,7 @@ struct Incident<'a> {
 /// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down = BTreeSet::new();
+    // Keyed by `(is_frontend, name)`.
     let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
     for member in serving_nodes(snapshot) {
         let backends = member.report.backends.worst.iter();
@@ -48,10 +49,10 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
                 .filter(|entry| entry.is_down)
                 .map(|entry| entry.backend.as_str()),
         );
-        let Some(answers) = &member.report.answers else {
+        let Some(traffic_failures) = &member.report.answers else {
             continue;
         };
-        for (list, is_unanswered) in [(&answers.unanswered, true), (&answers.failing, false)] {
+        for (list, is_unanswered) in [(&traffic_failures.unanswered, true), (&traffic_failures.failing, false)] {
             for failures in list {
                 let incidents = proxies.entry((failures.is_frontend, &failures.name));
                 incidents.or_default().push(Incident {

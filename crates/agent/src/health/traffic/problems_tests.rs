@@ -1,3 +1,4 @@
+//! Tests of traffic problems. In a report, `answers` holds the failures and `paces` the backend performance.
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
@@ -41,15 +42,16 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
     }
 }
 
+/// Returns the problems while the newest spec is 4.33, whose parent is 4.31.
 fn detect(view: &View) -> Vec<Problem> {
-    let stamp = |sequence| RevisionId {
+    let revision_id = |sequence| RevisionId {
         revision: revision(sequence),
         digest: Digest::of(b"spec"),
     };
     let spec = Header {
         kind: DocumentKind::Spec,
-        stamp: stamp(33),
-        parent: Some(stamp(31)),
+        stamp: revision_id(33),
+        parent: Some(revision_id(31)),
         author: "ada".into(),
         comment: String::new(),
         written_at_ms: 0,
@@ -74,6 +76,7 @@ fn sentences(view: &View) -> Vec<String> {
     problems.map(|problem| problem.sentence).collect()
 }
 
+/// Returns an incident in which 100 of 200 requests fail, starting with spec 4.`change`.
 fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<TrafficFailures> {
     let incident = ProxyFailures {
         name: name.into(),

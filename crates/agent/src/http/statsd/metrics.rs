@@ -25,7 +25,7 @@ pub(super) struct MetricBatch {
     pub(super) counters: BTreeMap<Key, u64>,
 }
 
-/// The previous counter values, by PID. After a reload, the new process starts at zero while the old process keeps
+/// The previous counter values, by PID. After a reload, the new process starts at zero while the old one keeps
 /// counting.
 #[derive(Debug)]
 pub(super) struct CounterTracker {
@@ -94,13 +94,13 @@ impl CounterTracker {
     ) -> Option<()> {
         let info = ProcessInfo::parse(&output.info);
         let statistics = Statistics::parse(&output.stat).ok()?;
-        let id = info.number("Pid")?;
+        let pid = info.number("Pid")?;
         let is_serving = pids.is_empty();
-        let is_new = pids.insert(id);
+        let is_new = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
         // If the process predates this agent, the previous agent has already sent its counts.
-        let was_reported = !self.totals.contains_key(&id) && uptime > self.started_at.elapsed();
-        let previous = self.totals.entry(id).or_default();
+        let was_reported = !self.totals.contains_key(&pid) && uptime > self.started_at.elapsed();
+        let previous = self.totals.entry(pid).or_default();
         let mut count = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
             let last = previous.insert(key.clone(), total).unwrap_or_default();
@@ -168,13 +168,13 @@ impl Subject {
 mod tests {
     use super::*;
 
-    fn process_output(process: u32, uptime: u32, sessions: u32) -> RawStats {
+    fn process_output(pid: u32, uptime_s: u32, sessions: u32) -> RawStats {
         RawStats {
             stat: format!(
                 "# pxname,svname,scur,stot,act,status,weight,type,\n\
                  web,FRONTEND,3,{sessions},,OPEN,,0,\napp,s1,1,20,,UP,1,2,\napp,BACKEND,1,20,1,UP,1,1,\n"
             ),
-            info: format!("Pid: {process}\nUptime_sec: {uptime}\nCumConns: 50\n"),
+            info: format!("Pid: {pid}\nUptime_sec: {uptime_s}\nCumConns: 50\n"),
         }
     }
 
