@@ -28,6 +28,10 @@ pub struct Blocklist {
 impl Blocklist {
     pub const VERSION: u32 = 1;
 
+    /// Parses a document body.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut blocks: Self = parse_body(DocumentKind::Blocks, Self::VERSION, body)?;
         // Flattening also captures the format version.
@@ -40,6 +44,10 @@ impl Blocklist {
         serialize_body(Self::VERSION, self)
     }
 
+    /// Checks the number of blocks.
+    ///
+    /// # Errors
+    /// Fails if there are more than [`MAX_BLOCKS`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         match self.networks.len() {
             0..=MAX_BLOCKS => Ok(()),

@@ -126,32 +126,32 @@ proptest! {
 
     #[test]
     fn plan_is_stable_and_predicts_failover(
-        fitness in prop::collection::vec(fitness(), 1..6),
+        eligibility in prop::collection::vec(fitness(), 1..6),
         held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
-        dies in 1usize..6,
+        failed_node in 1usize..6,
     ) {
-        let mut all = hosts(&fitness, 8);
+        let mut all = hosts(&eligibility, 8);
         let held = held.into_iter().map(|(address, number)| (address, id(number)));
         let before = plan(&all, &held.collect());
-        let followed = holders_of(&before);
-        let again = plan(&all, &followed);
-        prop_assert_eq!(holders_of(&again), followed.clone());
+        let holders = holders_of(&before);
+        let again = plan(&all, &holders);
+        prop_assert_eq!(holders_of(&again), holders.clone());
         prop_assert!(again.values().all(|order| order.cause.is_none()));
         let counts = |plan: &BTreeMap<u8, NodeId>| {
-            let best = fitness.iter().min();
-            let fit = (1..=fitness.len()).filter(|number| fitness.get(number - 1) == best);
-            let counts = fit.map(|number| plan.values().filter(|node| **node == id(number)).count());
+            let best = eligibility.iter().min();
+            let best_nodes = (1..=eligibility.len()).filter(|number| eligibility.get(number - 1) == best);
+            let counts = best_nodes.map(|number| plan.values().filter(|node| **node == id(number)).count());
             counts.collect::<Vec<_>>()
         };
-        let counted = counts(&followed);
+        let counted = counts(&holders);
         prop_assert!(counted.iter().max().unwrap() - counted.iter().min().unwrap() <= 1);
         // The first standby gets the address, whether or not the plan is recomputed.
-        if let Some(dead) = all.get_mut(&id(dies)) {
+        if let Some(dead) = all.get_mut(&id(failed_node)) {
             dead.eligibility = Unreachable;
-            let then = holders_of(&plan(&all, &followed));
+            let after_failure = holders_of(&plan(&all, &holders));
             for (address, order) in before {
-                if order.nodes.first() == Some(&id(dies)) {
-                    prop_assert_eq!(order.nodes.get(1), then.get(&address));
+                if order.nodes.first() == Some(&id(failed_node)) {
+                    prop_assert_eq!(order.nodes.get(1), after_failure.get(&address));
                 }
             }
         }

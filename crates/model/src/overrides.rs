@@ -208,6 +208,10 @@ fn take_field<T: DeserializeOwned>(fields: &mut BTreeMap<String, Value>, key: &s
 impl Overrides {
     pub const VERSION: u32 = 1;
 
+    /// Parses a document body.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed, has an unsupported version, or has too many entries.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut overrides: Self = parse_body(DocumentKind::Overrides, Self::VERSION, body)?;
         overrides.others.remove("version");
@@ -217,6 +221,10 @@ impl Overrides {
         overrides.check_count().map(|()| overrides)
     }
 
+    /// Checks the number of entries.
+    ///
+    /// # Errors
+    /// Fails if there are more than [`MAX_OVERRIDES`].
     pub fn check_count(&self) -> Result<(), BodyError> {
         let found =
             self.nodes.len() + self.servers.len() + self.removed.len() + self.dismissed.len();

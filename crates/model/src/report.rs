@@ -25,8 +25,8 @@ crate::serde_as_text!(InstanceName);
 pub use capability::Capability;
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 
-/// The state that one node publishes about itself. Timestamps are in Unix milliseconds, and the field names are
-/// released.
+/// The state that one node publishes about itself. Timestamps are in Unix milliseconds, and the fields keep their
+/// released names for compatibility.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub id: NodeId,
@@ -160,8 +160,8 @@ pub struct NodeReport {
     pub troubles: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault of a node's machine or, on the leader, a part of the spec that it cannot fulfil. The variant names are
-/// released.
+/// A fault of a node's machine or, on the leader, a part of the spec that it cannot fulfil. The variants keep their
+/// released names for compatibility.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {

@@ -105,9 +105,9 @@ proptest! {
 
     #[test]
     fn patch_turns_old_text_into_new(old in "[aé\n]{0,12}", new in "[aé\n]{0,12}") {
-        let change = SpecPatch::between(&old, &new);
-        let read: SpecPatch = serde_json::from_str(&serde_json::to_string(&change).unwrap()).unwrap();
-        prop_assert_eq!(read.apply(&old), Some(new));
+        let patch = SpecPatch::between(&old, &new);
+        let decoded: SpecPatch = serde_json::from_str(&serde_json::to_string(&patch).unwrap()).unwrap();
+        prop_assert_eq!(decoded.apply(&old), Some(new));
     }
 }
 

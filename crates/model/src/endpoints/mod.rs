@@ -56,6 +56,10 @@ pub struct Endpoints {
 impl Endpoints {
     pub const VERSION: u32 = 1;
 
+    /// Parses a document body.
+    ///
+    /// # Errors
+    /// Fails if the body is malformed, has an unsupported version, or has too many servers.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let endpoints: Self = parse_body(DocumentKind::Endpoints, Self::VERSION, body)?;
         let found = endpoints.backends.values().map(Vec::len).sum();

@@ -158,12 +158,12 @@ proptest! {
         parts in prop::collection::vec(("[a-c]", prop::option::of("[a-b][.]test"), prop::option::of("/[a-b]{0,2}/?")), 0..6)
             .prop_flat_map(|parts| (Just(parts.clone()), Just(parts).prop_shuffle()))
     ) {
-        let of = |parts: &[(String, Option<String>, Option<String>)]| {
+        let merge = |parts: &[(String, Option<String>, Option<String>)]| {
             let services = parts.iter().map(|(name, domain, path)| http(name, domain.as_deref(), path.as_deref()));
-            let mut placed = spec();
-            let unplaced = add_services(&mut placed, &services.collect::<Vec<_>>());
-            (placed, unplaced)
+            let mut merged = spec();
+            let skipped = add_services(&mut merged, &services.collect::<Vec<_>>());
+            (merged, skipped)
         };
-        prop_assert_eq!(of(&parts.0), of(&parts.1));
+        prop_assert_eq!(merge(&parts.0), merge(&parts.1));
     }
 }

@@ -162,18 +162,18 @@ proptest! {
 
     /// Deletes (`kind` 0), copies (1), indents (2) or edits (3) a random range of lines.
     #[test]
-    fn incremental_load_matches_full_load(at in 0..32_usize, length in 0..5_usize, to in 0..32_usize, kind in 0..4_u8, by in 0..5_usize) {
+    fn incremental_load_matches_full_load(start in 0..32_usize, length in 0..5_usize, copy_to in 0..32_usize, kind in 0..4_u8, indent in 0..5_usize) {
         let mut lines: Vec<_> = TEXT.lines().map(str::to_owned).collect();
-        let end = (at + length).min(lines.len());
-        let part: Vec<_> = lines.get(at.min(end)..end).unwrap_or_default().to_vec();
+        let end = (start + length).min(lines.len());
+        let part: Vec<_> = lines.get(start.min(end)..end).unwrap_or_default().to_vec();
         match kind {
-            0 => drop(lines.drain(at.min(end)..end)),
+            0 => drop(lines.drain(start.min(end)..end)),
             1 => {
-                let to = to.min(lines.len());
-                lines.splice(to..to, part.iter().map(|line| line.replace("name: a", "name: z").replace("name: b", "name: y")));
+                let copy_to = copy_to.min(lines.len());
+                lines.splice(copy_to..copy_to, part.iter().map(|line| line.replace("name: a", "name: z").replace("name: b", "name: y")));
             }
-            2 => lines.iter_mut().skip(at).take(length).for_each(|line| *line = format!("{}{line}", " ".repeat(by))),
-            _ => lines.iter_mut().skip(at).take(length).for_each(|line| *line = line.replace("10.0.0", "10.1.0")),
+            2 => lines.iter_mut().skip(start).take(length).for_each(|line| *line = format!("{}{line}", " ".repeat(indent))),
+            _ => lines.iter_mut().skip(start).take(length).for_each(|line| *line = line.replace("10.0.0", "10.1.0")),
         }
         assert_matches_full_load(&(lines.join("\n") + "\n"));
     }

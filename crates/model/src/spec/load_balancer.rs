@@ -219,11 +219,14 @@ pub struct Policy {
     pub attributes: Vec<PolicyAttribute>,
 }
 
-// The string constants are AWS's names of policy types, except for `REFERENCE`.
 impl Policy {
+    /// The policy type for stickiness based on a cookie that the load balancer generates.
     pub const LB_COOKIE: &'static str = "LBCookieStickinessPolicyType";
+    /// The policy type for stickiness based on an application cookie.
     pub const APP_COOKIE: &'static str = "AppCookieStickinessPolicyType";
+    /// The policy type that sends the PROXY protocol to instances.
     pub const PROXY_PROTOCOL: &'static str = "ProxyProtocolPolicyType";
+    /// The policy type that selects TLS versions and ciphers.
     pub const SSL_NEGOTIATION: &'static str = "SSLNegotiationPolicyType";
     /// The attribute that refers to one of the predefined [`SECURITY_POLICIES`].
     pub const REFERENCE: &'static str = "Reference-Security-Policy";
