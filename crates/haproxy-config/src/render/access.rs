@@ -11,14 +11,14 @@ pub(super) fn write_source_rules(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     for (index, access) in frontend.access.iter().enumerate() {
         let path = format!("{path}.access[{index}]");
         let condition = access_condition(lines, &path, access);
         let mode = frontend.mode;
         if !access.deny.is_empty() {
-            let denied = lists.add_networks(&format!("deny:{index}"), &access.deny);
+            let denied = maps.add_networks(&format!("deny:{index}"), &access.deny);
             denied
                 .append_condition(
                     deny_rule(lines, &path, mode, &condition),
@@ -34,7 +34,7 @@ pub(super) fn write_source_rules(
                 .end();
         }
         let allowed = access.allow.as_ref();
-        let allowed = allowed.map(|allow| lists.add_networks(&format!("allow:{index}"), allow));
+        let allowed = allowed.map(|allow| maps.add_networks(&format!("allow:{index}"), allow));
         let line = match (&access.allow_file, &allowed) {
             (None, None) => continue,
             (Some(file), _) => {
@@ -50,7 +50,6 @@ pub(super) fn write_source_rules(
     }
 }
 
-/// Starts a rule that rejects clients.
 fn deny_rule<'l>(
     lines: &'l mut Lines,
     path: &str,
@@ -73,17 +72,15 @@ fn access_condition<'a>(lines: &mut Lines, path: &str, access: &'a Access) -> Co
     )
 }
 
-/// Returns the name of the `userlist` section for access rule `index`.
 fn userlist_name(frontend: &Frontend, index: usize) -> String {
     format!("{}:users:{index}", frontend.name)
 }
 
-/// Writes the rules that require basic authentication.
 pub(super) fn write_auth_rules(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     for (index, access) in frontend.access.iter().enumerate() {
         if access.users.is_empty() {
@@ -100,7 +97,7 @@ pub(super) fn write_auth_rules(
         if access.without_password.is_empty() {
             line.end();
         } else {
-            let exempt = lists.add_networks(&format!("free:{index}"), &access.without_password);
+            let exempt = maps.add_networks(&format!("free:{index}"), &access.without_password);
             exempt.append_condition(line, ListMembership::Out).end();
         }
     }
@@ -111,7 +108,7 @@ pub(super) fn write_rate_limits(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     let raw = frontend.raw.iter();
     let counters = COUNTERS
@@ -127,7 +124,7 @@ pub(super) fn write_rate_limits(
                     frontend,
                     index,
                 };
-                write_rate_limit(lines, location, limit, counter, lists);
+                write_rate_limit(lines, location, limit, counter, maps);
             }
             None => lines.report_error(
                 &path,
@@ -166,7 +163,6 @@ const COUNTERS: [StickyCounter; 3] = [
 /// The sample that identifies a client: its IPv4 address, or its IPv6 /64.
 const CLIENT_KEY: &str = "src,ipmask(32,64)";
 
-/// The position of a rate limit in the spec.
 #[derive(Clone, Copy)]
 struct LimitLocation<'a> {
     path: &'a str,
@@ -198,7 +194,6 @@ impl SharedRateLimit {
         })
     }
 
-    /// Returns the fleet-wide rate limits of `frontend`.
     pub(super) fn for_frontend(frontend: &Frontend) -> impl Iterator<Item = Self> {
         let limits = frontend.rate_limits.iter().enumerate();
         limits.filter_map(|(index, limit)| Self::for_limit(frontend, index, limit))
@@ -210,7 +205,7 @@ fn write_rate_limit(
     location: LimitLocation<'_>,
     limit: &RateLimit,
     counter: &StickyCounter,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     let LimitLocation {
         path,
@@ -242,9 +237,10 @@ fn write_rate_limit(
     if limit.except_networks.is_empty() {
         line.end();
     } else {
-        let exempt = lists.add_networks(&format!("uncounted:{index}"), &limit.except_networks);
+        let exempt = maps.add_networks(&format!("uncounted:{index}"), &limit.except_networks);
         exempt.append_condition(line, ListMembership::Out).end();
     }
+    // `hafleet_most` is the limit minus the other nodes' counts. The `-m found` conditions only set variables.
     let line = lines.line(path, "http-request deny deny_status 429 if");
     let (line, converters) = match SharedRateLimit::for_limit(frontend, index, limit) {
         Some(shared) => {
@@ -258,7 +254,7 @@ fn write_rate_limit(
         None => (line, ",set-var(txn.hafleet_most)"),
     };
     let key = format!("limit:{index}");
-    lists
+    maps
         .append_number(line.literal("{"), &key, limit.requests, converters)
         .literal("-m found }")
         .literal(counter.over_limit_condition)

@@ -22,7 +22,6 @@ pub const ACME_CHALLENGE_RULES: [&str; 2] = [
     "http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[var(txn.hafleet_acme)] if { var(txn.hafleet_acme) -m found }",
 ];
 
-/// Returns whether any certificate in `spec` uses HTTP-01.
 pub(super) fn uses_http_challenge(spec: &Spec) -> bool {
     let mut orders = spec.certificates.iter();
     orders.any(|order| order.challenge() == Challenge::Http)

@@ -144,6 +144,7 @@ proptest! {
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
+            // These fields of `set_field` are only quoted, whereas the others must be valid names, hosts or paths.
             let accepts_any_text = matches!(field, 0..=8 | 21..);
             prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }

@@ -21,7 +21,6 @@ const CRT_LIST_SUFFIX: &str = ".crt-list";
 pub(super) struct AuxFiles {
     /// The maps for routes, CIDR lists and numbers.
     pub(super) maps: Vec<RenderedMap>,
-    /// Error pages and crt-lists.
     pub(super) files: Vec<AuxFile>,
     /// The crt-lists that can be updated at runtime.
     pub(super) certificate_lists: Vec<CertificateList>,
@@ -71,16 +70,12 @@ impl AuxFile {
         }
     }
 
-    /// Creates the error page of proxy `name` for `status`.
     pub(super) fn page(name: &str, status: &str, page: &str) -> Self {
         Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
     }
 
-    /// Creates the crt-list for the bind `name`, with one path per line. The first certificate is the default for
-    /// clients without SNI (Configuration Manual, section 5.1, `crt-list`).
-    ///
-    /// # Errors
-    /// Returns the first path with a character that a crt-list cannot contain.
+    /// Creates the crt-list for the bind `name`, or returns the first path with a character that it cannot contain. The
+    /// first certificate is the default for clients without SNI (Configuration Manual, section 5.1, `crt-list`).
     pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
         let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
         if let Some(file) = files.iter().find(|file| file.contains(is_special)) {

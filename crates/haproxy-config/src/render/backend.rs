@@ -26,7 +26,6 @@ pub struct RenderedBackend {
     pub name: String,
     /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
-    /// The digest of the health check, if there is one.
     pub check_digest: Option<Digest>,
     /// Whether health checks that HAProxy has loaded can be enabled and disabled at runtime.
     pub can_toggle_checks: bool,
@@ -68,8 +67,8 @@ impl RenderedBackend {
     /// Returns the fixed options of the servers. Consecutive duplicates are skipped, but other duplicates may remain.
     pub fn options(&self) -> impl Iterator<Item = &Arc<str>> {
         let mut previous: Option<&Arc<str>> = None;
-        let forms = self.servers.iter().map(|server| &server.fixed_options);
-        forms.filter(move |current| {
+        let options = self.servers.iter().map(|server| &server.fixed_options);
+        options.filter(move |current| {
             let prior = previous.replace(current);
             prior.is_none_or(|prior| !Arc::ptr_eq(prior, current))
         })
@@ -92,7 +91,6 @@ pub(super) struct BackendContext<'a> {
     pub(super) previous: Option<&'a RenderedBackend>,
 }
 
-/// Writes the section for `backend`, whose spec path is `path`.
 pub(super) fn write_backend(
     lines: &mut Lines,
     path: &str,
@@ -131,9 +129,9 @@ pub(super) fn write_backend(
     if let Some(settings) = &backend.cookie {
         write_cookie(lines, &format!("{path}.cookie"), settings);
     }
-    if let Some(check) = &backend.health_check {
+    if let Some(check_digest) = &backend.health_check {
         let path = format!("{path}.health_check");
-        write_health_check(lines, &path, check, can_toggle_checks(backend, context));
+        write_health_check(lines, &path, check_digest, can_toggle_checks(backend, context));
     }
     for length in context
         .strip_lengths
@@ -165,7 +163,7 @@ pub(super) fn write_backend(
     let order = indices_by_name(backend, context.previous);
     let (servers, backups) =
         write_servers(lines, path, (backend, &order), &server_settings, context);
-    let check = match context.previous {
+    let check_digest = match context.previous {
         Some(previous) if previous.server_settings.health_check == backend.health_check => {
             previous.check_digest
         }
@@ -174,7 +172,7 @@ pub(super) fn write_backend(
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: server_settings.is_dynamic,
-        check_digest: check,
+        check_digest: check_digest,
         can_toggle_checks: server_settings.can_toggle_checks,
         servers,
         backups: match backend.sources.is_empty() {
@@ -253,6 +251,7 @@ fn write_servers(
         let is_before = |cached: &&Arc<RenderedServer>| {
             !Arc::ptr_eq(&cached.source, source) && *cached.name < *source.name
         };
+        // Both lists are sorted by name, so cached servers before this one no longer exist.
         while previous.next_if(is_before).is_some() {}
         let entry = match previous.next_if(|cached| cached.source == *source) {
             Some(cached) => Arc::clone(cached),
@@ -277,6 +276,7 @@ fn write_servers(
         }
         rendered.push(entry);
     }
+    // The lines are written in a second pass, because backups are reordered.
     backups.sort_by_key(|(index, _)| *index);
     let mut next_backups = backups.iter().map(|(index, entry)| (index, entry));
     for (slot, id) in order.iter().zip(&rendered).zip(1..) {

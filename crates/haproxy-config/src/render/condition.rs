@@ -66,7 +66,6 @@ impl<'a> Condition<'a> {
         }
     }
 
-    /// Returns whether the condition matches every request.
     pub(super) fn matches_all(&self) -> bool {
         self.host.is_none() && self.path_prefix.is_none() && self.path.is_none()
     }

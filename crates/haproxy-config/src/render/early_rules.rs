@@ -80,6 +80,7 @@ pub(super) fn write_with_raw_lines(
     let tracking = TRACKING_RULES
         .iter()
         .find(|(counter, _)| !mentions(counter));
+    // A proxy can have only one stick table.
     let tracking = tracking.filter(|_| !mentions("stick-table"));
     if tracking.is_some() {
         lines.line(path, COUNTER_TABLE).end();

@@ -32,7 +32,6 @@ impl SchemeSource {
         }
     }
 
-    /// Returns the condition that matches TLS clients.
     pub(super) fn tls_condition(self) -> &'static str {
         match self {
             Self::Connection => "{ ssl_fc }",
@@ -40,7 +39,6 @@ impl SchemeSource {
         }
     }
 
-    /// Returns the condition that matches plaintext clients.
     pub(super) fn plaintext_condition(self) -> &'static str {
         match self {
             Self::Connection => "!{ ssl_fc }",
@@ -54,13 +52,14 @@ pub(super) fn write_forwarded_headers(
     lines: &mut Lines,
     path: &str,
     forwarded: &Forwarded,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     let path = format!("{path}.forwarded");
     let has_trusted_proxies = !forwarded.trusted.is_empty();
     if has_trusted_proxies {
-        write_trusted_proxy_rules(lines, &path, forwarded, lists);
+        write_trusted_proxy_rules(lines, &path, forwarded, maps);
     }
+    // `hafleet_outer` is set if the request came through a trusted proxy, whose headers are then kept.
     let origin_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
             "http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",
@@ -93,9 +92,9 @@ fn write_trusted_proxy_rules(
     lines: &mut Lines,
     path: &str,
     forwarded: &Forwarded,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
-    let trusted = lists.add_networks("trusted", &forwarded.trusted);
+    let trusted = maps.add_networks("trusted", &forwarded.trusted);
     for line in [
         "http-request set-var(txn.hafleet_scheme) str(http) if !{ ssl_fc }",
         "http-request set-var(txn.hafleet_scheme) str(https) if { ssl_fc }",

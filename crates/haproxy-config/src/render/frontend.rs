@@ -45,8 +45,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) backends: &'a BTreeSet<&'a str>,
 }
 
-/// Writes the section for `frontend`, whose spec path is `path`, and the sections that its rules refer to. Generated
-/// files are added to `aux_files`.
+/// Writes the section for `frontend`, the sections that its rules refer to, and its generated `aux_files`.
 pub(super) fn write_frontend(
     lines: &mut Lines,
     path: &str,
@@ -107,12 +106,12 @@ pub(super) fn write_frontend(
     if let Some(compression) = &frontend.compression {
         headers::write_compression(lines, path, compression);
     }
-    let mut lists = FrontendMaps::new(&frontend.name);
+    let mut maps = FrontendMaps::new(&frontend.name);
     if let Some(log) = &frontend.log {
         request_log::write_log(lines, path, frontend.mode, log);
     }
     if let Some(forwarding) = &frontend.forwarded {
-        forwarded::write_forwarded_headers(lines, path, forwarding, &mut lists);
+        forwarded::write_forwarded_headers(lines, path, forwarding, &mut maps);
     }
     forwarded::write_client_cert_headers(lines, path, frontend);
     if early_rules::write_with_raw_lines(lines, path, frontend, context.serves_acme_challenges) {
@@ -120,15 +119,15 @@ pub(super) fn write_frontend(
             .block_counting_frontends
             .push(frontend.name.clone());
     }
-    write_request_rules(lines, path, frontend, context.tls_port, &mut lists);
-    routing::write_routes(lines, path, frontend, context, &mut lists, aux_files);
+    write_request_rules(lines, path, frontend, context.tls_port, &mut maps);
+    routing::write_routes(lines, path, frontend, context, &mut maps, aux_files);
     if let Some(name) = &frontend.default_backend {
         let origin = format!("{path}.default_backend");
         validate_name(lines, &origin, name);
         lines.line(&origin, "default_backend").word(name).end();
     }
     access::write_sections(lines, path, frontend);
-    aux_files.maps.extend(lists.into_maps());
+    aux_files.maps.extend(maps.into_maps());
 }
 
 /// Writes the rules that run before a backend is selected. Authentication follows the redirects, so that clients send
@@ -138,7 +137,7 @@ fn write_request_rules(
     path: &str,
     frontend: &Frontend,
     tls_port: u16,
-    lists: &mut FrontendMaps<'_>,
+    maps: &mut FrontendMaps<'_>,
 ) {
     let uses_host = [
         frontend.access.iter().any(|rule| rule.host.is_some()),
@@ -154,11 +153,12 @@ fn write_request_rules(
     if uses_host.contains(&true) {
         write_host_variable(lines, path);
     }
-    access::write_source_rules(lines, path, frontend, lists);
+    access::write_source_rules(lines, path, frontend, maps);
     if let Some(cors) = &frontend.cors {
         headers::write_cors(lines, path, cors);
     }
-    access::write_rate_limits(lines, path, frontend, lists);
+    access::write_rate_limits(lines, path, frontend, maps);
+    // If port 80 is the only plaintext port, redirects need not rewrite other ports in the host.
     let mut plaintext_binds = frontend.binds.iter().filter(|bind| bind.tls.is_none());
     let tls_port = plaintext_binds
         .any(|bind| bind.port != 80)
@@ -173,7 +173,7 @@ fn write_request_rules(
             tls_port,
         );
     }
-    access::write_auth_rules(lines, path, frontend, lists);
+    access::write_auth_rules(lines, path, frontend, maps);
     headers::write_header_rules(lines, path, frontend);
 }
 
@@ -298,7 +298,6 @@ fn append_tls_options<'l>(
     append_client_auth(line, tls, context)
 }
 
-/// Appends the options that verify client certificates.
 pub(super) fn append_client_auth<'l>(
     line: Line<'l>,
     tls: &BindTls,

@@ -105,7 +105,6 @@ pub(super) fn write_timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts)
     }
 }
 
-/// Writes a section's `raw` lines verbatim.
 pub(super) fn write_raw(lines: &mut Lines, path: &str, raw: &[String]) {
     for (index, text) in raw.iter().enumerate() {
         lines.verbatim(&format!("{path}.raw[{index}]"), "    ", text);

@@ -25,7 +25,7 @@ const RESPONSE: HeaderActions = HeaderActions {
     remove: "http-after-response del-header",
 };
 
-/// Writes the frontend's header rules, except for those in [`super::write_forwarded_headers`].
+/// Writes the frontend's header rules, except for those in [`super::forwarded`].
 pub(super) fn write_header_rules(lines: &mut Lines, path: &str, frontend: &Frontend) {
     let request_path = format!("{path}.request_headers");
     write_changes(lines, &request_path, &frontend.request_headers, &REQUEST);

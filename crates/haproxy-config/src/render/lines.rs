@@ -85,7 +85,6 @@ impl Excerpt {
     }
 }
 
-/// The result of [`Lines::finish`].
 #[derive(Debug)]
 pub(super) struct BuiltConfig {
     pub(super) text: String,
@@ -100,7 +99,6 @@ pub(super) struct BuiltConfig {
 }
 
 impl Lines {
-    /// Creates an empty configuration that resolves file names through `file_registry`.
     pub(super) fn with_files(file_registry: FileRegistry) -> Self {
         Self {
             file_registry,
@@ -143,7 +141,6 @@ impl Lines {
         }
     }
 
-    /// Returns the lines that were written since `mark`.
     pub(super) fn since(&self, mark: Mark) -> Excerpt {
         Excerpt {
             text: self.text.get(mark.offset..).unwrap_or_default().to_owned(),
@@ -190,10 +187,7 @@ impl Lines {
         self.diagnostics.push(Diagnostic::new(path, message));
     }
 
-    /// Returns the finished configuration.
-    ///
-    /// # Errors
-    /// Returns a diagnostic for each value that could not be rendered.
+    /// Returns the finished configuration, or a diagnostic for each value that could not be rendered.
     pub(super) fn finish(self) -> Result<BuiltConfig, Vec<Diagnostic>> {
         if !self.diagnostics.is_empty() {
             return Err(self.diagnostics);
@@ -375,7 +369,6 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Appends `keyword` and `value`, unless `value` is `None`.
     pub(super) fn option(self, keyword: &'static str, value: Option<impl Display>) -> Self {
         match value {
             Some(value) => self.literal(keyword).word(value),
@@ -383,7 +376,6 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Appends `keyword` if `is_set`.
     pub(super) fn flag(self, keyword: &'static str, is_set: bool) -> Self {
         if is_set { self.literal(keyword) } else { self }
     }
@@ -395,7 +387,7 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn end(self) {
-        // A shorter line cannot exceed the limit, so it is not split.
+        // Each word and its separator take at least two bytes, so shorter lines need not be counted.
         let may_be_long = self.text.len() >= 2 * MAX_WORDS;
         if may_be_long && split(&self.text).len() > MAX_WORDS {
             let message = format!(

@@ -83,7 +83,6 @@ struct SectionSettings {
     is_disabled: bool,
 }
 
-/// Returns the listeners of `text` with their line numbers.
 fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
     let mut listeners = Vec::new();
     let mut inheritance = Inheritance::<SectionSettings>::default();

@@ -213,6 +213,7 @@ pub fn render_with(
     if !spec_files.is_empty() {
         rendered.set_spec_files(spec_files);
     }
+    // Find the fleet certificates that the body or a crt-list references.
     let lists = rendered.aux_files.iter().map(|file| file.text.as_str());
     let spec_files = rendered.spec_files.iter();
     let spec_files = spec_files.filter(|file| file.is_certificate_list());
@@ -223,6 +224,7 @@ pub fn render_with(
     rendered.certificates = certificates.used_in(&texts);
     if let Some(limit) = spec.global.hard_stop_after {
         rendered.default_drain_timeout = match limit.duration() {
+            // A `hard_stop_after` of zero means no limit.
             Duration::ZERO => Duration::MAX,
             limit => limit,
         };
@@ -230,6 +232,7 @@ pub fn render_with(
     Ok(rendered)
 }
 
+/// Renders `haproxy_cfg`, or else the template, or else the structured sections in file order.
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
@@ -296,8 +299,8 @@ fn render_text(
     let previous: BTreeMap<_, _> = previous
         .map(|previous| (previous.name.as_str(), previous))
         .collect();
-    let has_agent = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
-    let has_default_agent_check = has_agent(&spec.defaults.raw);
+    let has_agent_check = |raw: &[String]| raw.iter().any(|line| line.contains("agent-"));
+    let has_default_agent_check = has_agent_check(&spec.defaults.raw);
     let default_lines = spec.defaults.raw.iter().flat_map(|text| text.lines());
     let has_default_server = default_lines
         .map(str::trim_start)
@@ -306,7 +309,7 @@ fn render_text(
         let context = backend::BackendContext {
             node,
             platform,
-            has_agent_check: has_default_agent_check || has_agent(&backend.raw),
+            has_agent_check: has_default_agent_check || has_agent_check(&backend.raw),
             has_default_server,
             strip_lengths: &strip_lengths,
             routed_backends: &routed_backends,

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use crate::text::{quote_word, split};
 use crate::version::Version;
 
-/// The settings that hafleet needs in each HAProxy generation, above all a Runtime API socket.
+/// The settings that hafleet needs in each HAProxy process (a *generation*), above all a Runtime API socket.
 ///
 /// Each generation has its own socket path, because a failed start would otherwise take the path from the surviving
 /// process. The prelude is separate from the body so that the digest does not depend on this path.
@@ -113,7 +113,6 @@ impl Prelude {
         split(rest).into_iter().next().map(PathBuf::from)
     }
 
-    /// Returns the path of the Runtime API socket.
     pub fn socket(&self) -> &Path {
         &self.socket
     }
@@ -178,7 +177,6 @@ impl fmt::Display for Prelude {
 /// The first version that supports `httpclient.ssl.verify`.
 const HTTP_CLIENT_VERIFY_SINCE: Version = Version::new(2, 6, 0);
 
-/// Returns whether `body` loads a Lua script from the spec's files.
 fn loads_spec_lua(body: &str) -> bool {
     let path = format!("${{{MAPS_DIR_VAR}}}/{}/", super::SPEC_FILES_DIR);
     let mut lines = body.lines().map(str::trim_start);
@@ -196,6 +194,7 @@ fn may_use_http_client(body: &str) -> bool {
         word.starts_with("lua-load")
             || word.starts_with("httpclient.")
             || word == "acme"
+            // A variable could expand to any of these keywords.
             || word.contains('$')
     })
 }

@@ -19,7 +19,6 @@ pub struct RawServer {
     /// The name of the `backend` or `listen` section.
     pub backend: String,
     pub name: String,
-    /// The operator's override, if any.
     pub admin_override: Option<AdminState>,
     /// The state that the line itself sets.
     pub configured_state: AdminState,

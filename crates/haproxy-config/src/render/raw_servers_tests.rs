@@ -67,6 +67,7 @@ fn structured_servers_are_skipped() {
 
 #[test]
 fn disabled_is_inserted_after_the_address_and_removed_again() {
+    // The server's index in `parsed_servers`, and its line during maintenance.
     let cases = [
         (
             0,

@@ -102,7 +102,6 @@ impl ReloadSignature {
         has_same_defaults.then(|| others.collect())
     }
 
-    /// Returns the names of all `backend` sections.
     pub fn backends(&self) -> BTreeSet<&str> {
         let sections = self.sections.iter();
         sections
@@ -110,7 +109,6 @@ impl ReloadSignature {
             .collect()
     }
 
-    /// Returns a copy without the sections of `backends`.
     #[must_use]
     pub fn without_backends(&self, backends: &BTreeSet<&str>) -> Self {
         let is_excluded = |header: &str| {
@@ -157,6 +155,7 @@ fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
     let subject = match others.len() {
         0 => last.clone(),
         1..=3 => format!("{} and {last}", others.join(", ")),
+        // `count` excludes `last`, so `count + 1 - 3` sections are unnamed.
         count => format!("{} and {} others", others[..3].join(", "), count - 2),
     };
     let _ = write!(description, "{subject} {verb}");

@@ -127,7 +127,7 @@ listen stats
   bind 127.0.0.1:9999
 ";
 
-/// Returns the word count and keyword of each line, as HAProxy would split it.
+/// Returns each line's word count and keyword. The count is 0 for `balance`, whose value may have several words.
 pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
@@ -228,6 +228,7 @@ fn backend_templates_come_last() {
     };
     let (without_templates, with_templates) = (body(text, "3.4.3"), body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
+    // Backends a and b share one template and c needs another. Raw lines (d) and static algorithms (e) get none.
     assert_eq!(
         templates.matches("\ndefaults hafleet-").count(),
         2,
@@ -262,7 +263,8 @@ fn backups_keep_their_spec_order() {
 #[test]
 fn sni_is_sent_only_if_configured() {
     let server = |tls: &str| format!("{{name: a, address: 192.0.2.1, port: 443, tls: {{{tls}}}}}");
-    let body = |tls: &str, version: &str| {
+    // Returns whether automatic SNI is disabled in the file, and in the arguments of `add server`.
+    let disables_auto_sni = |tls: &str, version: &str| {
         let text = format!(
             "version: 1\nbackends: [{{name: app, servers: [{}]}}]\n",
             server(tls)
@@ -276,10 +278,10 @@ fn sni_is_sent_only_if_configured() {
             added.contains("no-sni-auto"),
         )
     };
-    assert_eq!(body("", "3.2.1"), (false, false));
-    assert_eq!(body("", "3.3.1"), (true, false));
-    assert_eq!(body("", "3.4.0"), (true, true));
-    assert_eq!(body("server_name: a.example", "3.4.0"), (false, false));
+    assert_eq!(disables_auto_sni("", "3.2.1"), (false, false));
+    assert_eq!(disables_auto_sni("", "3.3.1"), (true, false));
+    assert_eq!(disables_auto_sni("", "3.4.0"), (true, true));
+    assert_eq!(disables_auto_sni("server_name: a.example", "3.4.0"), (false, false));
 }
 
 #[test]
@@ -343,7 +345,7 @@ fn https_redirect_uses_the_tls_port() {
 }
 
 #[test]
-fn dynamic_server_changes_need_no_reload() {
+fn reload_signature_ignores_only_runtime_changes() {
     let text = |servers: &str, settings: &str| {
         format!("version: 1\nbackends:\n- {{name: app, {settings}, servers: [{servers}]}}\n")
     };

@@ -57,7 +57,6 @@ pub struct RenderedConfig {
 }
 
 impl RenderedConfig {
-    /// Returns the configuration text.
     pub fn body(&self) -> &str {
         &self.body
     }
@@ -180,7 +179,6 @@ impl RenderedConfig {
         &self.shared_rates
     }
 
-    /// Returns the spec's structured backends.
     pub fn backends(&self) -> &[RenderedBackend] {
         &self.backends
     }
@@ -235,7 +233,6 @@ impl RenderedConfig {
         true
     }
 
-    /// Adds a map that the body references.
     pub(super) fn add_map(&mut self, map: RenderedMap) {
         self.maps.push(map);
         self.digest = digest(&self.body, &self.maps, &self.spec_files);

@@ -85,7 +85,7 @@ fn matches(route: &Route, host: &str, path: &str) -> bool {
 struct Rule<'a> {
     host: Option<HostPattern>,
     prefix: String,
-    /// The map value; see [`state_strip::target`].
+    /// The map value; see [`strip::target`].
     target: Cow<'a, str>,
 }
 
@@ -129,20 +129,21 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         })
         .collect();
     let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    let (mut suffixes, mut general) = (BTreeSet::new(), Vec::new());
+    let (mut suffixes, mut non_exact) = (BTreeSet::new(), Vec::new());
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
             Some(HostPattern::Suffix(suffix)) => {
                 suffixes.insert(suffix.as_str());
-                general.push(index);
+                non_exact.push(index);
             }
-            None => general.push(index),
+            None => non_exact.push(index),
         }
     }
     let mut tables = Tables::default();
+    // Build the tables of exact hosts, then those of wildcards, and finally the table for any host.
     for (host, host_rules) in &rules_by_host {
-        let matching = general.iter().filter(|index| match &rules[**index].host {
+        let matching = non_exact.iter().filter(|index| match &rules[**index].host {
             Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
             _ => true,
         });
@@ -159,7 +160,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
     for suffix in &suffixes {
-        let matching = general.iter().filter(|index| match &rules[**index].host {
+        let matching = non_exact.iter().filter(|index| match &rules[**index].host {
             Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
             _ => true,
         });
@@ -177,8 +178,8 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             return None;
         }
     }
-    general.retain(|index| rules[*index].host.is_none());
-    append_group_table(&rules, &general, |_| true, "", &mut tables.paths);
+    non_exact.retain(|index| rules[*index].host.is_none());
+    append_group_table(&rules, &non_exact, |_| true, "", &mut tables.paths);
     tables.paths.sort_unstable();
     // The longest suffix must match first.
     let by_length = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());

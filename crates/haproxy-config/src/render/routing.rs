@@ -16,13 +16,12 @@ use super::lists::{FrontendMaps, ListMembership};
 use super::routes::{self, RenderedMap};
 use super::{strip, validate_name};
 
-/// Writes the routes of `frontend`, whose spec path is `path`.
 pub(super) fn write_routes(
     lines: &mut Lines,
     path: &str,
     frontend: &Frontend,
     context: FrontendContext<'_>,
-    lists: &mut FrontendMaps<'_>,
+    frontend_maps: &mut FrontendMaps<'_>,
     aux_files: &mut AuxFiles,
 ) {
     let path = format!("{path}.routes");
@@ -30,6 +29,7 @@ pub(super) fn write_routes(
         let origin = format!("{path}[{index}]");
         validate_name(lines, &format!("{origin}.backend"), &route.backend);
         let (host, prefix) = (route.host.as_deref(), route.path_prefix.as_deref());
+        // Called only to report an invalid host or prefix.
         Condition::new(lines, &origin, host, prefix);
         if strip::length(route).is_some() && !context.backends.contains(route.backend.as_str()) {
             let message = "a prefix can only be stripped for a structured backend: define the backend under `backends`";
@@ -61,7 +61,7 @@ pub(super) fn write_routes(
                 run.write_as_lookups(lines, &maps, context.backends);
                 aux_files.maps.extend(maps);
             }
-            None => run.write_as_rules(lines, frontend.mode, &sni_fetches, lists),
+            None => run.write_as_rules(lines, frontend.mode, &sni_fetches, frontend_maps),
         }
     }
 }
@@ -107,10 +107,11 @@ impl<'a> RouteRun<'a> {
         lines: &mut Lines,
         mode: Mode,
         sni_fetches: &SniFetches,
-        lists: &mut FrontendMaps<'_>,
+        frontend_maps: &mut FrontendMaps<'_>,
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let is_plain = self.routes.iter().all(Route::matches_only_host_and_path);
+        // This rule never matches. It stores the host for the rules that follow.
         if let (Mode::Http, true, Some(first)) = (mode, has_host || is_plain, self.routes.first()) {
             let line = lines.line(self.path, "use_backend").word(&first.backend);
             append_host_capture(line.literal("if"))
@@ -120,7 +121,8 @@ impl<'a> RouteRun<'a> {
         for (index, route) in self.indexed() {
             let path = format!("{}[{index}]", self.path);
             let clients = (!route.networks.is_empty())
-                .then(|| lists.add_networks(&format!("route:{index}"), &route.networks));
+                .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
+            // An SNI route needs one rule per fetch. Other routes need one rule, and ignore this placeholder.
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],
@@ -138,7 +140,7 @@ impl<'a> RouteRun<'a> {
                     None => line,
                 };
                 let line = match route.share {
-                    Some(percent) => append_percentage(line, index, percent, route.share_by, lists),
+                    Some(percent) => append_percentage(line, index, percent, route.share_by, frontend_maps),
                     None => line,
                 };
                 strip::append_target_variable(line, route).end();
@@ -184,7 +186,7 @@ fn append_percentage<'l>(
     index: usize,
     percent: u8,
     by: ShareBy,
-    lists: &mut FrontendMaps<'_>,
+    frontend_maps: &mut FrontendMaps<'_>,
 ) -> Line<'l> {
     let sample = match by {
         ShareBy::Request => "rand(100),set-var(txn.hafleet_drawn)".to_owned(),
@@ -192,7 +194,7 @@ fn append_percentage<'l>(
     };
     let line = line.literal("{").word(sample).literal("-m found } {");
     let key = format!("share:{index}");
-    lists
+    frontend_maps
         .append_number(line, &key, percent, ",sub(txn.hafleet_drawn)")
         .literal("gt 0 }")
 }

@@ -62,7 +62,6 @@ pub struct RenderedServer {
 }
 
 impl RenderedServer {
-    /// Returns whether HAProxy connects to the server over TLS.
     pub fn uses_tls(&self) -> bool {
         self.source.tls.is_some()
     }
@@ -83,6 +82,7 @@ impl RenderedServer {
         let endpoint = match self.address {
             Some(address) => SocketAddr::new(address, self.port).to_string(),
             None => {
+                // Remove the leading `host:port` and `INIT_ADDR`.
                 options.drain(..=INIT_ADDR.split(' ').count());
                 format!("{}:{}", self.source.address, self.port)
             }
@@ -145,6 +145,7 @@ pub(super) fn render_server(
         validate_name(lines, &format!("{path}.tls.server_name"), name);
     }
     let line = lines.line(path, "server").word(&server.name);
+    // Offsets are recorded along the way, so that `fixed_options` can be cut out of the finished line.
     let name_end = line.text().len();
     let line = match (address, socket) {
         (Some(address), _) => line.runtime_value(SocketAddr::new(address, port)).id_slot(),

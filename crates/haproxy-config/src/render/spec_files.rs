@@ -168,6 +168,7 @@ impl FileRegistry {
         let Some(registered) = self.purposes.get_mut(name) else {
             return false;
         };
+        // A file with conflicting uses cannot change at runtime, and counts as code unless both uses are data.
         *registered = Some(match (*registered, purpose) {
             (None, purpose) => purpose,
             (Some(FilePurpose::Patterns(first)), FilePurpose::Patterns(second)) => {
@@ -211,11 +212,8 @@ impl FileRegistry {
         }
     }
 
-    /// Returns the spec files that HAProxy reads with `config`, reusing unchanged files from the `previous` rendering.
-    /// If Lua is loaded, all files are included, because a script may read any of them.
-    ///
-    /// # Errors
-    /// Reports each required file whose content is missing from `spec`.
+    /// Returns the spec files that HAProxy reads with `config`, reusing unchanged ones from `previous`, and reports any
+    /// missing content. If Lua is loaded, all files are included, because a script may read any of them.
     pub(super) fn into_files(
         self,
         spec: &Spec,
@@ -241,6 +239,7 @@ impl FileRegistry {
                 let Content { source, .. } = &*file.0;
                 file.name() == name
                     && file.0.purpose == purpose
+                    // A crt-list also depends on the installed certificates.
                     && purpose != FilePurpose::Certificates
                     && (Arc::ptr_eq(source, text) || source == text)
             });
@@ -257,6 +256,7 @@ impl FileRegistry {
 /// Returns whether `text` may load a Lua script.
 fn may_run_lua(text: &str) -> bool {
     let lines = text.lines().map(str::trim_start);
+    // A fast filter: only such lines can start with `lua-load` once quotes and variables are resolved.
     let mut lines = lines.filter(|line| line.starts_with(['l', '"', '\'', '\\', '$']));
     lines.any(|line| {
         let first = split(line).into_iter().next().unwrap_or_default();

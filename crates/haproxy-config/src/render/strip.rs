@@ -51,11 +51,11 @@ pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<
 
 /// Writes the backend rules for one prefix length: `/api` becomes `/`, and `/api/x` becomes `/x`.
 pub(super) fn write_rules(lines: &mut Lines, path: &str, length: usize) {
-    let end_with_condition = |line: Line<'_>, lengths: String| {
+    let end_with_condition = |line: Line<'_>, path_length_range: String| {
         line.literal("if { var(txn.hafleet_backend),word(2,/) -m str")
             .word(length)
             .literal("} { path -m len")
-            .word(lengths)
+            .word(path_length_range)
             .literal("}")
             .end();
     };

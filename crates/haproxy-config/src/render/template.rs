@@ -23,10 +23,7 @@ use crate::certificates::InstalledCertificates;
 use crate::template::TemplateEngine;
 use crate::template::{CertificateFiles, Template, TemplateError};
 
-/// Expands the template `source` of `spec` for `node`.
-///
-/// # Errors
-/// Returns a diagnostic at path `template` that includes the line number.
+/// Expands the template `source` of `spec` for `node`. An error has the path `template` and includes the line number.
 pub(super) fn expand(
     source: &str,
     spec: &Spec,

@@ -44,7 +44,6 @@ impl TextServer {
 /// The parsed servers of one `backend` or `listen` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextBackend {
-    /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
     /// Whether weights can be changed at runtime.
     pub is_weighted: bool,
@@ -105,6 +104,7 @@ pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
                 .map(|(_, name, server)| ((*name).to_owned(), server.clone()))
                 .collect(),
         };
+        // The lengths differ if a server name is duplicated.
         if backend.servers.len() == servers.len() {
             lines.extend(servers.iter().map(|(line, _, _)| *line));
             backends.insert((*name).to_owned(), backend);
@@ -205,6 +205,7 @@ fn to_text_server(server: &Server<'_>) -> Option<TextServer> {
             }
             ("disabled", _) => parsed.is_disabled = true,
             ("enabled", _) => parsed.is_disabled = false,
+            // The option's value is missing.
             (_, Some("")) => return None,
             (word, value) => options.extend([word].into_iter().chain(value)),
         }
