@@ -43,13 +43,13 @@ pub(super) struct ActiveProcess {
 
 impl ActiveProcess {
     fn from_applied_state(state: &AppliedState, files: &Files) -> Self {
-        let moved = files.socket(state.generation);
+        let relocated_socket = files.socket(state.generation);
         Self {
             process: state.process,
             generation: state.generation,
             // The socket moves with the data directory.
-            socket: match !state.socket.exists() && moved.exists() {
-                true => moved,
+            socket: match !state.socket.exists() && relocated_socket.exists() {
+                true => relocated_socket,
                 false => state.socket.clone(),
             },
             applied: Some(Arc::clone(&state.known)),
@@ -84,7 +84,6 @@ pub(super) struct Adopted {
     /// The highest generation ever started from this directory.
     pub(super) generation: u64,
     pub(super) was_applied: bool,
-    /// The recorded manual server states.
     pub(super) manual_states: BTreeMap<String, AdminState>,
     /// Whether an apply was interrupted, in which case it may have changed some server states.
     pub(super) was_interrupted: bool,
@@ -109,6 +108,7 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
             None
         }
     };
+    // A recorded process that is not among them may have been started from another data directory.
     let is_managed = |state: &&AppliedState| {
         managed
             .iter()

@@ -60,8 +60,8 @@ impl Proxy {
     /// # Errors
     /// See [`Self::plan`].
     pub async fn plan_fast(&mut self, rendered: &RenderedConfig) -> Result<Plan, ApplyError> {
-        let maps = self.map_ids(rendered).await;
-        if let Some((plan, applied)) = self.incremental_plan(rendered, &maps)
+        let map_ids = self.map_ids(rendered).await;
+        if let Some((plan, applied)) = self.incremental_plan(rendered, &map_ids)
             && let ChangedFiles::Unchanged = self
                 .inspector
                 .check_external_files(&applied, rendered)
@@ -87,11 +87,11 @@ impl Proxy {
     }
 
     /// Returns an incremental plan for `rendered` and the applied configuration, or `None` if HAProxy has to be queried
-    /// for more than the IDs of its `maps`.
+    /// for more than `map_ids`.
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
-        maps: &BTreeMap<String, u32>,
+        map_ids: &BTreeMap<String, u32>,
     ) -> Option<(Plan, Arc<AppliedConfig>)> {
         let current = self.inspector.live_process()?;
         let last_applied = self.inspector.shared.last_applied.lock();
@@ -104,7 +104,7 @@ impl Proxy {
             && current.omitted.is_empty();
         let applied = current.applied.filter(|_| is_state_known)?;
         Some((
-            plan::plan_incrementally(previous, rendered, &applied, maps)?,
+            plan::plan_incrementally(previous, rendered, &applied, map_ids)?,
             applied,
         ))
     }
@@ -136,6 +136,7 @@ impl Proxy {
         rendered: &RenderedConfig,
         revision: Revision,
     ) -> Result<ApplyOutcome, ApplyError> {
+        // The flag stays set if the apply fails or is cancelled.
         self.needs_recovery = true;
         let outcome = self.execute_inner(plan, rendered, revision).await?;
         self.needs_recovery = false;
@@ -156,6 +157,7 @@ impl Proxy {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
+        // This also applies if the runtime change failed and was escalated to a reload.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.

@@ -22,9 +22,9 @@ impl Inspector {
         let started = find_managed(self.files())
             .into_iter()
             .map(|managed| managed.process);
-        let serving = self.watch_active();
-        let serving = serving.borrow().as_ref().map(|current| current.process);
-        started.chain(serving).collect()
+        let active = self.watch_active();
+        let active = active.borrow().as_ref().map(|current| current.process);
+        started.chain(active).collect()
     }
 
     /// Returns a diagnostic for each port that `desired` binds, `existing` does not, and another local program uses.
@@ -80,26 +80,27 @@ impl Inspector {
 
     /// Returns the binds of `text` that are currently unavailable, as far as can be determined without HAProxy.
     pub(super) fn unavailable_binds(&self, text: &str) -> UnavailableBinds {
-        let mut obstacles = UnavailableBinds::default();
+        let mut unavailable = UnavailableBinds::default();
         if self.settings().process.allows_container() {
             // The host cannot tell what is available inside a container.
-            return obstacles;
+            return unavailable;
         }
-        self.add_port_conflicts(&mut obstacles, text);
-        obstacles.add(text, |listener| {
+        self.add_port_conflicts(&mut unavailable, text);
+        unavailable.add(text, |listener| {
+            // Binding to port 0 tests only whether this machine has the address.
             let error = TcpListener::bind((listener.address?, 0)).err()?;
             Some(format!("cannot listen: {error}"))
         });
         let maps = Prelude::value(text, &format!("setenv {MAPS_DIR_VAR}"));
-        obstacles.add_missing_files(text, |path| missing_file(path, maps.as_deref()));
-        obstacles
+        unavailable.add_missing_files(text, |path| missing_file(path, maps.as_deref()));
+        unavailable
     }
 
     /// Adds the binds of `text` whose port another program uses.
-    pub(super) fn add_port_conflicts(&self, obstacles: &mut UnavailableBinds, text: &str) {
+    pub(super) fn add_port_conflicts(&self, unavailable: &mut UnavailableBinds, text: &str) {
         let desired = RenderedConfig::from_text(text, "");
         let conflicts = self.conflicting_listeners(desired.listeners(), &[]);
-        add_binds(obstacles, text, &conflicts);
+        add_binds(unavailable, text, &conflicts);
     }
 
     /// Returns whether everything that `current` omitted at startup is still unavailable.
@@ -141,11 +142,11 @@ fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
 
 /// Adds the binds of `text` that use the ports in `conflicts`, with the conflict as the reason.
 pub(super) fn add_binds(
-    obstacles: &mut UnavailableBinds,
+    unavailable: &mut UnavailableBinds,
     text: &str,
     conflicts: &[(Listener, String)],
 ) {
-    obstacles.add(text, |listener| {
+    unavailable.add(text, |listener| {
         let mut conflicts = conflicts.iter();
         let (_, message) =
             conflicts.find(|(conflicting, _)| conflicting.has_same_address(listener))?;

@@ -25,7 +25,6 @@ pub enum BlockError {
         crate::render::BLOCKLIST_DENY_RULES[0]
     )]
     NoBlockRule,
-    /// HAProxy rejected the update or did not respond.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
     /// The map file could not be written, so the next process would load an outdated blocklist.
@@ -90,18 +89,19 @@ impl Blocker {
 
     /// Returns the most recent active process, which may have exited since.
     pub fn process(&self) -> Option<ProcessId> {
-        let serving = self.0.watch_active();
-        serving.borrow().as_ref().map(|current| current.process)
+        let active = self.0.watch_active();
+        active.borrow().as_ref().map(|current| current.process)
     }
 
     /// Waits until a process other than `last_seen` is active.
     pub async fn wait_for_new_process(&self, last_seen: Option<ProcessId>) {
-        let mut serving = self.0.watch_active();
-        let changed = serving.wait_for(|current| {
+        let mut active = self.0.watch_active();
+        let changed = active.wait_for(|current| {
             let process = current.as_ref().map(|current| current.process);
             process.is_some() && process != last_seen
         });
         if changed.await.is_err() {
+            // The `Proxy` was dropped, so no new process will start.
             std::future::pending::<()>().await;
         }
     }
@@ -131,6 +131,7 @@ impl Blocker {
         let mut maps = socket.maps().await?.into_iter();
         let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKLIST_MAP));
         let Some(map) = map else {
+            // Without the map, only an empty blocklist can be enforced.
             return match desired {
                 "" => Ok(()),
                 _ => Err(BlockError::NoBlockRule),

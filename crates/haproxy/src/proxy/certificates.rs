@@ -24,10 +24,10 @@ impl Proxy {
             return Ok(Vec::new());
         };
         let mut applied = AppliedConfig::clone(applied);
-        let held = self.inspector.certificates().held();
+        let installed = self.inspector.certificates().held();
         let socket = RuntimeSocket::new(&current.socket);
         let mut names = Vec::new();
-        for certificate in held.iter() {
+        for certificate in installed.iter() {
             let applied_digest = applied.certificates.get_mut(certificate.path());
             let Some(applied_digest) =
                 applied_digest.filter(|applied_digest| **applied_digest != certificate.digest())

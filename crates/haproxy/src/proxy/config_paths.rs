@@ -37,6 +37,7 @@ impl Inspector {
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_pid_namespace(**process));
+    // Resolving the empty path yields the working directory.
     let directory = master.map(|master| master.absolute_path(Path::new("")));
     directory.filter(|directory| directory.is_dir())
 }

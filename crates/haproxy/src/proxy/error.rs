@@ -24,7 +24,6 @@ pub enum OpenError {
     #[error("process = \"{mode}\": {fault}")]
     Process {
         mode: &'static str,
-        /// The problem with the settings.
         fault: String,
     },
     /// The `settle` time exceeds the period for which packets may be dropped.
@@ -45,10 +44,8 @@ pub struct PlanError(#[from] pub RuntimeError);
 pub enum ApplyError {
     #[error("HAProxy rejected the configuration: {0}")]
     Invalid(Diagnostics),
-    /// The validation could not be run.
     #[error(transparent)]
     Tool(#[from] ToolError),
-    /// The runtime state could not be queried.
     #[error(transparent)]
     Plan(#[from] PlanError),
     #[error(transparent)]

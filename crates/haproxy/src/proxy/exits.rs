@@ -84,6 +84,8 @@ mod tests {
         let (started_at, time) = (Instant::now(), SystemTime::UNIX_EPOCH);
         let at = |minutes: u64| started_at + Duration::from_secs(60 * minutes);
         let mut history = ExitHistory::default();
+        // Records an exit and returns the count reported 0, 19 and 21 minutes later. Three exits 10 minutes apart span
+        // 20 minutes, so their crash loop ends 20 minutes after the last one.
         let mut exit_at = |minutes| {
             history.record_at(at(minutes), time + Duration::from_secs(60 * minutes));
             let reported = |later| {

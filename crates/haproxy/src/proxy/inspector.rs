@@ -76,7 +76,6 @@ pub(super) struct Shared {
     rejected_files: RejectedFiles,
     /// The rejection counts of blocked clients.
     pub(super) blocked: Mutex<BlockTally>,
-    /// The most recent successful validation.
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
     /// The process and configuration of the last apply.
@@ -163,8 +162,8 @@ impl Inspector {
 
     /// Sets the HAProxy version for which configurations are rendered.
     pub(super) fn set_target_version(&self, version: Version) {
-        let mut machine = self.shared.machine.lock();
-        *machine = HaproxyPlatform::new(machine.families, Some(version));
+        let mut platform = self.shared.machine.lock();
+        *platform = HaproxyPlatform::new(platform.families, Some(version));
     }
 
     /// Returns the HAProxy binary, or `None` on a node without HAProxy.
@@ -172,7 +171,6 @@ impl Inspector {
         self.shared.binary.as_ref()
     }
 
-    /// Returns the path of the HAProxy binary, or `None` on a node without HAProxy.
     pub fn binary_path(&self) -> Option<&Path> {
         self.binary().map(|binary| binary.path.as_path())
     }
@@ -187,23 +185,23 @@ impl Inspector {
     /// Returns diagnostics for the parts of the spec that cannot be rendered.
     pub fn render(&self, mut spec: Spec) -> Result<RenderedConfig, RenderError> {
         let certificates = &self.shared.certificates;
-        let held = certificates.for_orders(&spec.certificates, &self.node().certificate_dir);
+        let installed = certificates.for_orders(&spec.certificates, &self.node().certificate_dir);
         if let Some(binary) = &self.shared.binary {
             drop_unsupported_settings(&mut spec, binary.version);
         }
-        let machine = self.machine();
+        let platform = self.machine();
         let last = self.shared.last_render.lock().clone();
         let cached = last.as_ref().filter(|last| {
-            last.machine == machine && last.held.renders_same_as(&held) && last.spec == spec
+            last.machine == platform && last.held.renders_same_as(&installed) && last.spec == spec
         });
         let rendered = match cached {
-            Some(last) if Arc::ptr_eq(&last.held, &held) => Ok(last.rendered.clone()),
-            Some(last) => Ok(last.rendered.with_certificates(&held)),
+            Some(last) if Arc::ptr_eq(&last.held, &installed) => Ok(last.rendered.clone()),
+            Some(last) => Ok(last.rendered.with_certificates(&installed)),
             None => render::render_with(
                 &spec,
                 self.node(),
-                machine,
-                &held,
+                platform,
+                &installed,
                 self.sandbox(),
                 last.as_ref().map(|last| &last.rendered),
             ),
@@ -211,12 +209,13 @@ impl Inspector {
         if let (None, Ok(rendered)) = (cached, &rendered) {
             let last = CachedRender {
                 spec,
-                machine,
-                held,
+                machine: platform,
+                held: installed,
                 rendered: rendered.clone(),
             };
             *self.shared.last_render.lock() = Some(Arc::new(last));
         }
+        // These adjustments are specific to this process, so they are not cached.
         rendered.map(|mut rendered| {
             if !self.settings().process.is_service() {
                 rendered.disable_master_worker();
@@ -266,10 +265,10 @@ impl Inspector {
         rendered: &RenderedConfig,
         permission: SpecPermission,
     ) -> Result<Vec<Diagnostic>, CheckError> {
-        let start = self.service_environment(rendered);
+        let start_context = self.service_environment(rendered);
         let (socket, certificates) = self.validation_paths();
         let checker = self.checker(&socket, &certificates)?;
-        let mut warnings = checker.check_with(rendered, permission, &start).await?;
+        let mut warnings = checker.check_with(rendered, permission, &start_context).await?;
         warnings.extend(rendered.master_worker_warnings());
         warnings.extend(rendered.acme_listener_warning());
         if permission == SpecPermission::Apply {
@@ -289,12 +288,12 @@ impl Inspector {
     /// Fails if HAProxy rejects the configuration or cannot be run.
     pub async fn trace_routes(
         &self,
-        subject: DryRunInput<'_>,
+        input: DryRunInput<'_>,
         tests: &[RouteTest],
     ) -> Result<Vec<Result<RouteTrace, String>>, CheckError> {
         let (socket, certificates) = self.validation_paths();
         let checker = self.checker(&socket, &certificates)?;
-        checker.trace_routes(subject, tests).await
+        checker.trace_routes(input, tests).await
     }
 
     /// Returns the runtime socket path and the certificate directories to use for validation.
@@ -490,6 +489,7 @@ impl Inspector {
             let reason = format!("HAProxy was started without {}", current.omitted.join("; "));
             return Ok(Plan::without_steps(ApplyMethod::Reload, reason));
         }
+        // Query HAProxy only if the change might be possible without a reload.
         let may_avoid_reload = current.applied.as_ref().is_some_and(|applied| {
             applied.digest == rendered.digest()
                 || plan::static_difference(applied, rendered).is_none()

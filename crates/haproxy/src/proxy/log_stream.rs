@@ -51,11 +51,11 @@ impl Inspector {
     /// Old processes are followed until their last client disconnects. This keeps each one alive a few seconds longer,
     /// because it retains idle server connections. Returns when the receiver or the [`super::Proxy`] is dropped.
     pub async fn follow_logs(&self, mut last: String, lines: mpsc::Sender<LogEvent>) {
-        let mut serving = self.watch_active();
+        let mut active = self.watch_active();
         let mut followed = None;
         let mut following = JoinSet::new();
         loop {
-            let current = serving.borrow_and_update().clone();
+            let current = active.borrow_and_update().clone();
             if let Some(current) = current.filter(|current| followed != Some(current.process)) {
                 followed = Some(current.process);
                 let follower = LogFollower {
@@ -69,7 +69,7 @@ impl Inspector {
                 following.spawn(follower.follow());
             }
             tokio::select! {
-                changed = serving.changed() => if changed.is_err() { return },
+                changed = active.changed() => if changed.is_err() { return },
                 Some(_) = following.join_next() => {}
                 () = lines.closed() => return,
             }
@@ -140,13 +140,14 @@ impl LogFollower {
         }
     }
 
+    /// Returns whether the process has been replaced and has no clients left.
     fn is_done(&self) -> bool {
-        let serving = self
+        let active = self
             .serving
             .borrow()
             .as_ref()
-            .map(|serving| serving.process);
-        serving != Some(self.process)
+            .map(|active| active.process);
+        active != Some(self.process)
             && client_connection_counts(&[self.process])
                 .iter()
                 .sum::<u32>()

@@ -19,7 +19,7 @@ use crate::runtime::{
 };
 use crate::text;
 
-/// The manually set admin state of each such server. It is cheap to clone, and clones share their state.
+/// The manually set admin states, by `BACKEND/SERVER`. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
 pub struct ManualStates(Arc<Mutex<BTreeMap<String, AdminState>>>);
 

@@ -96,7 +96,9 @@ pub struct Proxy {
     binary: Binary,
     current: watch::Sender<Option<ActiveProcess>>,
     old: OldProcesses,
+    /// The number of the most recently started process. It names the process's runtime socket and PID file.
     generation: u64,
+    /// Whether any configuration was ever applied on this node.
     was_applied: bool,
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.

@@ -69,6 +69,7 @@ impl OldStats {
     pub(super) async fn release_drained(&self) {
         let collects_raw_stats = self.collects_raw_stats.load(Ordering::Relaxed);
         let mut state = self.state.lock().await;
+        // Only sessions that are pushed back stay open. A failed query closes the session.
         for (process, mut session) in std::mem::take(&mut state.sessions) {
             let Ok(info) = session.query(&Command::from_static("show info")).await else {
                 continue;
@@ -107,8 +108,8 @@ impl OldStats {
         alive: impl Fn() -> Option<ProcessId>,
     ) -> Option<Result<NodeTraffic, RuntimeError>> {
         let mut state = self.state.lock().await;
-        let serving = alive();
-        if serving != active.as_ref().map(|(process, _)| *process) {
+        let active_process = alive();
+        if active_process != active.as_ref().map(|(process, _)| *process) {
             return None;
         }
         let mut samples = BTreeMap::new();
@@ -130,13 +131,13 @@ impl OldStats {
         }
         let old = samples
             .iter()
-            .filter(|(process, _)| Some(**process) != serving);
+            .filter(|(process, _)| Some(**process) != active_process);
         Some(Ok(NodeTraffic {
             old: old
                 .map(|(process, counters)| (process.pid, counters.connections))
                 .collect(),
             total: state.accumulator.sum(samples),
-            is_serving: serving.is_some(),
+            is_serving: active_process.is_some(),
         }))
     }
 
@@ -179,7 +180,7 @@ async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
         .map(TrafficTotals::from_statistics)
 }
 
-/// Queries the frontend, backend, server and process statistics. Returns `None` if the process has exited.
+/// Queries the frontend, backend and server rows (mask 7) and `show info`. Returns `None` if the process has exited.
 async fn query_raw_stats(session: &mut Session) -> Option<RawStats> {
     Some(RawStats {
         stat: session

@@ -24,10 +24,7 @@ pub(super) struct PendingRemovals {
 
 impl PendingRemovals {
     /// Deletes the `targets` that have no connections, waiting briefly for the others. Connections that outlast a
-    /// server's `drain_timeout` are closed. All targets must be in maintenance.
-    ///
-    /// # Errors
-    /// Fails if HAProxy does not respond, or rejects a deletion for a reason other than open connections.
+    /// server's `drain_timeout` are closed. All targets must be in maintenance. Open connections are not an error.
     pub(super) async fn remove(
         &mut self,
         session: &mut Session,

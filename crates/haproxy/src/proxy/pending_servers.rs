@@ -113,7 +113,7 @@ pub(super) async fn servers_to_hold(
     pending: &PendingRemovals,
 ) -> Result<BTreeSet<ServerRef>, RuntimeError> {
     let (mut checked, mut added) = (Vec::new(), BTreeSet::new());
-    let is_new = |backend: &str| {
+    let is_new_backend = |backend: &str| {
         let mut steps = steps.iter();
         steps.any(|step| matches!(step, Step::AddBackend { name, .. } if name == backend))
     };
@@ -123,26 +123,27 @@ pub(super) async fn servers_to_hold(
         } = step
         {
             added.insert(target);
-            checked.extend((*is_checked && !is_new(target.backend())).then_some(target));
+            checked.extend((*is_checked && !is_new_backend(target.backend())).then_some(target));
         }
     }
     if checked.is_empty() {
         return Ok(BTreeSet::new());
     }
-    let mut lost: BTreeMap<&str, u64> = BTreeMap::new();
+    let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
     for target in steps.iter().filter_map(server_taken_out_of_service) {
         if !added.contains(target) && !pending.contains(target) {
-            *lost.entry(target.backend()).or_default() += 1;
+            *leaving_counts.entry(target.backend()).or_default() += 1;
         }
     }
     let command = Command::with_type_mask("show stat -1", RowKind::Backend.mask());
     let page = parse_statistics(&session.query(&command).await?, &command)?;
+    // `act` and `bck` count the usable active and backup servers.
     let keeps_serving = |backend: &str| {
         let active_count = page.backend(backend).map_or(0, |row| {
             let count = |column| row.number(column).unwrap_or_default();
             count("act") + count("bck")
         });
-        active_count > lost.get(backend).copied().unwrap_or_default()
+        active_count > leaving_counts.get(backend).copied().unwrap_or_default()
     };
     let held = checked
         .into_iter()

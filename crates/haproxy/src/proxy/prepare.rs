@@ -39,7 +39,7 @@ impl Inspector {
         let firewall = handover::firewall_obstacle(settings.firewall);
         let running = self.files().read_config().ok().flatten();
         let texts = running.as_deref().into_iter().chain(next);
-        let situation = HandoverObstacles {
+        let obstacles = HandoverObstacles {
             pass_fds: self.passing_obstacle().await,
             reuse_port: texts.filter_map(sharing_obstacle).next(),
             migrate: handover::migration_obstacle(),
@@ -47,7 +47,7 @@ impl Inspector {
             drop_syn: firewall,
         };
         if !settings.process.is_service() {
-            return situation;
+            return obstacles;
         }
         let service_obstacle = || {
             (settings.handover == HandoverChoice::Auto)
@@ -56,9 +56,9 @@ impl Inspector {
         HandoverObstacles {
             pass_fds: Some("HAProxy is started by the service, not by the agent".to_owned()),
             reuse_port: None,
-            hold_syn: service_obstacle().or(situation.hold_syn),
-            drop_syn: service_obstacle().or(situation.drop_syn),
-            ..situation
+            hold_syn: service_obstacle().or(obstacles.hold_syn),
+            drop_syn: service_obstacle().or(obstacles.drop_syn),
+            ..obstacles
         }
     }
 
@@ -75,8 +75,8 @@ impl Inspector {
         if self.live_process().is_none() {
             return "not needed: HAProxy is not running".to_owned();
         }
-        let situation = self.handover_obstacles(None).await;
-        match handover::choose(self.settings().handover, &situation) {
+        let obstacles = self.handover_obstacles(None).await;
+        match handover::choose(self.settings().handover, &obstacles) {
             Ok(choice) => choice.to_string(),
             Err(error) => with_causes(&error),
         }
@@ -95,20 +95,21 @@ impl Proxy {
         passing_failure: Option<String>,
     ) -> Result<PreparedHandover, HandoverError> {
         let requested = self.inspector.settings().handover;
-        let mut situation = self.inspector.handover_obstacles(Some(next)).await;
-        situation.pass_fds = passing_failure.or(situation.pass_fds);
+        let mut obstacles = self.inspector.handover_obstacles(Some(next)).await;
+        obstacles.pass_fds = passing_failure.or(obstacles.pass_fds);
         loop {
-            let choice = handover::choose(requested, &situation)?;
+            let choice = handover::choose(requested, &obstacles)?;
             match self.prepare(&choice, old).await {
                 Ok(window) => return Ok(PreparedHandover { choice, window }),
                 Err(error) if requested == HandoverChoice::Auto => {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
+                        // `pass-fds` enables migration too, and remains usable without it.
                         HandoverError::Migrate(_) => {
-                            situation.rule_out(Strategy::Migrate, reason);
+                            obstacles.rule_out(Strategy::Migrate, reason);
                         }
-                        _ => situation.rule_out(choice.strategy, reason),
+                        _ => obstacles.rule_out(choice.strategy, reason),
                     }
                 }
                 Err(error) => return Err(error),
@@ -125,14 +126,14 @@ impl Proxy {
             handover::enable_migration().map_err(HandoverError::Migrate)?;
         }
         match choice.strategy.syn_action() {
-            Some(manner) => Ok(Some(self.prepare_window(manner, old).await?)),
+            Some(syn_action) => Ok(Some(self.prepare_window(syn_action, old).await?)),
             None => Ok(None),
         }
     }
 
     async fn prepare_window(
         &self,
-        manner: SynAction,
+        syn_action: SynAction,
         old: &ActiveProcess,
     ) -> Result<Window, HandoverError> {
         let chain = handover::chain_name(&self.node().id);
@@ -143,7 +144,7 @@ impl Proxy {
             if let Err(error) = mark_firewall(self.inspector.files(), *kind) {
                 return Err(HandoverError::MarkerFile(error));
             }
-            match Window::prepare(manner, *kind, &chain, &sockets).await {
+            match Window::prepare(syn_action, *kind, &chain, &sockets).await {
                 Ok(window) => return Ok(window),
                 Err(error) => {
                     let reason = with_causes(&error);

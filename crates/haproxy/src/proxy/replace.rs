@@ -302,15 +302,15 @@ impl Proxy {
         &self,
         rendered: &RenderedConfig,
     ) -> Result<Vec<(Listener, String)>, StartError> {
-        let held = self.current.borrow().clone();
-        let held = held.map(|current| current.listeners).unwrap_or_default();
+        let bound = self.current.borrow().clone();
+        let bound = bound.map(|current| current.listeners).unwrap_or_default();
         let conflicts = self
             .inspector
-            .conflicting_listeners(rendered.listeners(), &held);
+            .conflicting_listeners(rendered.listeners(), &bound);
         if conflicts.is_empty() || conflicts.len() < rendered.listeners().len() {
             return Ok(conflicts);
         }
-        let diagnostics = self.inspector.port_conflicts(rendered, &held);
+        let diagnostics = self.inspector.port_conflicts(rendered, &bound);
         Err(StartError::Rejected(Diagnostics(diagnostics)))
     }
 
@@ -399,14 +399,14 @@ impl Proxy {
 
 /// Returns the binds of `text` that use the ports in `conflicts`, and logs each one.
 fn omitted_binds(text: &str, conflicts: &[(Listener, String)]) -> UnavailableBinds {
-    let mut obstacles = UnavailableBinds::default();
+    let mut unavailable = UnavailableBinds::default();
     if !conflicts.is_empty() {
-        add_binds(&mut obstacles, text, conflicts);
+        add_binds(&mut unavailable, text, conflicts);
     }
-    for bind in obstacles.messages() {
+    for bind in unavailable.messages() {
         tracing::warn!("starting HAProxy without {bind}");
     }
-    obstacles
+    unavailable
 }
 
 /// Describes a completed handover, including any errors during it.

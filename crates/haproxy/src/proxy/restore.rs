@@ -254,13 +254,14 @@ impl Proxy {
     ) -> Result<StartedProcess, ApplyError> {
         let files = self.inspector.files();
         let (config, pid_file) = (files.config(), files.pid_file(last.generation));
-        let mut obstacles = UnavailableBinds::default();
+        let mut unavailable = UnavailableBinds::default();
         // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
-        self.inspector.add_port_conflicts(&mut obstacles, text);
+        self.inspector.add_port_conflicts(&mut unavailable, text);
         let mut unresolved = None;
         let mut output = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
-            let startup_text = obstacles.remove_from(text);
+            // The partial text is on disk only during the start. The complete file is written back afterwards.
+            let startup_text = unavailable.remove_from(text);
             // Avoid unnecessary writes, because the disk may be full.
             match files.read_config()? {
                 Some(on_disk) if on_disk == startup_text => {}
@@ -280,7 +281,7 @@ impl Proxy {
                     if startup_text != text {
                         files.overwrite_config(text)?;
                     }
-                    let omitted = obstacles.messages().into_iter().chain(unresolved);
+                    let omitted = unavailable.messages().into_iter().chain(unresolved);
                     return Ok(StartedProcess {
                         process,
                         omitted: omitted.collect(),
@@ -289,9 +290,10 @@ impl Proxy {
                 }
                 Err(output) => output,
             };
-            if obstacles.add_from_alerts(text, &config, &output) {
+            if unavailable.add_from_alerts(text, &config, &output) {
                 continue;
             }
+            // As a last resort, retry once while tolerating server names that do not resolve.
             if unresolved.is_some() || !output.contains("could not resolve address") {
                 break;
             }
@@ -321,19 +323,19 @@ impl Proxy {
             let _ = call_service(&command, settings.start_timeout).await;
         }
         let mut process = self.trigger_and_wait(ServiceAction::Start, &socket).await;
-        let mut obstacles = UnavailableBinds::default();
+        let mut unavailable = UnavailableBinds::default();
         if process.is_err() {
-            obstacles = self.inspector.unavailable_binds(&text);
+            unavailable = self.inspector.unavailable_binds(&text);
         }
-        let startup_text = obstacles.remove_from(&text);
-        if !obstacles.is_empty() {
+        let startup_text = unavailable.remove_from(&text);
+        if !unavailable.is_empty() {
             files.replace_config(&startup_text)?;
             process = self.trigger_and_wait(ServiceAction::Start, &socket).await;
             files.overwrite_config(&text)?;
         }
         let started = StartedProcess {
             process: process?,
-            omitted: obstacles.messages(),
+            omitted: unavailable.messages(),
             startup_text,
         };
         Ok(self.activate_restored(last, started, &text).await)
@@ -377,9 +379,9 @@ impl Proxy {
     ) -> ActiveProcess {
         let recorded = last.recorded.as_ref();
         let default_socket = || self.inspector.files().socket(last.generation);
-        let startup_text = RenderedConfig::from_text(&started.startup_text, "");
-        let files = self.inspector.external_files(&startup_text);
-        let listeners = startup_text.listeners().to_vec();
+        let started_config = RenderedConfig::from_text(&started.startup_text, "");
+        let files = self.inspector.external_files(&started_config);
+        let listeners = started_config.listeners().to_vec();
         let current = ActiveProcess {
             process: started.process,
             generation: last.generation,

@@ -65,6 +65,7 @@ impl Proxy {
                 ..Plan::without_steps(ApplyMethod::Reload, reason)
             });
         }
+        // Record what the process runs now, and persist it if anything has changed.
         let mut applied = updated_config(&current, rendered);
         for step in &plan.steps {
             if let Step::EditFile { name, .. } = step {
@@ -187,8 +188,8 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 /// Returns whether `rendered` is known to be valid, which saves a runtime change the cost of `haproxy -c`.
 ///
 /// That is the case if it differs from the running configuration only in values that the Runtime API validates
-/// individually, and in servers whose form and health check HAProxy has already accepted in the same or an equivalent
-/// backend.
+/// individually, and in servers whose form (fixed options) and health check HAProxy has already accepted in the same or
+/// an equivalent backend.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     current.applied.as_ref().is_some_and(|applied| {
         plan::static_difference(applied, rendered).is_none()

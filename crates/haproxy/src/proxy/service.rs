@@ -127,7 +127,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Starts or reloads the service, and returns a description of the command used.
+    /// Starts or reloads the service, and describes the command used. The description is empty if no command was run.
     async fn trigger_service(&self, action: ServiceAction) -> Result<String, ServiceError> {
         let settings = self.inspector.settings();
         let command = match (action, &settings.process) {
@@ -162,7 +162,7 @@ impl Proxy {
             let failed = self.failed_reloads().await;
             let has_failed = failed.is_some_and(|failed| failed > failed_before);
             if has_failed || tokio::time::Instant::now() >= deadline {
-                let master = match failed {
+                let master_report = match failed {
                     Some(count) => format!("; the master reports {count} failed reloads"),
                     None => String::new(),
                 };
@@ -173,7 +173,7 @@ impl Proxy {
                 return Err(ServiceError::ConfigNotLoaded {
                     command,
                     waited,
-                    master,
+                    master: master_report,
                 });
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -257,17 +257,17 @@ impl Proxy {
 impl Inspector {
     /// Returns the service's processes: the master and its current and old workers.
     pub(super) fn service_processes(&self) -> Vec<ProcessId> {
-        let may_be_inside = self.settings().process.allows_container();
+        let allows_container = self.settings().process.allows_container();
         let binary = self.binary();
         binary.map_or_else(Vec::new, |binary| {
-            find_by_config(&binary.path, &self.files().config(), may_be_inside)
+            find_by_config(&binary.path, &self.files().config(), allows_container)
         })
     }
 
     /// Returns the service's HAProxy if it runs in a container, with its own file system.
     fn container_process(&self) -> Option<ProcessId> {
-        let may_be_inside = self.settings().process.allows_container();
-        let processes = may_be_inside.then(|| self.service_processes());
+        let allows_container = self.settings().process.allows_container();
+        let processes = allows_container.then(|| self.service_processes());
         // The first process is the master, whose root is the container's root.
         let mut processes = processes?.into_iter();
         processes.find(|process| !process.shares("mnt") && !process.shares("pid"))

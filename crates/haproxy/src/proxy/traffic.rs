@@ -64,7 +64,7 @@ impl TrafficAccumulator {
     /// Records the `current` counters of all live processes and returns the totals.
     pub(super) fn sum(&mut self, current: BTreeMap<ProcessId, TrafficTotals>) -> TrafficTotals {
         for (process, last) in std::mem::take(&mut self.last) {
-            // The counters may have been reset with `clear counters all`.
+            // Keep the last counters of a process that has exited or was reset with `clear counters all`.
             if current
                 .get(&process)
                 .is_none_or(|current| current.requests < last.requests)
@@ -124,6 +124,7 @@ mod tests {
         // Process 8 crashes and process 9 replaces it.
         assert_eq!(sum(&[]), (0, 18, 1));
         assert_eq!(sum(&[(9, counters(0, 2, 2))]), (0, 20, 3));
+        // Its counters are reset.
         assert_eq!(sum(&[(9, counters(0, 1, 0))]), (0, 21, 3));
     }
 

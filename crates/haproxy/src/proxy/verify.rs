@@ -67,13 +67,12 @@ pub(super) async fn check_serving(
     }
 }
 
-/// Polls until `process` is serving, and returns the last error if `timeout` expires. `find_socket` is called before
-/// each retry.
+/// Polls until `process` is serving, and returns the last error if `timeout` expires.
 pub(super) async fn wait_until_serving(
     process: ProcessId,
     socket: &Path,
     timeout: Duration,
-    find_socket: impl Fn(),
+    before_retry: impl Fn(),
 ) -> Result<(), VerifyError> {
     let deadline = tokio::time::Instant::now() + timeout;
     loop {
@@ -83,6 +82,6 @@ pub(super) async fn wait_until_serving(
             Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
         }
-        find_socket();
+        before_retry();
     }
 }

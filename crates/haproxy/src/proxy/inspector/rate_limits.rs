@@ -14,40 +14,39 @@ impl Inspector {
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.shared_rates().to_vec())
     }
 
-    /// Returns this node's client counts for `rate`, which `node_count` nodes share. Clients far below the limit are
-    /// omitted.
+    /// Returns this node's client counts for `limit`, which `node_count` nodes share. Clients far below it are omitted.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
     pub async fn client_rates(
         &self,
-        rate: &SharedRateLimit,
+        limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
         // With this threshold, the fleet undercounts a client by at most a quarter of the limit.
-        let threshold = rate.requests / 4 / node_count.max(1);
+        let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {
                 let socket = RuntimeSocket::new(&current.socket);
-                socket.client_rates(&rate.table, threshold).await
+                socket.client_rates(&limit.table, threshold).await
             }
             None => Ok(ClientRates::new()),
         }
     }
 
-    /// Stores the other nodes' client counts for `rate` in HAProxy.
+    /// Stores the other nodes' client counts for `limit` in HAProxy.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
     pub async fn set_remote_client_rates(
         &self,
-        rate: &SharedRateLimit,
+        limit: &SharedRateLimit,
         others: &ClientRates,
     ) -> Result<(), RuntimeError> {
         match self.live_process() {
             Some(current) => {
                 let socket = RuntimeSocket::new(&current.socket);
-                socket.set_client_rates(&rate.peer_table, others).await
+                socket.set_client_rates(&limit.peer_table, others).await
             }
             None => Ok(()),
         }

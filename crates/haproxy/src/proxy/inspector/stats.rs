@@ -33,6 +33,7 @@ impl Inspector {
     /// Fails if HAProxy is running but does not respond.
     pub async fn traffic(&self) -> Result<NodeTraffic, RuntimeError> {
         let _guard = self.old_stats().lock_for_query().await;
+        // Retry if a reload replaces the active process during the query.
         loop {
             let active_counters = match self.live_process() {
                 Some(current) => {
