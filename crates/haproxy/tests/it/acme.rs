@@ -9,8 +9,7 @@ use crate::web::curl;
 
 const CERTIFICATES: &str = "version: 1\ncertificates: [{names: [www.example.com, '2001:db8::1'], name: www, issuers: [{name: own, directory: 'https://ca.example/dir'}]}]\n";
 
-/// Has raw rules that must precede the challenge response and rules that must follow it. With `zero-warning`, a wrong
-/// order is an error.
+/// Has raw rules that must precede and follow the challenge response. `zero-warning` makes a wrong order an error.
 const SPEC: &str = "global: {raw: [zero-warning]}
 frontends:
 - name: web

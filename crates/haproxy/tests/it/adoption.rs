@@ -16,9 +16,9 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: SocketAddr, seconds: u32) -> String {
+fn spec(app: SocketAddr, client_timeout_secs: u32) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
          servers: [{{name: one, address: 127.0.0.1, port: {}}}]\n",
         app.port()
     )
@@ -70,6 +70,7 @@ fn haproxy_is_found_without_valid_applied_state() {
         let a = spawn_app("a").await;
         let mut proxy = home.open().await;
         let mut pid = apply(&mut proxy, &spec(a, 10), 1).await.pid;
+        // `applied.json` is missing, corrupt, or from a newer release.
         for (sequence, content) in [(2, None), (3, Some("{")), (4, Some("{\"version\": 99}"))] {
             drop(proxy);
             let path = home.path().join("applied.json");

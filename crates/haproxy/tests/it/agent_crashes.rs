@@ -16,7 +16,6 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
-/// The environment variables that configure the agent that will be killed.
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 const STRATEGY_VAR: &str = "HAFLEET_TEST_STRATEGY";
 const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
@@ -29,9 +28,9 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, seconds: u64) -> String {
+fn spec(app: u16, client_timeout_secs: u64) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
          servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
     )
 }
@@ -89,12 +88,12 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
     apply(&mut proxy, &spec(app, 100), 1).await;
     drop(proxy);
-    for step in CRASH_DELAYS_MS {
+    for delay_ms in CRASH_DELAYS_MS {
         let mut victim = spawn_victim(&home, strategy, app);
         let traffic = Traffic::start(web(), 4);
         let started_marker = home.path().join("started");
         wait_until("the reload starts", async || started_marker.exists()).await;
-        tokio::time::sleep(Duration::from_millis(step)).await;
+        tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         kill(victim.id(), signal);
         assert_connections_recover(Instant::now()).await;
         if signal == Signal::STOP {
@@ -102,14 +101,14 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         }
         victim.wait().unwrap();
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
-        assert_eq!(hafleet_rules(), "", "the rules are removed, step {step}");
+        assert_eq!(hafleet_rules(), "", "the rules are removed, step {delay_ms}");
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
         // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the
         // sockets are shared or the kernel migrates them. Each client loses at most one connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let allowed = if is_lossless { 0 } else { 4 };
-        assert!(failures.len() <= allowed, "step {step}: {failures:?}");
+        assert!(failures.len() <= allowed, "step {delay_ms}: {failures:?}");
         wait_until("one process is left", async || {
             let status = proxy.observe().await;
             status.pid.is_some() && status.old_processes == 0 && count_haproxy_processes() == 1
@@ -118,6 +117,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     }
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
     let applied = apply(&mut proxy, &spec(app, 99), 3).await;
+    // A handover's description reports any problem after "; but ".
     assert!(!applied.handover.unwrap().contains("; but "));
     proxy.stop(Duration::from_secs(2)).await;
 }
@@ -173,6 +173,7 @@ fn victim_agent() {
         let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
         let app = app.parse().unwrap();
         std::fs::write(dir.join("started"), "").unwrap();
+        // A timeout that no earlier agent used forces a reload.
         let unique_timeout = u64::from(std::process::id()) + 1_000;
         apply(&mut proxy, &spec(app, unique_timeout), 2).await;
         std::future::pending::<()>().await;

@@ -148,20 +148,20 @@ fn hostname_server_is_added_at_runtime_and_survives_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let port = spawn_app("a").await.port();
-        let text = |servers: &str, seconds: u8| {
+        let text = |servers: &str, client_timeout_secs: u8| {
             format!(
-                "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], timeouts: {{client: {seconds}s}}, default_backend: app}}]\n\
+                "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}]\n\
                  backends: [{{name: app, servers: [{servers}]}}]\n"
             )
         };
         let named = format!("{{name: a, address: localhost, port: {port}, weight: 7}}");
         apply(&mut proxy, &text("", 9), 1).await;
-        for (seconds, change) in [
+        for (client_timeout_secs, change) in [
             (9, ApplyMethod::Runtime),
             (9, ApplyMethod::Nothing),
             (8, ApplyMethod::Reload),
         ] {
-            let applied = apply(&mut proxy, &text(&named, seconds), 2).await;
+            let applied = apply(&mut proxy, &text(&named, client_timeout_secs), 2).await;
             assert_eq!(applied.change, change, "{applied:?}");
             assert_eq!(served_by(web(), "x", "/").await, "a");
         }

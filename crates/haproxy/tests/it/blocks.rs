@@ -45,7 +45,6 @@ fn networks(texts: &[&str]) -> BTreeSet<Network> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// Connects to `port` from the address `client`.
 async fn connect_from(client: &str, port: u16) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
     let from = SocketAddr::new(client.parse().unwrap(), 0);
@@ -155,6 +154,7 @@ fn updated_deny_file_needs_no_reload() {
         let write = |text: &str| {
             std::fs::write(&list, text).unwrap();
             let file = std::fs::File::options().write(true).open(&list).unwrap();
+            // Backdate the file, so that it does not look as if it were still being written.
             let mtime = SystemTime::now() - Duration::from_secs(60);
             file.set_modified(mtime).unwrap();
         };

@@ -43,7 +43,6 @@ async fn served_cn(port: u16) -> String {
     served_cn_for(port, "other.test").await
 }
 
-/// Returns the common name of the certificate served for the SNI `host`.
 async fn served_cn_for(port: u16, host: &str) -> String {
     let target = format!("127.0.0.1:{port}");
     let output = tokio::process::Command::new("openssl")
@@ -60,9 +59,9 @@ async fn served_cn_for(port: u16, host: &str) -> String {
     subject.trim_start_matches("CN=").to_owned()
 }
 
-fn spec(certificates: &str, extra: &str, app: SocketAddr) -> String {
+fn spec(certificates: &str, frontend_fields: &str, app: SocketAddr) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{certificates}]}}}}], default_backend: app{extra}}}\n\
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8443, tls: {{certificates: [{certificates}]}}}}], default_backend: app{frontend_fields}}}\n\
          backends:\n- name: app\n  servers: [{{name: a, address: 127.0.0.1, port: {}}}]\n",
         app.port()
     )
@@ -149,6 +148,9 @@ fn bind_certificates_change_at_runtime_where_supported() {
             [b.await, c.await]
         };
         apply(&mut proxy, &spec("a", "", app), 1).await;
+        // The bind's certificates, the apply method, and the names served for b.test and c.test. The first certificate
+        // is
+        // the default. Changing it or reordering the others needs a reload.
         for (list, change, expected) in [
             ("a, b", runtime_if_supported, ["b.test", "a.test"]),
             ("a, c", runtime_if_supported, ["a.test", "c.test"]),
@@ -190,6 +192,7 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let app = spawn_app("a").await;
+        // More than 16 certificates go into a crt-list.
         let names: Vec<_> = (0..17).map(|number| format!("c{number}")).collect();
         let all: Vec<_> = names
             .iter()

@@ -115,11 +115,11 @@ fn admin_states_survive_restarts_and_are_not_drift() {
             states.get(backend, server).unwrap().admin()
         };
         let first = apply(&mut proxy, &spec(app), 1).await;
-        let with_states = |proxy: &Proxy, b: AdminState, seconds: u16| {
-            let text = spec(app).replace("30s", &format!("{seconds}s"));
+        let with_states = |proxy: &Proxy, state_of_b: AdminState, client_timeout_secs: u16| {
+            let text = spec(app).replace("30s", &format!("{client_timeout_secs}s"));
             let mut desired = render_spec(proxy, &text);
             assert!(desired.set_admin("app", "a", AdminState::Drain));
-            assert!(desired.set_admin("other", "b", b));
+            assert!(desired.set_admin("other", "b", state_of_b));
             desired
         };
         let desired = with_states(&proxy, AdminState::Maint, 30);

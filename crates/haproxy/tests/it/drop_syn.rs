@@ -12,17 +12,16 @@ use tokio::net::TcpStream;
 use crate::harness::{Home, apply, run_with_timeout, sandboxed_as_root, settings_in, wait_until};
 use crate::web::{Traffic, served_by, spawn_app};
 
-/// The environment variable that passes the directory to the agent that will be killed.
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, seconds: u64) -> String {
+fn spec(app: u16, client_timeout_secs: u64) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, {{port: 8082, address: ::1}}], \
-         timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
     )
 }
 
@@ -154,6 +153,7 @@ fn victim_agent() {
     };
     run_with_timeout(async || {
         let settings = settings_in(dir.as_ref());
+        // The long settle time keeps the rules armed until the parent kills this process.
         let mut proxy = Proxy::open(with_drop_syn(settings, Duration::from_millis(1500)))
             .await
             .unwrap();

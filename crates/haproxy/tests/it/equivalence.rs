@@ -155,7 +155,6 @@ fn any_admin() -> impl Strategy<Value = Vec<(&'static str, String, AdminState)>>
     prop::collection::vec((backend, "[a-d]", state), 0..4)
 }
 
-/// A spec together with the admin states of its servers.
 #[derive(Debug)]
 struct DesiredState {
     spec: String,
@@ -263,6 +262,7 @@ fn runtime_changes_equal_fresh_start() {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         let (home, mut proxy) = Home::with_proxy().await;
         for case in 0..CASES {
+            // Most cases stay within runtime changes, because a reload would make the comparison trivial.
             let variation = match case % 8 {
                 3 => Variation::Unrestricted,
                 7 => Variation::Backends,

@@ -79,6 +79,7 @@ fn start_tcp_servers(spec: &Spec) {
         let (greeting, reply_prefix): (&[u8], &[u8]) = match backend.name.as_str() {
             "postfix" => (b"220 mx\r\n", b"250 "),
             "dovecot" => (b"", b""),
+            // PostgreSQL's `AuthenticationOk` message, which satisfies the health check.
             _ => (b"", b"R\0\0\0\x08\0\0\0\0"),
         };
         for server in &backend.servers {
@@ -233,6 +234,7 @@ fn test_requests(name: &str) -> Vec<(String, &'static str)> {
     let mut requests: Vec<_> = cases.collect();
     if name == "shop" {
         let via_cdn = |path: &str| format!("{CDN}203.0.113.9 https://shop.example.com{path}");
+        // The example allows five logins per client and period.
         requests.extend((0..5).map(|_| (via_cdn("/login"), "200 shop")));
         requests.push((via_cdn("/login"), "429"));
         requests.push((via_cdn("/"), "/ 203.0.113.9 https"));
@@ -293,6 +295,7 @@ fn every_example_applies_and_serves_requests() {
                 "postgres" => &[("10.1.1.1", 5432, "select"), ("10.1.1.1", 5433, "select")],
                 "mail" => &[
                     ("203.0.113.5", 25, "PROXY TCP4 203.0.113.5 127.0.0.1"),
+                    // The signature of PROXY protocol v2.
                     ("203.0.113.5", 993, "\r\n\r\n\0\r\nQUIT\n"),
                 ],
                 _ => &[],

@@ -17,9 +17,9 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: SocketAddr, binds: &str) -> String {
+fn spec(app: SocketAddr, extra_binds: &str) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{binds}], default_backend: app}}\nbackends:\n- name: app\n  \
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], default_backend: app}}\nbackends:\n- name: app\n  \
          servers: [{{name: one, address: 127.0.0.1, port: {}}}]\n",
         app.port()
     )

@@ -158,7 +158,6 @@ fn file_fields_accept_spec_files() {
     });
 }
 
-/// Requests `path` on a keep-alive connection and returns the body.
 async fn request_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -203,6 +202,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
         );
         request_on(&mut connection, "x", "/set").await;
         // Entries are added, changed, removed, and inserted before others.
+        // Each case is a file, its new content, a request path and the expected response.
         let runtime_cases = [
             (
                 "hosts.map",
@@ -408,6 +408,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
             }
             let keys = texts[converters.len()]
                 .lines()
+                // Strip the one-digit value and its space, leaving the key.
                 .map(|line| &line[..line.len() - 2]);
             let list: String = keys.map(|key| format!("{key}\n")).collect();
             files["list.lst"] = list.into();

@@ -24,10 +24,10 @@ fn v6() -> SocketAddr {
     "[::1]:8082".parse().unwrap()
 }
 
-fn spec(app: u16, seconds: u64, global: &str) -> String {
+fn spec(app: u16, client_timeout_secs: u64, global: &str) -> String {
     format!(
         "version: 1\nglobal: {{raw: [{global}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
-         {{port: 8082, address: ::1}}], timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
+         {{port: 8082, address: ::1}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
          servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
     )
 }
@@ -63,6 +63,7 @@ async fn reload_under_traffic(settings: Settings, global: &str) -> String {
         let applied = apply(&mut proxy, &spec(a, 100 + sequence, global), sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
+        // A handover's description reports any problem after "; but ".
         assert!(!handover.contains("; but "), "{handover}");
     }
     ipv4.wait_for_responses(60).await;
@@ -296,7 +297,6 @@ fn held_xtables_lock_fails_harmlessly() {
     });
 }
 
-/// The environment variable that passes the directory to the agent without `CAP_NET_ADMIN`.
 const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_POWERLESS";
 
 #[test]

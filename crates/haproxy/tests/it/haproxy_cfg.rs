@@ -54,6 +54,7 @@ fn verbatim_servers_change_at_runtime() {
             let again = apply(&mut proxy, &text, sequence).await;
             assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
         }
+        // In a verbatim configuration, other server options such as `maxconn` need a reload.
         let text = spec(
             &server("three", b, "check weight 9 maxconn 7"),
             "maxconn 100",
@@ -63,6 +64,7 @@ fn verbatim_servers_change_at_runtime() {
     });
 }
 
+/// Writes a file with an old modification time, so that it does not look as if it were still being written.
 fn write_backdated(path: &Path, text: &str) {
     fs::write(path, text).unwrap();
     let file = fs::File::options().write(true).open(path).unwrap();

@@ -164,7 +164,6 @@ impl Drop for Home {
     }
 }
 
-/// Returns the settings for an HAProxy whose files are in `dir`.
 pub(crate) fn settings_in(dir: &Path) -> Settings {
     let certificates = dir.join("certs");
     std::fs::create_dir_all(&certificates).unwrap();
@@ -201,8 +200,7 @@ pub(crate) fn revision(sequence: u64) -> Revision {
     Revision::new(Term(1), sequence)
 }
 
-/// Polls `condition` for at most 20 s. The limit is generous because a SYN that is dropped twice is retransmitted after
-/// 3 s.
+/// Polls `condition` for up to 20 s, which is generous because a twice-dropped SYN is retransmitted after 3 s.
 pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
     let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
     while !condition().await {
@@ -214,7 +212,6 @@ pub(crate) async fn wait_until(description: &str, mut condition: impl AsyncFnMut
     }
 }
 
-/// Waits until all old processes have exited.
 pub(crate) async fn wait_for_old_processes(proxy: &mut Proxy) {
     wait_until("the old processes exit", async || {
         proxy.observe().await.old_processes == 0

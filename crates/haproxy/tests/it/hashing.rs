@@ -62,6 +62,7 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         let had_to_move = |(key, server): (&u16, &String)| server == "d" || expected[key] == "a";
         assert!(moved.clone().count() > 0 && moved.clone().all(had_to_move));
 
+        // Changing the global `maxconn` forces a reload.
         let reloaded = apply(&mut proxy, &spec(8080, 99, &[a, b, c]), 3).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(servers_by_key(8080).await, expected);

@@ -31,11 +31,11 @@ async fn wait_for_status(socket: &RuntimeSocket, server: &str, status: &str) {
 }
 
 /// Builds a spec with a reachable server `up` and an unreachable server `down`.
-fn spec(up: SocketAddr, seconds: u16, more: &str) -> String {
+fn spec(up: SocketAddr, client_timeout_secs: u16, backend_fields: &str) -> String {
     let port = up.port();
     format!(
-        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
-         - {{name: app{more}, servers: [{{name: up, address: 127.0.0.1, port: {port}}}, {{name: down, address: 127.0.0.1, port: 1}}]}}\n"
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
+         - {{name: app{backend_fields}, servers: [{{name: up, address: 127.0.0.1, port: {port}}}, {{name: down, address: 127.0.0.1, port: 1}}]}}\n"
     )
 }
 
@@ -100,9 +100,9 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         let (home, mut proxy) = Home::with_proxy().await;
         let other = spawn_app("other").await.port();
         let [(one, one_port), (two, two_port)] = [reserve_port(), reserve_port()];
-        let spec = |seconds: u16, two_port: u16| {
+        let spec = |client_timeout_secs: u16, two_port: u16| {
             format!(
-                "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
+                "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
                  - {{name: app, health_check: {{type: tcp, interval: 50ms, slow_start: 6s}}, servers: [{{name: one, address: 127.0.0.1, port: {one_port}}}, \
                  {{name: two, address: 127.0.0.1, port: {two_port}}}]}}\n"
             )
@@ -149,6 +149,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             "{weight_after_second_reload} %"
         );
         wait_until("server one reaches its full weight", async || {
+            // Observing lets the agent advance a slow start that a reload interrupted.
             proxy.observe().await;
             effective_weight(&last, "one").await == 100
         })

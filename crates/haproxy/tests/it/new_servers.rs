@@ -17,13 +17,13 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(seconds: u16, servers: &[(&str, u16)]) -> String {
+fn spec(client_timeout_secs: u16, servers: &[(&str, u16)]) -> String {
     let servers = servers.iter();
     let servers = servers
         .map(|(name, port)| format!("{{name: {name}, address: 127.0.0.1, port: {port}}}"))
         .collect::<Vec<_>>();
     format!(
-        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\n\
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\n\
          backends: [{{name: app, health_check: {CHECK}, servers: [{}]}}]\n",
         servers.join(", ")
     )
@@ -72,6 +72,7 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         let ready = spawn_app("ready").await.port();
         let two = [("old", old), ("ready", ready)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
+        // Older HAProxy versions need a reload to add the server, which starts a new generation.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
         assert_eq!(state(&socket(&home, generation), "ready").await.0, "DOWN");
         wait_until_up(&mut proxy, &socket(&home, generation), "ready").await;

@@ -12,7 +12,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(extra: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
+fn spec(frontend_fields: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
     let servers: Vec<_> = servers
         .iter()
         .map(|(name, address, weight)| {
@@ -24,7 +24,7 @@ fn spec(extra: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
         })
         .collect();
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{extra}}}\nbackends:\n- name: app\n  servers: [{}]\n",
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\nbackends:\n- name: app\n  servers: [{}]\n",
         servers.join(", ")
     )
 }
@@ -112,6 +112,7 @@ fn manual_changes_are_reverted() {
     });
 }
 
+/// Reloads five times, and returns the failed requests and the number of successful ones.
 async fn reload_under_traffic(choice: HandoverChoice) -> (Vec<String>, u64) {
     let home = Home::new();
     let mut settings = home.settings();

@@ -32,10 +32,10 @@ fn header<'a>(response: &'a Response, name: &str) -> &'a str {
 }
 
 /// Returns the status for a client at `address`, as reported by a trusted proxy.
-fn status(address: &str, more: &[&str], path: &str) -> u16 {
+fn status(address: &str, curl_options: &[&str], path: &str) -> u16 {
     let forwarded_for = format!("X-Forwarded-For: {address}");
     let url = format!("{WEB}{path}");
-    let arguments = [&["-H", &forwarded_for], more, &[&url]].concat();
+    let arguments = [&["-H", &forwarded_for], curl_options, &[&url]].concat();
     curl(&arguments).status
 }
 
@@ -77,6 +77,7 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
             &forged[..],
             &[
                 WEB,
+                // `-:` is curl's `--next`, which starts a second request.
                 "-:",
                 "-s",
                 "-H",
@@ -138,6 +139,7 @@ fn access_is_controlled_by_cidr_and_password() {
     });
 }
 
+/// The SHA-512 crypt hash of `s3cret word`.
 const PASSWORD_HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
 
 #[test]
@@ -153,8 +155,8 @@ fn rate_limits_return_429() {
             ))
         };
         apply(&mut proxy, &limits(3), 1).await;
-        let statuses = |client: &str, more: &[&str], path: &str, statuses: usize| -> Vec<u16> {
-            (0..statuses).map(|_| status(client, more, path)).collect()
+        let statuses = |client: &str, curl_options: &[&str], path: &str, statuses: usize| -> Vec<u16> {
+            (0..statuses).map(|_| status(client, curl_options, path)).collect()
         };
         assert_eq!(
             statuses("192.0.2.1", &[], "/", 5),

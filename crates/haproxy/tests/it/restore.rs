@@ -22,15 +22,15 @@ fn localhost(port: u16) -> SocketAddr {
     ([127, 0, 0, 1], port).into()
 }
 
-fn spec(app: SocketAddr, binds: &str) -> String {
+fn spec(app: SocketAddr, extra_binds: &str) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{binds}], default_backend: app}}\nbackends:\n- name: app\n  \
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], default_backend: app}}\nbackends:\n- name: app\n  \
          servers: [{{name: one, address: 127.0.0.1, port: {0}}}, {{name: two, address: 127.0.0.1, port: {0}}}]\n",
         app.port()
     )
 }
 
-/// Simulates a reboot: kills HAProxy and removes the directory `lost`.
+/// Simulates a reboot: kills HAProxy, and removes `lost` if it is a directory.
 pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost: &Path) {
     drop(proxy);
     kill(pid, Signal::KILL);
@@ -214,7 +214,6 @@ fn restore_works_with_full_disk_or_corrupt_state() {
         let mut proxy = Proxy::open(settings.clone()).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
         simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
-        // Fill the disk completely.
         let mut dd = Command::new("dd");
         dd.arg("if=/dev/zero")
             .arg(format!("of={}/filler", disk.display()));

@@ -126,6 +126,7 @@ impl ObservedRequest {
             .differences
             .iter()
             .any(|(_, difference)| *difference == DryRunDifference::Counter);
+        // A dry run does not count requests, so it cannot predict a rate limit.
         if response.starts_with("429") && depends_on_counters {
             return;
         }

@@ -47,6 +47,7 @@ async fn run_command(socket: &RuntimeSocket, command: &str) {
 fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
         let mut ids_by_run = Vec::new();
+        // IDs are written explicitly in backends with at least 500 servers.
         for count in [499, 500] {
             let (home, mut proxy) = Home::with_proxy().await;
             let servers = (1..=count).map(|n| server(&format!("s{n}"), ([192, 0, 2, 1], n).into()));
@@ -58,6 +59,7 @@ fn explicit_server_ids_match_those_haproxy_assigns() {
             let rows = response
                 .lines()
                 .map(|line| line.split(' ').collect::<Vec<_>>());
+            // Columns 3 and 2 are the server's name and ID.
             let ids =
                 rows.filter_map(|row| Some((row.get(3)?.to_string(), row.get(2)?.to_string())));
             ids_by_run.push(
@@ -185,6 +187,7 @@ fn routes_to_existing_backends_change_at_runtime() {
         let a = server("a", spawn_app("a").await);
         let first = apply(&mut proxy, &spec("{host: o.com, backend: other}", &a), 1).await;
         assert_eq!(served_by(web(), "o.com", "/").await, "other");
+        // The routes, a request's host and path, and the expected response. Backend `app` responds with "a".
         let changes = [
             (
                 "{host: o.com, backend: other}, {host: '*.o.com', path_prefix: /p, backend: other}",
@@ -294,9 +297,9 @@ fn health_survives_reload_unless_server_moved() {
         let (home, mut proxy) = Home::with_proxy().await;
         let address = spawn_app("up").await;
         let up = server("up", address);
-        let text = |seconds: u16, down: u16| {
+        let text = |client_timeout_secs: u16, down: u16| {
             format!(
-                "version: 1\nfrontends:\n- {{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n\
+                "version: 1\nfrontends:\n- {{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n\
                  - name: app\n  health_check: {{type: tcp, interval: 100ms, fall: 2}}\n  servers: [{up}, {{name: down, address: 127.0.0.1, port: {down}}}]\n"
             )
         };

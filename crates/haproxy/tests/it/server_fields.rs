@@ -145,6 +145,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
             let socket =
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
             let expected = snapshot(&socket, &file_server, is_checked).await;
+            // Only the case whose `server_name` does not match the certificate fails.
             let is_served = expected["answer"].starts_with("200");
             assert_eq!(
                 is_served,

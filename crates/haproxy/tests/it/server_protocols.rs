@@ -84,6 +84,7 @@ fn unix_socket_server_error_page_and_unchecked_backup_work() {
                 tokio::spawn(serve(stream, "socket"));
             }
         });
+        // A socket path with a quote and a space is rejected.
         assert!(
             hafleet_model::spec::load(&format!(
                 "version: 1\nbackends: [{{name: a, servers: [{{name: a, address: \"{}\"}}]}}]",
@@ -151,6 +152,7 @@ const MYSQL_GREETING: &[u8] = b"\x4a\0\0\0\x0a8.0.36\0\x08\0\0\0abcdefgh\0\xff\x
 fn protocol_specific_health_checks_work() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
+        // The check's `type` and other fields, the server's greeting, and its reply.
         let cases: [(&str, &[u8], &[u8]); 7] = [
             ("redis", b"", b"+PONG\r\n"),
             ("redis", b"", b"-NOAUTH Authentication required.\r\n"),

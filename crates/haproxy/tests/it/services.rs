@@ -19,9 +19,9 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, seconds: u64, binds: &str) -> String {
+fn spec(app: u16, client_timeout_secs: u64, extra_binds: &str) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{binds}], timeouts: {{client: {seconds}s}}, default_backend: app}}\nbackends:\n\
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n\
          - name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
     )
 }
@@ -304,6 +304,7 @@ fn custom_commands_start_and_reload_without_shell() {
         };
         assert_starts_and_reloads(&home, settings(&home, &config, mode)).await;
 
+        // The script must receive this argument literally, without shell expansion.
         let mode = ProcessMode::Command {
             reload: vec![script, "$(reboot)".into()],
             start: None,

@@ -25,18 +25,18 @@ async fn admin_state(socket: &RuntimeSocket, server: &str) -> AdminState {
     states.get("app", server).unwrap().admin()
 }
 
-fn spec(seconds: u16) -> String {
+fn spec(client_timeout_secs: u16) -> String {
     format!(
-        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
          - name: app\n  servers:\n  - {{name: one, address: 127.0.0.1, port: 81}}\n  - {{name: two, address: 127.0.0.1, port: 82}}\n  \
          - {{name: three, address: 127.0.0.1, port: 83}}\n"
     )
 }
 
 /// Applies the spec as the data plane does, inspecting the servers first.
-async fn reconcile(proxy: &mut Proxy, seconds: u16, sequence: u64) -> ApplyMethod {
+async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -> ApplyMethod {
     proxy.sync_manual_states().await;
-    let desired = render_spec(proxy, &spec(seconds));
+    let desired = render_spec(proxy, &spec(client_timeout_secs));
     let applied = proxy.apply(&desired, revision(sequence)).await.unwrap();
     applied.change
 }

@@ -12,10 +12,10 @@ async fn check_errors(proxy: &Proxy, spec: &str) -> Vec<Diagnostic> {
     }
 }
 
-fn spec(frontend: &str, backend: &str) -> String {
+fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend}}}\n\
-         backends:\n- {{name: app{backend}}}\n"
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\n\
+         backends:\n- {{name: app{backend_fields}}}\n"
     )
 }
 

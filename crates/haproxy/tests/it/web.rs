@@ -80,16 +80,16 @@ pub(crate) struct Response {
     pub(crate) body: String,
 }
 
-/// Sends a GET request on a new connection. `extra` contains additional header lines.
+/// Sends a GET request on a new connection. Each line of `extra_headers` must end with CRLF.
 pub(crate) async fn http_get(
     address: SocketAddr,
     host: &str,
     path: &str,
-    extra: &str,
+    extra_headers: &str,
 ) -> io::Result<Response> {
     let mut stream = TcpStream::connect(address).await?;
     let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra}\r\n");
+        format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{extra_headers}\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await?;
@@ -191,7 +191,6 @@ impl Traffic {
         }
     }
 
-    /// Returns the number of successful responses so far.
     pub(crate) fn responses(&self) -> u64 {
         self.state.responses.load(Ordering::Relaxed)
     }
@@ -218,7 +217,7 @@ async fn run_keep_alive_connection(address: SocketAddr, state: &TrafficState) ->
             .write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             .await?;
         let mut bytes = Vec::new();
-        // The test server's responses have a one-byte body.
+        // Read until the blank line and the test server's one-byte body have arrived.
         while !bytes.iter().rev().skip(1).copied().take(4).eq(*b"\n\r\n\r") {
             if stream.read_buf(&mut bytes).await? == 0 {
                 break;

@@ -25,9 +25,9 @@ const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 /// Connections whose SYN was retransmitted take longer than this.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
 
-fn spec(seconds: u16) -> String {
+fn spec(client_timeout_secs: u16) -> String {
     format!(
-        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {seconds}s}}, binds: [{{port: 8080, address: 127.0.0.1}}, {{port: 8080, address: ::1}}], \
+        "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080, address: 127.0.0.1}}, {{port: 8080, address: ::1}}], \
          default_backend: app}}]\nbackends: [{{name: app}}]\n"
     )
 }
@@ -47,8 +47,7 @@ async fn connect_repeatedly(address: SocketAddr, is_stopped: Arc<AtomicBool>) ->
     attempts.join_all().await
 }
 
-/// Reloads while IPv4 and IPv6 clients connect, and returns their connect times. Returns `None` if the kernel lacks
-/// support.
+/// Returns the connect times of IPv4 and IPv6 clients during a reload, or `None` if the kernel lacks support.
 async fn connect_times_during_reload(
     choice: HandoverChoice,
     firewall: FirewallChoice,
