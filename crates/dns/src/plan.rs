@@ -363,10 +363,11 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
 /// of each other.
 pub fn truncate_to_batch(changes: &mut Vec<Change>, max_changes: usize, max_characters: usize) {
     // The records and characters reserved for replacing the ownership record.
-    const FENCE_COST: (usize, usize) = (2, 1024);
+    const FENCE_RECORDS: usize = 2;
+    const FENCE_CHARACTERS: usize = 1024;
     while changes.len() > 1 {
         let (records, characters) = batch_cost(changes);
-        if records + FENCE_COST.0 <= max_changes && characters + FENCE_COST.1 <= max_characters {
+        if records + FENCE_RECORDS <= max_changes && characters + FENCE_CHARACTERS <= max_characters {
             break;
         }
         changes.pop();

@@ -18,6 +18,37 @@ const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 /// This many repairs within `REPAIR_WINDOW` indicate that another program manages the same records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
+/// Which changes to a name may share a batch with other names. Each rejected batch escalates the isolation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Isolation {
+    #[default]
+    ShareAll,
+    ShareRemovalsOnly,
+    SeparateBatch,
+}
+
+impl Isolation {
+    pub(super) fn escalate(&mut self) {
+        *self = match *self {
+            Self::ShareAll => Self::ShareRemovalsOnly,
+            Self::ShareRemovalsOnly | Self::SeparateBatch => Self::SeparateBatch,
+        };
+    }
+}
+
+#[derive(Debug, Clone)]
+struct UnconfirmedWrite {
+    base: Option<Ownership>,
+    next: Ownership,
+}
+
+#[derive(Debug, Clone)]
+struct Rejection {
+    sets: Vec<RecordSet>,
+    reason: String,
+    retry_at: Instant,
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameState {
     /// The ownership that was last read or written.
@@ -28,19 +59,16 @@ pub(super) struct NameState {
     confirmed_at: Option<Instant>,
     /// The ownership from this leader's last applied write, and the time at which it was sent.
     last_write: Option<(Ownership, Instant)>,
-    /// Writes with an unknown outcome, as pairs of the expected ownership and its successor.
-    unresolved: Vec<(Option<Ownership>, Ownership)>,
+    /// Writes with an unknown outcome, each of which replaces the ownership `base` with `next`.
+    unresolved: Vec<UnconfirmedWrite>,
     /// The record sets after this leader's last write.
     written_sets: Option<Vec<RecordSet>>,
-    /// Record sets that the provider rejected, each with the reason and the earliest time for a retry.
-    rejections: Vec<(Vec<RecordSet>, String, Instant)>,
+    rejections: Vec<Rejection>,
     /// The times at which external modifications were reverted.
     repairs: Vec<Instant>,
     /// The earliest time to retry a rejected write that changed only the ownership record.
     suspended_until: Option<Instant>,
-    /// Limits batching with other names: 0 allows it, 1 allows it only for removals, and 2 or more forces a separate
-    /// batch.
-    pub(super) isolation_level: usize,
+    pub(super) isolation: Isolation,
     /// This leader's last record change, with its ID while propagation is being polled.
     change: Option<(Option<ChangeId>, LastChange)>,
 }
@@ -57,7 +85,7 @@ impl NameState {
         rejections: Vec::new(),
         repairs: Vec::new(),
         suspended_until: None,
-        isolation_level: 0,
+        isolation: Isolation::ShareAll,
         change: None,
     };
 
@@ -72,11 +100,11 @@ impl NameState {
         let applied = self
             .unresolved
             .iter()
-            .find(|(_, next)| Some(next) == ownership)
-            .map(|(_, next)| next.clone());
+            .find(|write| Some(&write.next) == ownership)
+            .map(|write| write.next.clone());
         // A write can never be applied once the ownership that it expects has been replaced.
         self.unresolved
-            .retain(|(base, _)| base.as_ref() == ownership);
+            .retain(|write| write.base.as_ref() == ownership);
         if let Some(next) = &applied {
             self.last_write = Some((next.clone(), started));
         }
@@ -85,7 +113,7 @@ impl NameState {
 
     /// Records a write that is about to be sent, which replaces `base` with `next`.
     pub(super) fn record_attempt(&mut self, base: Option<Ownership>, next: Ownership) {
-        self.unresolved.push((base, next));
+        self.unresolved.push(UnconfirmedWrite { base, next });
     }
 
     /// Records an applied write.
@@ -106,7 +134,7 @@ impl NameState {
         self.suspended_until = None;
         if let Some(sets) = sets {
             self.rejections
-                .retain(|(rejected, ..)| !are_same_sets(rejected, &sets));
+                .retain(|rejection| !are_same_sets(&rejection.sets, &sets));
             self.written_sets = Some(sets);
         }
     }
@@ -156,8 +184,12 @@ impl NameState {
         until: Instant,
     ) {
         self.rejections
-            .retain(|(rejected, ..)| !are_same_sets(rejected, &sets));
-        self.rejections.push((sets, reason, until));
+            .retain(|rejection| !are_same_sets(&rejection.sets, &sets));
+        self.rejections.push(Rejection {
+            sets,
+            reason,
+            retry_at: until,
+        });
         // Drop the oldest entries, which are no longer desired.
         let surplus = self.rejections.len().saturating_sub(MAX_REJECTIONS);
         self.rejections.drain(..surplus);
@@ -174,20 +206,22 @@ impl NameState {
 
     /// Returns the provider's reason if it recently rejected `sets`.
     pub(super) fn rejection(&self, sets: &[RecordSet], now: Instant) -> Option<&str> {
-        let mut rejections = self.rejections.iter();
-        let rejection =
-            rejections.find(|(rejected, _, until)| now < *until && are_same_sets(rejected, sets));
-        rejection.map(|(_, reason, _)| reason.as_str())
+        self.rejections
+            .iter()
+            .find(|rejection| now < rejection.retry_at && are_same_sets(&rejection.sets, sets))
+            .map(|rejection| rejection.reason.as_str())
     }
 
     /// Returns whether a recent rejection requires removals to be sent separately from other changes.
     pub(super) fn needs_separate_removals(&self, now: Instant) -> bool {
-        self.isolation_level > 0 || self.has_rejection(now)
+        self.isolation != Isolation::ShareAll || self.has_rejection(now)
     }
 
     /// Returns whether any rejected record sets are waiting for a retry.
     pub(super) fn has_rejection(&self, now: Instant) -> bool {
-        self.rejections.iter().any(|(.., until)| now < *until)
+        self.rejections
+            .iter()
+            .any(|rejection| now < rejection.retry_at)
     }
 
     /// Returns how long the ownership is known to have been unchanged, measured up to the last read rather than up to

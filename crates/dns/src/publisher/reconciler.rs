@@ -14,7 +14,7 @@ use super::PublicationInput;
 use super::checks::CheckReconciler;
 use super::clients::ZoneClients;
 use super::decide::{Action, DecisionContext, Decisions};
-use super::name_state::NameState;
+use super::name_state::{Isolation, NameState};
 use super::read_back::LastRead;
 use super::retry::RetryState;
 use crate::lease::{Lease, renewal_interval};
@@ -285,7 +285,7 @@ impl ZoneReconciler {
             }
             let now = Instant::now();
             if decision.action == Action::Skip && !state.has_rejection(now) {
-                state.isolation_level = 0;
+                state.isolation = Isolation::ShareAll;
             }
             let client = decision
                 .spec_zone

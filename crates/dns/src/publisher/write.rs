@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::PublicationInput;
 use super::decide::{Action, Decision};
+use super::name_state::Isolation;
 use super::reconciler::ZoneReconciler;
 use crate::fence::Ownership;
 use crate::lease::Claimant;
@@ -158,7 +159,7 @@ impl ZoneReconciler {
     fn isolate(&mut self, batch: &[Attempt]) -> bool {
         for attempt in batch {
             let state = self.names.entry(attempt.decision.name.clone());
-            state.or_default().isolation_level += 1;
+            state.or_default().isolation.escalate();
         }
         false
     }
@@ -277,11 +278,11 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend(until);
         }
-        // A removal or renewal will be retried unchanged, so keep it in a separate batch (level 2).
-        state.isolation_level = if is_ownership_only || decision.is_removal() {
-            2
+        // A removal or renewal will be retried unchanged, so keep it in a separate batch.
+        state.isolation = if is_ownership_only || decision.is_removal() {
+            Isolation::SeparateBatch
         } else {
-            0
+            Isolation::ShareAll
         };
         state.record_rejection(target, reason, until);
     }
@@ -294,7 +295,7 @@ impl ZoneReconciler {
         claimant: &Claimant,
         decisions: Vec<Decision>,
     ) -> Vec<Vec<Attempt>> {
-        let limits = (provider.max_changes(), provider.max_characters());
+        let (max_changes, max_characters) = (provider.max_changes(), provider.max_characters());
         let mut attempts = Vec::new();
         for mut decision in decisions {
             if let Action::Write {
@@ -303,7 +304,7 @@ impl ZoneReconciler {
                 ..
             } = &mut decision.action
             {
-                plan::truncate_to_batch(changes, limits.0, limits.1);
+                plan::truncate_to_batch(changes, max_changes, max_characters);
             }
             attempts.extend(self.prepare_attempt(decision, claimant));
         }
@@ -315,15 +316,17 @@ impl ZoneReconciler {
         let (mut removals, mut shared, mut isolated) = (Vec::new(), Vec::new(), Vec::new());
         for attempt in attempts {
             let state = self.names.get(&attempt.decision.name);
-            match state.map_or(0, |state| state.isolation_level) {
-                0 => shared.push(attempt),
-                1 if attempt.decision.is_removal() => removals.push(attempt),
+            match state.map_or(Isolation::ShareAll, |state| state.isolation) {
+                Isolation::ShareAll => shared.push(attempt),
+                Isolation::ShareRemovalsOnly if attempt.decision.is_removal() => {
+                    removals.push(attempt);
+                }
                 _ => isolated.push(vec![attempt]),
             }
         }
         let mut ordered = Vec::new();
         for group in [removals, shared].into_iter().chain(isolated) {
-            let (batches, too_large) = plan::pack_batches(group, limits.0, limits.1);
+            let (batches, too_large) = plan::pack_batches(group, max_changes, max_characters);
             ordered.extend(batches);
             for Attempt { decision, .. } in too_large {
                 let name = decision.name.clone();

@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep};
 pub(crate) const REJECTED_ADDRESS: &str = "203.0.113.66";
 
 /// The maximum number of sets per name and type, and of addresses per set (Amazon Route 53 Developer Guide, "Quotas").
-const QUOTAS: (usize, usize) = (100, 400);
+const MAX_SETS: usize = 100;
+const MAX_VALUES: usize = 400;
 
 /// A zone shared by all simulated leaders.
 #[derive(Default)]
@@ -204,8 +205,8 @@ fn validate_set(
     let same_type = same_name
         .iter()
         .filter(|other| other.key.record_type == key.record_type);
-    if same_type.clone().count() > QUOTAS.0 {
-        return Err(format!("{key}: more than {} sets", QUOTAS.0));
+    if same_type.clone().count() > MAX_SETS {
+        return Err(format!("{key}: more than {MAX_SETS} sets"));
     }
     if same_type
         .clone()
@@ -220,8 +221,8 @@ fn validate_set(
         return Err(format!("{key} has no health check"));
     }
     match &set.data {
-        RecordData::Values { values, .. } if values.len() > QUOTAS.1 => {
-            Err(format!("{key} has more than {} values", QUOTAS.1))
+        RecordData::Values { values, .. } if values.len() > MAX_VALUES => {
+            Err(format!("{key} has more than {MAX_VALUES} values"))
         }
         RecordData::Alias { target, .. } if !updated.keys().any(|key| key.name == *target) => {
             Err(format!("{key} has no alias target"))
