@@ -1,4 +1,7 @@
 //! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
+//!
+//! A *raw* server is defined in HAProxy configuration text instead of the spec's fields. Field names are part of the
+//! stored format: `kinds` means backend templates, `given` attached files, and `text` raw servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,7 +74,7 @@ impl AppliedConfig {
     /// Summarizes `rendered` for a process that was started with it.
     pub(crate) fn new(rendered: &RenderedConfig) -> Self {
         let certificates = rendered.certificates().iter();
-        let certificates = certificates.map(|held| (held.path().to_owned(), held.digest()));
+        let certificates = certificates.map(|certificate| (certificate.path().to_owned(), certificate.digest()));
         Self {
             digest: rendered.digest(),
             reload_signature: rendered.reload_signature().clone(),
@@ -96,7 +99,6 @@ impl AppliedConfig {
         }
     }
 
-    /// Records the external `files` that the process has loaded.
     pub(crate) fn with_external_files(self, files: ExternalFiles) -> Self {
         Self { files, ..self }
     }
@@ -251,6 +253,7 @@ impl ServerForms {
         Self(rendered.backends().iter().map(backend_forms).collect())
     }
 
+    /// Returns the form of each server of `backend`, by server name.
     pub(crate) fn forms(&self, backend: &str) -> BTreeMap<&str, &str> {
         let forms = self.0.get(backend).into_iter().flatten();
         forms

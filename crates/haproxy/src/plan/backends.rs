@@ -1,6 +1,6 @@
 //! Plans the addition and removal of backends at runtime, and explains why other changes require a reload.
 //!
-//! A backend can be added at runtime if the process has loaded its template ([`RenderedBackend::kind`]).
+//! A backend can be added at runtime if the process has loaded its template ([`RenderedBackend::template`]).
 
 use std::collections::BTreeSet;
 
@@ -125,10 +125,7 @@ fn contains_name(text: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether `backend` has to be added to the process.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Returns whether `backend` has to be added to the process, or the reason why a reload is required.
 pub(super) fn is_missing(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -136,6 +133,7 @@ pub(super) fn is_missing(
     backend: &RenderedBackend,
 ) -> Result<bool, String> {
     let Some(existing) = &running.backends else {
+        // Without dynamic backends, the process has exactly the backends that it was started with.
         return Ok(false);
     };
     let name = &backend.name;
@@ -153,10 +151,7 @@ pub(super) fn is_missing(
     }
 }
 
-/// Adds the steps that create `backend` and its servers.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Adds the steps that create `backend` and its servers, or returns the reason why a reload is required.
 pub(super) fn add(builder: &mut PlanBuilder, backend: &RenderedBackend) -> Result<(), String> {
     let name = &backend.name;
     let reload_reason = || format!("backend {name} is missing and cannot be added at runtime");

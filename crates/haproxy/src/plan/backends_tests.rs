@@ -7,16 +7,16 @@ use crate::fixture::node;
 use crate::render::{AddressFamilies, HaproxyPlatform, render_on};
 use crate::sandbox::Sandbox;
 
-/// Renders a configuration with `backends` for HAProxy 3.4.
+/// Renders `backends` for HAProxy 3.4. `routes` are inserted before a catch-all route to the backend `a`.
 fn rendered(backends: &[&str], routes: &str) -> RenderedConfig {
     let backends = backends.iter().map(|backend| format!("- {{{backend}}}\n"));
     let text = format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], routes: [{routes}{{path_prefix: /, backend: a}}]}}\nbackends:\n{}",
         backends.collect::<String>()
     );
-    let machine = HaproxyPlatform::new(AddressFamilies::Both, Some(DYNAMIC_BACKENDS_SINCE));
+    let platform = HaproxyPlatform::new(AddressFamilies::Both, Some(DYNAMIC_BACKENDS_SINCE));
     let spec = load(&text).unwrap().spec;
-    render_on(&spec, &node(), machine, &Sandbox::none()).unwrap()
+    render_on(&spec, &node(), platform, &Sandbox::none()).unwrap()
 }
 
 const A: &str = "name: a, servers: [{name: one, address: 192.0.2.1, port: 80}]";
@@ -63,6 +63,7 @@ fn reload_reason_includes_a_hint() {
     let raw = "name: raw, raw: [retries 2]";
     let other = "name: other, balance: leastconn";
     let local = "name: local, servers: [{name: one, address: /run/app.sock}]";
+    // The added backend, the HAProxy version, and the start of the reload reason, or "" if no reload is needed.
     let cases = [
         (NEW, DYNAMIC_BACKENDS_SINCE, ""),
         (NEW, Version::new(3, 2, 0), ""),

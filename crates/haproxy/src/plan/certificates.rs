@@ -13,10 +13,8 @@ pub struct RunningCrtList {
     pub files: Vec<String>,
 }
 
-/// Adds the steps that reconcile the loaded certificates with `desired`.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Adds the steps that reconcile the loaded certificates with `desired`, or returns the reason why a reload is
+/// required.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -34,7 +32,7 @@ pub(super) fn compare(
         }
     }
     let retained = desired.certificates().iter();
-    for certificate in retained.filter(|held| !added.iter().any(|path| *path == held.path())) {
+    for certificate in retained.filter(|installed| !added.iter().any(|path| *path == installed.path())) {
         builder
             .steps
             .extend(replacement(running, applied, certificate)?);
@@ -61,13 +59,13 @@ fn compare_list<'l>(
         format!("the order of the certificates of bind {name} changed; append new certificates to avoid a reload")
     })?;
     for file in added {
-        let held = desired
+        let installed = desired
             .certificates()
             .iter()
-            .find(|held| held.path() == file);
+            .find(|installed| installed.path() == file);
         builder.steps.push(Step::AddCertificate {
             list: loaded.path.clone(),
-            certificate: held
+            certificate: installed
                 .ok_or_else(|| format!("{file} is not a fleet certificate"))?
                 .clone(),
         });
@@ -97,6 +95,7 @@ fn replacement(
                 certificate.name()
             ));
         }
+        // Only a sample of the certificates is queried. The others are assumed to be unchanged.
         None => true,
     };
     let step = || Step::ReplaceCertificate(certificate.clone());

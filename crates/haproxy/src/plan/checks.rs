@@ -14,11 +14,8 @@ pub(super) struct HealthChecks {
 }
 
 impl HealthChecks {
-    /// Creates the context for `backend`.
-    ///
-    /// # Errors
-    /// Returns a reload reason if the process has not loaded the desired check, because only a loaded check can be
-    /// enabled.
+    /// Creates the context for `backend`. Returns a reload reason if the process has not loaded the desired check,
+    /// because only a loaded check can be enabled.
     pub(super) fn for_backend(
         applied: &AppliedConfig,
         backend: &RenderedBackend,
@@ -36,10 +33,8 @@ impl HealthChecks {
         })
     }
 
-    /// Adds the steps that enable or disable the health check of `server`, whose runtime state is `state`.
-    ///
-    /// # Errors
-    /// Returns the reason why a reload is required.
+    /// Adds the steps that enable or disable the health check of `server`, or returns the reason why a reload is
+    /// required.
     pub(super) fn compare(
         self,
         builder: &mut PlanBuilder,
@@ -67,6 +62,7 @@ impl HealthChecks {
             }
             return Ok(());
         }
+        // From here on, the server should have no health check.
         if !self.can_toggle {
             return Ok(());
         }
@@ -84,6 +80,7 @@ impl HealthChecks {
                 target: target.clone(),
             });
         }
+        // Without a check, nothing would ever mark the server up again.
         if state.is_down() {
             if !self.were_enabled {
                 let message = format!("{target} was marked down and has no health check");

@@ -74,7 +74,8 @@ pub(crate) fn plan_incrementally(
     Some(builder.ordered().ok()?.into_plan(false))
 }
 
-/// Adds the steps for the servers of one backend. Both server lists are sorted by name.
+/// Adds the steps for the servers of one backend by merging the two sorted lists. Returns `None` if a full plan is
+/// needed.
 fn compare(
     builder: &mut PlanBuilder,
     previous: &RenderedBackend,
@@ -92,6 +93,7 @@ fn compare(
         previous.is_dynamic.then_some(())
     };
     for server in &desired.servers {
+        // Fast path: rendering shares unchanged servers between configurations.
         if old.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
             continue;
         }

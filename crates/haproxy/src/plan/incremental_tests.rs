@@ -36,6 +36,7 @@ fn running(servers: &Servers, rendered: &RenderedConfig) -> RuntimeState {
         "1\n# be_name srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_port\n"
             .to_owned();
     for (name, (host, weight, drains)) in servers {
+        // In `srv_admin_state`, 8 means drain. The `srv_op_state` 2 means running.
         let admin = if *drains { 8 } else { 0 };
         text.push_str(&format!(
             "app s{name} 192.0.2.{host} 2 {admin} {weight} 80\n"
@@ -63,6 +64,7 @@ proptest! {
             let full = plan(Some(&running(&previous, &old)), &new);
             prop_assert_eq!((incremental.change, &incremental.steps), (full.change, &full.steps));
         } else {
+            // Only an address change or a static balancing algorithm may need the full planner.
             prop_assert!(is_moved || is_static);
         }
     }

@@ -4,11 +4,8 @@ use super::FrontendState;
 use super::{PlanBuilder, RuntimeState, ServerRef, Step};
 use crate::render::RenderedConfig;
 
-/// Adds the steps that enable all frontends and set the connection limits of `desired`. If the configuration
-/// `is_unchanged`, any difference is reported as drift.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Adds the steps that enable all frontends and set the connection limits of `desired`, or returns the reason why a
+/// reload is required. If the configuration `is_unchanged`, any difference is reported as drift.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

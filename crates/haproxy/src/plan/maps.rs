@@ -6,12 +6,9 @@ use super::step::MapRef;
 use super::{PlanBuilder, RunningMap, Step};
 use crate::render::{RenderedConfig, RenderedMap};
 
-/// Adds the steps that reconcile the `running` maps with `desired`.
+/// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required.
 ///
 /// Maps are listed in dependency order: a host's paths are added before the host. Removals run in reverse order.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &BTreeMap<String, RunningMap>,

@@ -210,10 +210,8 @@ impl PlanBuilder {
         self.steps.extend(servers);
     }
 
-    /// Moves removals to the end, so that replacements exist first.
-    ///
-    /// # Errors
-    /// Returns a reload reason if a step cannot be expressed as a Runtime API command.
+    /// Moves removals to the end, so that replacements exist first. Returns a reload reason if a step cannot be
+    /// expressed as a Runtime API command.
     fn ordered(mut self) -> Result<Self, String> {
         self.steps.sort_by_key(|step| match step {
             Step::RemoveServer(_) => 2,
@@ -311,10 +309,10 @@ fn collect_steps(
 
 /// Summarizes `steps` for the plan's reason.
 fn summarize(steps: &[Step], is_drift: bool) -> String {
-    let mut kinds: Vec<_> = steps.iter().map(Step::subject).collect();
-    kinds.sort_unstable();
-    kinds.dedup();
-    let subjects = kinds.join(", ");
+    let mut distinct_subjects: Vec<_> = steps.iter().map(Step::subject).collect();
+    distinct_subjects.sort_unstable();
+    distinct_subjects.dedup();
+    let subjects = distinct_subjects.join(", ");
     if is_drift {
         return format!("reverting drift: {subjects}");
     }

@@ -15,6 +15,8 @@ fn rendered(servers: &str) -> RenderedConfig {
 const V26: Version = DYNAMIC_SERVERS;
 const A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
 
+/// Returns the state of a process that was started with `servers` and reports `rows` in `show servers state`. After the
+/// address, a row has the operational state (0 down, 2 up), the admin state (0 ready, 1 maint, 8 drain) and the weight.
 fn running(servers: &str, rows: &[&str]) -> RuntimeState {
     let previous = rendered(servers);
     let header = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_fqdn srv_port srv_check_state\n";
@@ -205,8 +207,8 @@ fn rendered_with_check(check: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-/// Returns the state of a process that was started with `loaded` and then updated to `current`, and whose server has
-/// the `srv_check_state` `bits`.
+/// Returns the state of a process that was started with `loaded` and then updated to `current`. `bits` is its server's
+/// `srv_check_state`: 0 without a check, 2 if the check is disabled, and 6 if it is enabled.
 fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, bits: u8) -> RuntimeState {
     RuntimeState {
         applied: Some(AppliedConfig::new(loaded).updated_to(current).into()),
@@ -333,22 +335,24 @@ fn with_certificate(pem: &str, sha1: &str) -> RenderedConfig {
         pem: Confidential::new(pem),
         sha1: sha1.into(),
     };
-    let held = InstalledCertificates::empty_in(std::path::Path::new("/data"))
+    let installed = InstalledCertificates::empty_in(std::path::Path::new("/data"))
         .replaced_with(vec![certificate]);
     let text = "version: 1\nfrontends: [{name: web, binds: [{port: 443, tls: {certificates: [www]}}], default_backend: app}]\nbackends: [{name: app}]\n";
     let node = node();
-    let machine = crate::render::HaproxyPlatform::default();
+    let platform = crate::render::HaproxyPlatform::default();
     crate::render::render_with(
         &load(text).unwrap().spec,
         &node,
-        machine,
-        &held,
+        platform,
+        &installed,
         &Sandbox::none(),
         None,
     )
     .unwrap()
 }
 
+/// Returns the state of a process that serves the fingerprint `sha1`: `None` if not queried, `Some(None)` if not
+/// loaded.
 fn serving(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeState {
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     RuntimeState {
@@ -400,7 +404,8 @@ fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     rendered
 }
 
-/// Plans the change from `previous` to `desired`, given the `srv_admin_state` `bits` of the two servers.
+/// Plans the change from `previous` to `desired`. `bits` is the `srv_admin_state` of the servers `a` and `b`: 0 for
+/// ready, 8 for drain, and 5 for maintenance because of `disabled`.
 fn plan_raw_servers(previous: &RenderedConfig, bits: [u32; 2], desired: &RenderedConfig) -> Plan {
     let [a, b] = bits;
     let rows = [

@@ -7,10 +7,8 @@ use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef
 use crate::render::{RenderedConfig, TextBackend, TextServer};
 use crate::runtime::AdminState;
 
-/// Adds the steps from the raw servers of `applied` to those of `desired`.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Adds the steps from the raw servers of `applied` to those of `desired`, or returns the reason why a reload is
+/// required.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -106,12 +104,12 @@ fn add(
     running: &RuntimeState,
     backend: &TextBackend,
     target: ServerRef,
-    (server, requested): (&TextServer, Option<AdminState>),
+    (server, admin_override): (&TextServer, Option<AdminState>),
 ) -> Result<(), String> {
     if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
         return Err(format!("server {target} cannot be added at runtime"));
     }
-    let admin = requested.unwrap_or_else(|| configured_state(server));
+    let admin = admin_override.unwrap_or_else(|| configured_state(server));
     builder.add_server(target, server.add_server_args(), server.is_checked(), admin);
     Ok(())
 }

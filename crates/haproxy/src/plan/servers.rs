@@ -1,14 +1,11 @@
-//! Plans runtime changes to servers.
+//! Plans runtime changes to servers. A server's *form* is its set of options that cannot be changed at runtime.
 
 use super::checks::HealthChecks;
 use super::{AppliedConfig, DYNAMIC_SERVERS, PlanBuilder, RuntimeState, ServerRef, Step, backends};
 use crate::render::{RawServer, RenderedBackend, RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, ServerState};
 
-/// Adds the steps that reconcile the running servers with `desired`.
-///
-/// # Errors
-/// Returns the reason why a reload is required.
+/// Adds the steps that reconcile the running servers with `desired`, or returns the reason why a reload is required.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
@@ -67,12 +64,10 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// Checks that the backup servers end up in the desired order, given that new ones are appended in name order.
-///
-/// # Errors
-/// Returns a reload reason if the order would differ.
+/// Returns a reload reason unless the backup servers end up in the desired order. New ones are appended in name order.
 fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
     let Some(applied) = &applied.backups else {
+        // An older agent did not record the order.
         return Ok(());
     };
     let applied = applied.get(&desired.name).map_or(&[][..], Vec::as_slice);
@@ -113,6 +108,7 @@ fn compare_raw_override(
         return;
     }
     let target = ServerRef::new(&server.backend, &server.name);
+    // If the override has not changed, the difference is drift.
     if previous == server.admin_override {
         let actual = actual.as_str();
         builder.drift.push(format!("{target} is in state {actual}"));
@@ -200,6 +196,7 @@ fn compare_server(
         });
     }
     if state.admin() != server.admin {
+        // If the requested state has not changed, the difference is drift.
         if history.admin == server.admin {
             let actual = state.admin().as_str();
             builder

@@ -88,6 +88,7 @@ impl ProcessId {
             Ok(_) if !self.is_alive() => return Ok(false),
             Ok(pidfd) => rustix::process::pidfd_send_signal(pidfd, signal),
             Err(rustix::io::Errno::SRCH) => return Ok(false),
+            // Without pidfd support, fall back to kill(2) after checking the identity.
             Err(_) if !self.is_alive() => return Ok(false),
             Err(_) => rustix::process::kill_process(pid, signal),
         };
@@ -147,7 +148,6 @@ pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
     ids.filter_map(ProcessId::of)
 }
 
-/// Registers `descriptor` with tokio for read readiness.
 #[allow(
     deprecated,
     reason = "the replacement is unsafe; an owned descriptor upholds its contract"
@@ -175,6 +175,7 @@ impl Stat {
         // The command name may contain any character, including `)`.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace();
+        // These are fields 3, 4, 6, 20 and 22.
         Some(Self {
             state: fields.next()?.chars().next()?,
             parent: fields.next()?.parse().ok()?,
@@ -285,7 +286,7 @@ mod tests {
     fn stopped_process_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
-        let becomes = |stopped| {
+        let wait_until_stopped_is = |stopped| {
             (0..500).any(|_| {
                 std::thread::sleep(std::time::Duration::from_millis(10));
                 process.is_stopped() == stopped
@@ -293,9 +294,9 @@ mod tests {
         };
         assert!(!process.is_stopped());
         assert!(process.signal(Signal::STOP).unwrap());
-        assert!(becomes(true));
+        assert!(wait_until_stopped_is(true));
         assert!(process.signal(Signal::CONT).unwrap());
-        assert!(becomes(false));
+        assert!(wait_until_stopped_is(false));
         child.kill().unwrap();
         child.wait().unwrap();
     }

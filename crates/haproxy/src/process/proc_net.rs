@@ -21,10 +21,7 @@ pub struct ListeningSocket {
     inode: u64,
 }
 
-/// Returns the TCP sockets on which `process` listens.
-///
-/// # Errors
-/// Fails if the process cannot be inspected, for example because it belongs to another user.
+/// Returns the TCP sockets on which `process` listens. Fails if it cannot be inspected, as when another user owns it.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
     let inodes = local_listeners();
@@ -245,6 +242,7 @@ fn socket_inode(pid: u32, descriptor: u32) -> Option<u64> {
 
 /// Parses the inode and address from a row of `/proc/net/tcp` in state LISTEN (0A).
 fn parse_listening_row(line: &str) -> Option<(u64, SocketAddr)> {
+    // The columns are `sl`, `local_address`, `rem_address`, `st`, five others, and `inode`.
     let mut fields = line.split_whitespace();
     let local = fields.nth(1)?;
     let state = fields.nth(1)?;

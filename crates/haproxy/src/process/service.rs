@@ -177,6 +177,7 @@ pub(crate) fn reload_master(processes: &[ProcessId]) -> Result<(), ServiceError>
     }
 }
 
+/// Runs a service manager's command, and fails unless it succeeds within `timeout`.
 pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(), ServiceError> {
     let command = command_line.join(" ");
     let run_error = |source| ServiceError::Run {

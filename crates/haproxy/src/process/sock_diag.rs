@@ -33,7 +33,7 @@ const HEADER_LEN: usize = 16;
 const TCP_ESTABLISHED: u8 = 1;
 /// `1 << TCP_ESTABLISHED`.
 const ESTABLISHED: u32 = 1 << 1;
-/// Also the states in which a connection is closing but still has a socket.
+/// `ESTABLISHED` and the closing states that still have a socket: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT and LAST_ACK.
 const CONNECTED: u32 = ESTABLISHED | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9;
 /// `1 << (INET_DIAG_INFO - 1)`: requests a `struct tcp_info` in each response.
 const WITH_INFO: u8 = 1 << 1;
@@ -59,10 +59,8 @@ pub(crate) struct HeldSocket {
     pub(crate) user: u32,
 }
 
-/// Returns the socket at `local` of the established connection to `remote`, or `None` if no process holds it.
-///
-/// # Errors
-/// Fails like [`listening`], and if there is no such socket.
+/// Returns the socket at `local` of the established connection to `remote`, or `None` if no process holds it. Fails
+/// like [`listening`], and if there is no such socket.
 pub(super) fn connected_socket(
     local: SocketAddr,
     remote: SocketAddr,
@@ -74,6 +72,7 @@ pub(super) fn connected_socket(
         // socket as owned by root.
         let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
             && address_at(REMOTE_OFFSETS)? == canonical(remote);
+        // In a `struct inet_diag_msg`, the state is at offset 1 and the UID at offset 64.
         let socket = HeldSocket {
             inode: read_inode(body)?,
             user: u32_at(body, 64)?,
@@ -85,10 +84,7 @@ pub(super) fn connected_socket(
     Ok(result)
 }
 
-/// Returns the inode and address of each listening socket.
-///
-/// # Errors
-/// Fails if the kernel does not support sock_diag or denies access.
+/// Returns the inode and address of each listening socket. Fails if the kernel lacks sock_diag or denies access.
 pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
     let query = Query {
         states: LISTEN,
@@ -104,9 +100,6 @@ pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
 }
 
 /// Returns the inode and local port of each established connection.
-///
-/// # Errors
-/// Fails like [`listening`].
 pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     let query = Query {
         states: ESTABLISHED,
@@ -121,11 +114,7 @@ pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     Ok(connections)
 }
 
-/// Returns the longest RTT estimate (smoothed RTT plus variance) of the connections on the local `port`, or `None` if
-/// there are none.
-///
-/// # Errors
-/// Fails like [`listening`].
+/// Returns the longest RTT estimate (smoothed RTT plus variance) of the connections on the local `port`, if any.
 pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
     let query = Query {
         states: CONNECTED,
@@ -140,6 +129,7 @@ pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
     Ok(longest)
 }
 
+/// Passes each matching `struct inet_diag_msg` to `on_socket`, which returns `None` if the message is malformed.
 fn dump(query: Query, mut on_socket: impl FnMut(&[u8]) -> Option<()>) -> io::Result<()> {
     for family in [AddressFamily::INET, AddressFamily::INET6] {
         send_request(&encode_request(family, query), &mut on_socket)?;
@@ -180,6 +170,7 @@ fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let mut message = encode_request(family, query);
     let mut put =
         |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
+    // Overwrite the flags, then the remote port and both addresses in the `struct inet_diag_sockid`.
     put(6, &REQUEST_ONE.to_ne_bytes());
     put(HEADER_LEN + 10, &remote.port().to_be_bytes());
     for (offset, address) in [(HEADER_LEN + 12, local), (HEADER_LEN + 28, remote)] {
@@ -208,7 +199,7 @@ fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
     put(4, &BY_FAMILY.to_ne_bytes());
     put(6, &REQUEST_DUMP.to_ne_bytes());
     put(HEADER_LEN, &family.as_raw().to_le_bytes()[..1]);
-    // IPPROTO_TCP
+    // The protocol (6 is `IPPROTO_TCP`) and the extensions, then the states and the local port.
     put(HEADER_LEN + 1, &[6, query.extensions]);
     put(HEADER_LEN + 4, &query.states.to_ne_bytes());
     put(HEADER_LEN + 8, &query.port.to_be_bytes());
@@ -423,6 +414,7 @@ mod tests {
             remote = client.local_addr().unwrap();
             let (accepted, _) = listener.accept().unwrap();
             inodes.push(rustix::fs::fstat(accepted.as_fd()).unwrap().st_ino);
+            // Both connections have the same addresses, but only the newest one may have a peer.
             let matches = inodes
                 .iter()
                 .map(|inode| peer_socket_of(*inode, local, remote).is_some());

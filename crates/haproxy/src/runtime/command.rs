@@ -62,7 +62,6 @@ impl Command {
         Self(commands.join(";"))
     }
 
-    /// Returns the length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -85,7 +84,7 @@ impl Command {
 }
 
 impl Command {
-    /// Creates the `show stat` command for the servers of the backend whose `iid` is `id`.
+    /// Creates the `show stat` command for the servers (type mask 4) of the backend whose `iid` is `id`.
     pub(crate) fn show_server_stat(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))
     }

@@ -12,6 +12,7 @@ pub struct LoadedMap {
     pub path: PathBuf,
 }
 
+/// A key and its value.
 pub type MapEntry = (String, String);
 
 impl RuntimeSocket {

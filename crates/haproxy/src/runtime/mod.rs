@@ -59,14 +59,12 @@ pub enum RuntimeError {
     /// The connection closed before the empty line that terminates a reply. This is transient.
     #[error("the runtime socket {} closed before the response to {command:?} was complete", socket.display())]
     ClosedEarly { socket: PathBuf, command: String },
-    /// The reply exceeds the size limit.
     #[error("the response to {command:?} exceeds {limit} bytes")]
     TooLong { command: String, limit: usize },
     /// HAProxy rejected the command. Retrying it on the same process does not help.
     #[error("HAProxy rejected {command:?}: {message}")]
     Rejected {
         command: String,
-        /// HAProxy's error message.
         message: String,
     },
     /// The reply does not have the documented format.

@@ -54,10 +54,8 @@ impl RuntimeSocket {
         Ok(None)
     }
 
-    /// Applies `edit` to `patterns`. Additions precede removals.
-    ///
-    /// # Errors
-    /// Fails if HAProxy rejects a command or does not respond. An incremental edit may be partially applied.
+    /// Applies `edit` to `patterns`. Additions precede removals. After an error, an incremental edit may be partially
+    /// applied.
     pub(crate) async fn edit_patterns(
         &self,
         patterns: &PatternRef,
@@ -80,10 +78,7 @@ impl RuntimeSocket {
     }
 
     /// Atomically replaces the content of `patterns` with `entries`, preserving their order (`prepare map`, `commit
-    /// map`).
-    ///
-    /// # Errors
-    /// Fails if HAProxy rejects a command or does not respond. The patterns are then unchanged.
+    /// map`). After an error, the patterns are unchanged.
     pub(crate) async fn replace_patterns(
         &self,
         patterns: &PatternRef,
@@ -157,6 +152,7 @@ impl PatternRef {
     ) -> Result<Vec<CommandBatch>, RuntimeError> {
         let args = ["add", self.kind].into_iter().chain(version);
         let args: Vec<_> = args.chain([self.id.as_str()]).collect();
+        // ACL patterns are sent as escaped arguments, and map entries as lines of a payload.
         if !self.has_values() {
             let patterns = entries.iter();
             let commands = patterns.map(|(pattern, _)| Command::with_values(&args, &[pattern]));

@@ -116,6 +116,7 @@ async fn mock_session_socket(
 
 #[tokio::test]
 async fn session_separates_replies_and_reports_rejections() {
+    // The first reply is for the `prompt` command, which opens the session.
     let replies: &[&[u8]] = &[
         b"\n> ",
         b"New server registered.\n\n> ",

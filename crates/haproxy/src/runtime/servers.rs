@@ -29,7 +29,7 @@ pub struct ServerState {
     pub check_address: Option<IpAddr>,
 }
 
-/// Extracts the state set by an operator from the `srv_admin_state` bits.
+/// Extracts the state set by an operator from the `srv_admin_state` bits: 0x01 is maintenance and 0x08 is drain.
 pub(crate) fn admin_state(bits: u32) -> AdminState {
     match bits {
         bits if bits & 0x01 != 0 => AdminState::Maint,
