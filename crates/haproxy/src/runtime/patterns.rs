@@ -63,11 +63,11 @@ impl RuntimeSocket {
     ) -> Result<(), RuntimeError> {
         match edit {
             PatternEdit::Incremental {
-                added: more,
-                changed: set,
-                removed: less,
+                added,
+                changed,
+                removed,
             } => {
-                self.execute_batches(patterns.edit_batches(more, set, less)?)
+                self.execute_batches(patterns.edit_batches(added, changed, removed)?)
                     .await
             }
             PatternEdit::Replace(text) => {
