@@ -610,7 +610,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
 
 /// Truncates the handover message and three short strings so that together they fit in one value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
-    let shorten = |shorten: &String| truncate_to(shorten, 40);
+    let shorten = |text: &String| truncate_to(text, 40);
     DataPlane {
         handover: truncate(&data_plane.handover),
         version: data_plane.version.as_ref().map(shorten),

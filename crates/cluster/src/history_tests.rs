@@ -164,23 +164,23 @@ proptest! {
     /// For any arrival order, every stored revision stays in the history or the conflicts (I4), the history stays a
     /// chain of parents and children, and its head never decreases.
     #[test]
-    fn nothing_stored_is_ever_lost(tree in trees(), order in prop::collection::vec(0..20_usize, 1..60), cut in 0..4_usize) {
+    fn nothing_stored_is_ever_lost(tree in trees(), order in prop::collection::vec(0..20_usize, 1..60), ancestry_len in 0..4_usize) {
         let paths = paths_of(&tree);
-        let mut own = History::default();
+        let mut local = History::default();
         let (mut stored, mut conflicts) = (BTreeSet::new(), BTreeSet::new());
         for pick in order {
             let path = paths.get(pick % paths.len()).unwrap();
             let (incoming, before) = path.split_last().unwrap();
             let mut ancestry: Vec<_> = before.iter().rev().copied().collect();
             let full = ancestry.clone();
-            ancestry.truncate(cut);
+            ancestry.truncate(ancestry_len);
             prop_assert!(check_ancestry(*incoming, &ancestry).is_ok());
-            let previous = own.head();
-            let mut judged = own.classify(*incoming, &ancestry);
-            if judged == Classification::NeedsAncestry {
-                judged = own.classify(*incoming, &full);
+            let previous = local.head();
+            let mut classification = local.classify(*incoming, &ancestry);
+            if classification == Classification::NeedsAncestry {
+                classification = local.classify(*incoming, &full);
             }
-            match judged {
+            match classification {
                 Classification::Known => {}
                 Classification::Lost | Classification::Divergent => {
                     stored.insert(*incoming);
@@ -189,15 +189,15 @@ proptest! {
                 Classification::Adopt(adoption) => {
                     stored.insert(*incoming);
                     conflicts.extend(adoption.lost.iter().copied());
-                    own.adopt(*incoming, &adoption);
+                    local.adopt(*incoming, &adoption);
                 }
-                Classification::Older | Classification::NeedsAncestry => prop_assert!(false, "{judged:?} with all ancestry known"),
+                Classification::Older | Classification::NeedsAncestry => prop_assert!(false, "{classification:?} with all ancestry known"),
             }
-            prop_assert!(own.head() >= previous);
-            let in_order = own.revision_ids().windows(2).all(|pair| check_ancestry(pair[1], &pair[..1]).is_ok());
+            prop_assert!(local.head() >= previous);
+            let in_order = local.revision_ids().windows(2).all(|pair| check_ancestry(pair[1], &pair[..1]).is_ok());
             prop_assert!(in_order);
-            for stamp in &stored {
-                prop_assert!(own.contains(*stamp) || conflicts.contains(stamp), "{} is gone", stamp);
+            for revision_id in &stored {
+                prop_assert!(local.contains(*revision_id) || conflicts.contains(revision_id), "{} is gone", revision_id);
             }
         }
     }
@@ -208,15 +208,15 @@ proptest! {
     fn order_of_arrival_does_not_matter(tree in trees(), order in prop::collection::vec(0..20_usize, 20..40)) {
         let paths = paths_of(&tree);
         let highest = paths.iter().filter_map(|path| path.last()).max().copied().unwrap();
-        let mut own = History::default();
+        let mut local = History::default();
         for pick in order.into_iter().chain(0..paths.len()) {
             let path = paths.get(pick % paths.len()).unwrap();
             let (incoming, before) = path.split_last().unwrap();
             let ancestry: Vec<_> = before.iter().rev().copied().collect();
-            if let Classification::Adopt(adoption) = own.classify(*incoming, &ancestry) {
-                own.adopt(*incoming, &adoption);
+            if let Classification::Adopt(adoption) = local.classify(*incoming, &ancestry) {
+                local.adopt(*incoming, &adoption);
             }
         }
-        prop_assert_eq!(own.head(), Some(highest));
+        prop_assert_eq!(local.head(), Some(highest));
     }
 }

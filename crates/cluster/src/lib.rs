@@ -37,8 +37,8 @@
 //! - A *generation* identifies one run of an agent, and increases at each start.
 //! - A node *claims* a term by announcing in gossip that it is the leader of that term.
 //! - A *promise* is a node's durable vote to accept writes from only one leader of a term, and from no earlier term.
-//! - The *origin* is the fleet's random identity. A document with a different origin is *foreign*.
-//! - A document's *texts* are attached files, which are stored and transferred separately from its body.
+//! - The *fleet ID* (`origin` in stored data) is the fleet's random identity. A document with another ID is *foreign*.
+//! - *Attachments* (`texts` in stored data) are files that are stored and transferred separately from a document's body.
 //! - A *conflict* is a revision that was stored but is not an ancestor of the winning revision.
 
 #![cfg_attr(

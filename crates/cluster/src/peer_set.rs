@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn small_fleet_is_a_full_mesh() {
         let small = fleet(MAX_FULL_MESH_NODES);
-        assert!((0..MAX_FULL_MESH_NODES).all(|of| peers_of(&small, of, 0).is_all()));
+        assert!((0..MAX_FULL_MESH_NODES).all(|index| peers_of(&small, index, 0).is_all()));
         let large = fleet(MAX_FULL_MESH_NODES + 1);
         assert!(!peers_of(&large, 20, 0).is_all());
     }

@@ -340,20 +340,20 @@ proptest! {
         let nodes = [open(&directories[0], 100), open(&directories[1], 100)];
         let mut acknowledged: [BTreeMap<RevisionId, String>; 2] = Default::default();
         let mut term = 0;
-        for (number, (here, is_write)) in steps.into_iter().enumerate() {
+        for (number, (index, is_write)) in steps.into_iter().enumerate() {
             if is_write {
                 term += 1;
                 let body = format!("{number}");
-                let written = append(&nodes[here], term, &body);
-                acknowledged[here].insert(written.revision_id(), body);
-            } else if let Some(newest) = nodes[1 - here].newest(KIND) {
-                let ancestry = nodes[1 - here].ancestry(KIND, newest.revision_id());
-                nodes[here].adopt((*newest).clone(), &ancestry, true).unwrap();
+                let written = append(&nodes[index], term, &body);
+                acknowledged[index].insert(written.revision_id(), body);
+            } else if let Some(newest) = nodes[1 - index].newest(KIND) {
+                let ancestry = nodes[1 - index].ancestry(KIND, newest.revision_id());
+                nodes[index].adopt((*newest).clone(), &ancestry, true).unwrap();
             }
             for (node, acknowledged) in nodes.iter().zip(&acknowledged) {
-                for (stamp, body) in acknowledged {
-                    let held = node.revision_by_id(KIND, *stamp).unwrap();
-                    prop_assert_eq!(held.as_ref().map(Document::body), Some(body.as_str()));
+                for (revision_id, body) in acknowledged {
+                    let stored = node.revision_by_id(KIND, *revision_id).unwrap();
+                    prop_assert_eq!(stored.as_ref().map(Document::body), Some(body.as_str()));
                 }
             }
         }
@@ -393,7 +393,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let (new_fleet_id, old_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let standalone = append(&documents, 7, "tried");
+    let standalone = append(&documents, 7, "standalone");
     documents.set_origin(Some(old_fleet_id)).unwrap();
     let first = child_of(None, 1, "first").with_fleet_id(new_fleet_id);
     assert_eq!(

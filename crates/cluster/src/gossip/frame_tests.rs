@@ -5,6 +5,11 @@ use proptest::prelude::*;
 
 use super::*;
 
+const SYN: u8 = 0;
+const SYN_ACK: u8 = 1;
+const ACK: u8 = 2;
+const BAD_CLUSTER: u8 = 3;
+
 /// Returns the validator of node `me`, generation 5, in the fleet `shop`.
 fn rules() -> FrameRules {
     FrameRules::new(
@@ -100,7 +105,7 @@ fn rejection(message: Message) -> FrameError {
 #[test]
 fn valid_messages_are_accepted() {
     let fleet = "shop".to_owned();
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("a", 1), [3, 0, 7]), (node("me", 5), [9, 0, 1])])
         .put(&fleet);
     rules().check(&syn.0).unwrap();
@@ -110,13 +115,13 @@ fn valid_messages_are_accepted() {
         Operation::SetMaxVersion(4),
     ];
     rules()
-        .check(&Message::new(2).delta(&operations).0)
+        .check(&Message::new(ACK).delta(&operations).0)
         .unwrap();
     rules()
-        .check(&Message::new(1).digest(&[]).delta(&operations).0)
+        .check(&Message::new(SYN_ACK).digest(&[]).delta(&operations).0)
         .unwrap();
-    rules().check(&Message::new(2).delta(&[]).0).unwrap();
-    rules().check(&Message::new(3).0).unwrap();
+    rules().check(&Message::new(ACK).delta(&[]).0).unwrap();
+    rules().check(&Message::new(BAD_CLUSTER).0).unwrap();
 }
 
 #[test]
@@ -127,7 +132,7 @@ fn max_version_below_a_value_is_rejected() {
         Operation::SetMaxVersion(5),
     ];
     assert_eq!(
-        rejection(Message::new(2).delta(&operations)),
+        rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds {
             what: "a maximum version"
         }
@@ -137,7 +142,7 @@ fn max_version_below_a_value_is_rejected() {
 /// If this test fails, chitchat has been fixed and the check can be removed.
 #[test]
 fn max_version_below_a_value_panics_chitchat() {
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("a", 1), [1, 0, 0])])
         .put(&"shop".to_owned());
     let operations = [
@@ -145,7 +150,7 @@ fn max_version_below_a_value_panics_chitchat() {
         Operation::KeyValue("k", "v", 10, 0),
         Operation::SetMaxVersion(5),
     ];
-    let messages = [syn, Message::new(2).delta(&operations)];
+    let messages = [syn, Message::new(ACK).delta(&operations)];
     let messages =
         messages.map(|message| ChitchatMessage::deserialize(&mut message.0.as_slice()).unwrap());
     assert!(!chitchat_survives(messages.into()));
@@ -158,19 +163,19 @@ fn counters_near_overflow_are_rejected() {
         Operation::KeyValue("k", "v", u64::MAX, 0),
     ];
     assert!(matches!(
-        rejection(Message::new(2).delta(&operations)),
+        rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
     let operations = [Operation::Node(node("a", 1), u64::MAX, 0)];
     assert!(matches!(
-        rejection(Message::new(2).delta(&operations)),
+        rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { .. }
     ));
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("a", 1), [u64::MAX, 0, 0])])
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("a", u64::MAX), [1, 0, 0])])
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
@@ -183,7 +188,7 @@ fn forged_local_state_is_rejected() {
         Operation::KeyValue("claim", "9", 99, 0),
     ];
     assert_eq!(
-        rejection(Message::new(2).delta(&operations)),
+        rejection(Message::new(ACK).delta(&operations)),
         FrameError::ForgedLocalState
     );
     // Peers may still hold this node's older generations.
@@ -192,7 +197,7 @@ fn forged_local_state_is_rejected() {
         Operation::SetMaxVersion(3),
     ];
     rules()
-        .check(&Message::new(2).delta(&operations).0)
+        .check(&Message::new(ACK).delta(&operations).0)
         .unwrap();
 }
 
@@ -207,7 +212,7 @@ fn only_published_local_versions_may_be_echoed() {
             Operation::KeyValue("apply", "…", version, 0),
         ]
     };
-    let accepted = rules.check(&Message::new(2).delta(&echo(7)).0).unwrap();
+    let accepted = rules.check(&Message::new(ACK).delta(&echo(7)).0).unwrap();
     assert!(chitchat_survives(vec![accepted]));
     let cases: [&[Operation<'_>]; 3] = [
         &echo(8),
@@ -221,7 +226,7 @@ fn only_published_local_versions_may_be_echoed() {
         ],
     ];
     for operations in cases {
-        let error = rules.check(&Message::new(2).delta(operations).0);
+        let error = rules.check(&Message::new(ACK).delta(operations).0);
         assert_eq!(
             error.unwrap_err(),
             FrameError::ForgedLocalState,
@@ -239,7 +244,7 @@ fn forged_local_state_is_recorded() {
             Operation::Node(node("me", 5), 0, 6),
             Operation::SetMaxVersion(version),
         ];
-        Message::new(2).delta(&operations).0
+        Message::new(ACK).delta(&operations).0
     };
     rules.check(&echo(7)).unwrap();
     assert!(!rules.saw_forged_state());
@@ -251,7 +256,7 @@ fn forged_local_state_is_recorded() {
 fn newer_local_generation_is_recorded() {
     let rules = rules();
     let digest = |generation| {
-        Message::new(0)
+        Message::new(SYN)
             .digest(&[(node("me", generation), [3, 0, 7])])
             .put(&"shop".to_owned())
     };
@@ -264,7 +269,7 @@ fn newer_local_generation_is_recorded() {
     let operations = [Operation::Node(node("me", 9), 0, 0)];
     assert_eq!(
         rules
-            .check(&Message::new(2).delta(&operations).0)
+            .check(&Message::new(ACK).delta(&operations).0)
             .unwrap_err(),
         FrameError::NewerGeneration { generation: 9 }
     );
@@ -285,7 +290,7 @@ fn digest_overflow_is_rejected() {
         let nodes: Vec<_> = (0..100)
             .map(|number| (node("x", round * 100 + number), [1, 0, 0]))
             .collect();
-        let syn = Message::new(0).digest(&nodes).put(&"shop".to_owned());
+        let syn = Message::new(SYN).digest(&nodes).put(&"shop".to_owned());
         if let Err(error) = rules.check(&syn.0) {
             first_error = Some(error);
             break;
@@ -294,7 +299,7 @@ fn digest_overflow_is_rejected() {
     assert_eq!(first_error, Some(FrameError::TooManyNodes));
     // Nodes that chitchat has forgotten free their space.
     rules.set_known([].iter());
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("y", 1), [1, 0, 0])])
         .put(&"shop".to_owned());
     rules.check(&syn.0).unwrap();
@@ -303,19 +308,19 @@ fn digest_overflow_is_rejected() {
 #[test]
 fn foreign_oversized_and_malformed_frames_are_rejected() {
     assert!(matches!(
-        rejection(Message::new(0).digest(&[]).put(&"other".to_owned())),
+        rejection(Message::new(SYN).digest(&[]).put(&"other".to_owned())),
         FrameError::OtherFleet { .. }
     ));
     assert!(matches!(
         rules().check(&vec![0; 65_508]),
         Err(FrameError::TooLarge { len: 65_508 })
     ));
-    let syn = Message::new(0)
+    let syn = Message::new(SYN)
         .digest(&[(node("a b", 1), [1, 0, 0])])
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::InvalidNodeId(_)));
     assert!(matches!(
-        rejection(Message::new(3).put(&7_u8)),
+        rejection(Message::new(BAD_CLUSTER).put(&7_u8)),
         FrameError::Malformed { .. }
     ));
     assert!(matches!(
@@ -328,12 +333,12 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
         Operation::KeyValue("k", &long, 1, 0),
     ];
     assert_eq!(
-        rejection(Message::new(2).delta(&operations)),
+        rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { what: "a value" }
     );
     let orphan = [Operation::KeyValue("k", "v", 1, 0)];
     assert!(matches!(
-        rejection(Message::new(2).delta(&orphan)),
+        rejection(Message::new(ACK).delta(&orphan)),
         FrameError::Malformed { .. }
     ));
 }
@@ -341,7 +346,7 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
 #[test]
 fn decompression_bomb_is_rejected() {
     let compressed = zstd::bulk::compress(&vec![0_u8; 60_000], 0).unwrap();
-    let mut message = Message::new(2);
+    let mut message = Message::new(ACK);
     for _ in 0..60 {
         message = message
             .put(&1_u8)
@@ -373,9 +378,9 @@ proptest! {
         let rules = rules();
         let mut passed = Vec::new();
         let everyone: Vec<_> = (0..3).map(|number| (node(&format!("n{number}"), 1), [1, 0, 0])).collect();
-        passed.push(rules.check(&Message::new(0).digest(&everyone).put(&"shop".to_owned()).0).unwrap());
+        passed.push(rules.check(&Message::new(SYN).digest(&everyone).put(&"shop".to_owned()).0).unwrap());
         for operations in &deltas {
-            passed.extend(rules.check(&Message::new(2).delta(operations).0).ok());
+            passed.extend(rules.check(&Message::new(ACK).delta(operations).0).ok());
         }
         prop_assert!(chitchat_survives(passed));
     }
@@ -383,9 +388,9 @@ proptest! {
 
 fn deltas() -> impl Strategy<Value = Vec<Operation<'static>>> {
     let operation = prop_oneof![
-        (0..3_u8, 0..12_u64, 0..12_u64).prop_map(|(number, collected, from)| Operation::Node(
+        (0..3_u8, 0..12_u64, 0..12_u64).prop_map(|(number, last_gc_version, from)| Operation::Node(
             node(&format!("n{number}"), 1),
-            collected,
+            last_gc_version,
             from
         )),
         (0..3_usize, 0..12_u64, 0..4_u8).prop_map(|(key, version, status)| Operation::KeyValue(

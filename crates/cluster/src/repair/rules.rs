@@ -90,8 +90,9 @@ pub struct RepairState {
     /// The earliest retry time after a failure.
     retry_at: Option<Instant>,
     backoff: Backoff,
-    /// The live peers at the last backfill, and the missing revisions that none of those peers has any more.
-    unobtainable: (Vec<NodeId>, HashSet<RevisionId>),
+    backfill_peers: Vec<NodeId>,
+    /// The missing revisions that none of `backfill_peers` has any more.
+    unobtainable: HashSet<RevisionId>,
 }
 
 impl RepairState {
@@ -104,7 +105,8 @@ impl RepairState {
             target: None,
             retry_at: None,
             backoff: Backoff::new(interval * 2, MAX_BACKOFF),
-            unobtainable: (Vec::new(), HashSet::new()),
+            backfill_peers: Vec::new(),
+            unobtainable: HashSet::new(),
         }
     }
 
@@ -156,11 +158,12 @@ impl RepairState {
     /// Returns a fetch for the newest revision of which only the ID is known.
     fn backfill(&mut self, view: &View, documents: &Documents) -> RepairAction {
         let holders = live_peers(view);
-        if self.unobtainable.0 != holders {
-            self.unobtainable = (holders.clone(), HashSet::new());
+        if self.backfill_peers != holders {
+            self.backfill_peers.clone_from(&holders);
+            self.unobtainable.clear();
         }
         let mut missing = documents.missing(self.kind).unwrap_or_default();
-        missing.retain(|revision_id| !self.unobtainable.1.contains(revision_id));
+        missing.retain(|revision_id| !self.unobtainable.contains(revision_id));
         match missing.pop() {
             Some(newest) if !holders.is_empty() => {
                 RepairAction::Fetch(self.fetch(newest, holders, true))
@@ -200,7 +203,7 @@ impl RepairState {
         let error = fetch.into_error();
         if is_backfill && matches!(error, RepairError::Call(PeerCallError::NotFound)) {
             tracing::info!(%kind, stamp = %revision_id, "no peer has this revision any more");
-            self.unobtainable.1.insert(revision_id);
+            self.unobtainable.insert(revision_id);
             return;
         }
         let delay = self.backoff.next_delay();

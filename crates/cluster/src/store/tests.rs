@@ -290,7 +290,7 @@ fn members_are_stored_and_deleted() {
 
 #[test]
 fn erased_bodies_leave_no_trace_in_the_file() {
-    const SECRET: &str = "a text that was never to be there";
+    const SECRET: &str = "an unencrypted private key";
     let contains_secret = |path: &Path| {
         let bytes = fs::read(path).unwrap();
         let mut windows = bytes.windows(SECRET.len());

@@ -9,6 +9,9 @@ use crate::facts::blank_report;
 use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
 
+/// An arbitrary random number, from which a write may generate the fleet ID.
+const ENTROPY: u128 = 1 << 64;
+
 fn node() -> NodeId {
     NodeId::new("a").unwrap()
 }
@@ -68,13 +71,13 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let view = view(Term(5));
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
-    assert!(first.append(&documents, 1 << 64, |_| true).is_ok());
+    assert!(first.append(&documents, ENTROPY, |_| true).is_ok());
     // A later leader reads this node's heads, and will write on top of them.
     assert_eq!(
         handlers::heads(&documents, &other, Term(6)).unwrap().len(),
         1
     );
-    let late = second.append(&documents, 1 << 64, |_| true);
+    let late = second.append(&documents, ENTROPY, |_| true);
     assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
     let stale = handlers::heads(&documents, &node(), Term(5));
@@ -95,7 +98,7 @@ fn term_is_promised_to_one_leader_across_restarts() {
     drop(documents);
     let documents = load();
     let write = begin(&view(Term(5)));
-    let result = write.append(&documents, 1 << 64, |_| true);
+    let result = write.append(&documents, ENTROPY, |_| true);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
     // The node raises its term, so it cannot lead the term in which the other leader writes.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
@@ -128,7 +131,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let names = ["a", "b", "c"];
     // The leader of term 1 writes, but its push reaches no peer.
     let first_view = fleet(&names, Term(1));
-    let first = begin(&first_view).append(&a, 1 << 64, |_| true).unwrap();
+    let first = begin(&first_view).append(&a, ENTROPY, |_| true).unwrap();
     // A quorum makes its promise to the leader of term 2, and one of its members then fetches that write.
     for documents in [&b, &c] {
         assert!(
@@ -145,7 +148,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_as(&id("b"), &fleet(&names, Term(2)));
-    let later = later.append(&b, 1 << 64, |_| true).unwrap();
+    let later = later.append(&b, ENTROPY, |_| true).unwrap();
     let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
     assert!(c.is_conflict(DocumentKind::Spec, first.revision_id()));
@@ -159,7 +162,7 @@ fn revision_adopted_before_the_fleet_id_is_served_as_local() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, 1 << 64, |_| true);
+    let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, ENTROPY, |_| true);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
     let other = open(&directory, "other");
     other.adopt(foreign.clone(), &[], true).unwrap();
@@ -222,7 +225,7 @@ fn identity_is_committed_by_a_quorum_write() {
     let write = |view: &Arc<View>, force| {
         let mut write = begin(view);
         write.request.force = force;
-        let document = write.append(&documents, 5 << 64, |_| true).unwrap();
+        let document = write.append(&documents, ENTROPY, |_| true).unwrap();
         (write, document)
     };
     let (upgraded, mixed) = (
