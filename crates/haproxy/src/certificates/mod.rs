@@ -141,12 +141,12 @@ impl Certificates {
         if installed == *before {
             // Nothing has changed, but restore files that were modified or removed externally.
             installed.iter()
-                .try_for_each(|held| file_state.ensure_written(held))?;
+                .try_for_each(|certificate| file_state.ensure_written(certificate))?;
             return Ok(false);
         }
         installed.iter()
             .filter(is_new)
-            .try_for_each(|held| file_state.ensure_written(held))?;
+            .try_for_each(|certificate| file_state.ensure_written(certificate))?;
         if before.iter().any(|before| !installed.has_file(before.path())) {
             file_state.files.retain(|path, _| installed.has_file(path));
             file_state.may_have_stale_files = true;

@@ -215,7 +215,7 @@ impl Inspector {
             };
             *self.shared.last_render.lock() = Some(Arc::new(last));
         }
-        // These adjustments are specific to this process, so they are not cached.
+        // These adjustments follow the caching, because manual states can change while the spec does not.
         rendered.map(|mut rendered| {
             if !self.settings().process.is_service() {
                 rendered.disable_master_worker();
