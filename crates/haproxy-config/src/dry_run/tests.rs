@@ -1,3 +1,5 @@
+//! Tests of how a configuration is rewritten for a dry run.
+
 use super::*;
 
 fn run(text: &str) -> DryRun {

@@ -1,3 +1,5 @@
+//! Tests of the frontends and backends that ELB load balancers expand to.
+
 use hafleet_model::spec::load;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! Tests of which registered ELB instances become servers, and which addresses are rejected.
+
 use hafleet_model::spec::load;
 
 use super::*;

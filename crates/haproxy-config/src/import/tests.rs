@@ -1,3 +1,5 @@
+//! Tests of which parts of a `haproxy.cfg` become spec fields, and which are kept as raw text.
+
 use proptest::prelude::*;
 
 use super::*;

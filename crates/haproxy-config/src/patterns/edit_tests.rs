@@ -1,3 +1,5 @@
+//! Tests of the runtime updates between two versions of a map or ACL list.
+
 use proptest::prelude::*;
 
 use super::*;

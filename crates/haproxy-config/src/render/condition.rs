@@ -1,7 +1,7 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
 //! Each is a single string comparison: the host against a normalised copy in a transaction variable, and the path with
-//! a slash appended. The route maps ([`super::write_routes`]) use the same keys with the same meaning.
+//! a slash appended. The route maps ([`super::routes`]) use the same keys with the same meaning.
 
 use std::net::Ipv6Addr;
 

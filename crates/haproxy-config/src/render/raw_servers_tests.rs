@@ -1,3 +1,5 @@
+//! Tests of finding and disabling the servers that verbatim lines define.
+
 use super::*;
 
 const TEXT: &str = "\

@@ -1,3 +1,5 @@
+//! Tests of rendering whole specs. Most use the spec `FULL`, whose expected output is `FULL_TEXT`.
+
 #[path = "any_value_tests.rs"]
 mod any_value;
 

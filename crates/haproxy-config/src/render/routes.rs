@@ -14,7 +14,7 @@
 //! The last case can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
 //!
 //! If a route strips its prefix, the map value is the backend's name followed by the prefix length, such as `api/4`
-//! (see [`super::state_strip`]).
+//! (see [`super::strip`]).
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

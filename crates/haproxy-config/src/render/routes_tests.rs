@@ -1,3 +1,5 @@
+//! Tests that a lookup in the compiled route maps selects the first matching route.
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Renders a frontend's `use_backend` rules in spec order.
 //!
-//! Routes that match only on host and path become map lookups ([`super::write_routes`]), and can be added and removed at
+//! Routes that match only on host and path become map lookups ([`super::routes`]), and can be added and removed at
 //! runtime. Other routes become one rule each. Runs of either kind keep their position, so the first matching route
 //! wins.
 

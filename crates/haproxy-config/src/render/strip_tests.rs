@@ -1,3 +1,5 @@
+//! Tests of routes with `strip_prefix`.
+
 use hafleet_model::spec::load;
 
 use super::*;

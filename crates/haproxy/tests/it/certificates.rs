@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use hafleet_haproxy::render::DYNAMIC_BACKENDS_SINCE;
-use hafleet_haproxy::runtime::Command as Words;
+use hafleet_haproxy::runtime::Command as RuntimeCommand;
 use hafleet_haproxy::{CheckError, FleetCertificate, Proxy, RuntimeSocket};
 use hafleet_model::report::ApplyMethod;
 use hafleet_model::secrets::{CertificateName, Confidential};
@@ -173,10 +173,10 @@ fn bind_certificates_change_at_runtime_where_supported() {
         // Remove a certificate manually while the agent restarts.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
-        let lists = Words::new(&["show", "ssl", "crt-list"]).unwrap();
+        let lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
         let list = socket.query(&lists).await.unwrap();
         let file = home.path().join("certificates/c").display().to_string();
-        let remove = Words::new(&["del", "ssl", "crt-list", list.trim(), &file]).unwrap();
+        let remove = RuntimeCommand::new(&["del", "ssl", "crt-list", list.trim(), &file]).unwrap();
         socket.query(&remove).await.unwrap();
         assert_eq!(served().await, ["b.test", "b.test"]);
         let mut proxy = home.open().await;

@@ -138,7 +138,7 @@ impl ObservedRequest {
                 let mut servers = backend.unwrap().servers.iter();
                 let is_from_server = |name: &str| response.starts_with(&format!("200 {name}/"));
                 assert!(
-                    servers.any(|one| is_from_server(&one.name)),
+                    servers.any(|server| is_from_server(&server.name)),
                     "{response}: {}",
                     context()
                 );

@@ -118,7 +118,7 @@ async fn snapshot(
     let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
     let response = http_get(web, "x", "/", "").await.unwrap();
     values.insert(
-        "answer".into(),
+        "response".into(),
         format!("{} {}", response.status, response.body),
     );
     values
@@ -146,7 +146,7 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
             let expected = snapshot(&socket, &file_server, is_checked).await;
             // Only the case whose `server_name` does not match the certificate fails.
-            let is_served = expected["answer"].starts_with("200");
+            let is_served = expected["response"].starts_with("200");
             assert_eq!(
                 is_served,
                 !case.0.contains("other."),

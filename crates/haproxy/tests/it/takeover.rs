@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hafleet_haproxy::runtime::{AdminState, Command as Words};
+use hafleet_haproxy::runtime::{AdminState, Command as RuntimeCommand};
 use hafleet_haproxy::{ProcessMode, Proxy, RuntimeSocket, Settings};
 use hafleet_model::report::ApplyMethod;
 use rustix::process::Signal;
@@ -15,7 +15,7 @@ use crate::harness::{
 async fn run_command(socket: &RuntimeSocket, command: &str) {
     let arguments: Vec<_> = command.split(' ').collect();
     socket
-        .execute(&Words::new(&arguments).unwrap())
+        .execute(&RuntimeCommand::new(&arguments).unwrap())
         .await
         .unwrap();
 }

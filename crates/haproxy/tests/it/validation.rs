@@ -130,7 +130,7 @@ fn each_alert_maps_to_its_spec_path() {
                 .iter()
                 .find(|diagnostic| diagnostic.path == path);
             assert!(
-                at_path.is_some_and(|finding| finding.message.contains(expected)),
+                at_path.is_some_and(|diagnostic| diagnostic.message.contains(expected)),
                 "{path} {expected}: {diagnostics:#?}"
             );
             let located = load(&text).unwrap().locate(at_path.unwrap().clone());
@@ -169,7 +169,7 @@ fn warnings_do_not_fail_the_check() {
         assert!(
             diagnostics
                 .iter()
-                .any(|finding| finding.path == "backends[0].servers[0]"),
+                .any(|diagnostic| diagnostic.path == "backends[0].servers[0]"),
             "{diagnostics:#?}"
         );
     });
