@@ -1,5 +1,4 @@
-//! The control loop that keeps the fleet's secrets sealed (encrypted), and fetches the key that this node needs for
-//! them.
+//! The control loop that keeps the secrets sealed (encrypted), and fetches the key needed to read them.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! The agent's side of the ELB gateway ([`hafleet_gateways::elb_config`]), which serves ELB API calls from the fleet's
-//! spec.
+//! The agent's side of the ELB gateway ([`hafleet_gateways::elb`]), which serves ELB API calls from the spec.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! The agent's side of the lb-agent gateway ([`hafleet_gateways::lb_agent`]). It applies requests to the fleet or to
-//! one node.
+//! The agent's side of [`hafleet_gateways::lb_agent`]. It applies requests to the fleet or to this node only.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -336,8 +336,7 @@ fn missing(node: &NodeId, reason: String) -> Missing {
     }
 }
 
-/// Returns a result without parts, but with the newest revisions. Seeds that were never contacted are listed as
-/// missing.
+/// Returns a result with the newest revisions and no parts. Seeds not yet contacted are listed as missing.
 fn empty_result(view: &View) -> GatheredParts {
     let newest = |kind| {
         let live = view.live();

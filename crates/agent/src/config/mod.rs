@@ -258,8 +258,7 @@ impl Config {
         }
     }
 
-    /// Returns the directory for the renewed node certificate and key, and for an intermediate CA that is not stored
-    /// yet.
+    /// Returns the directory for the renewed node certificate and key, and for a pending intermediate CA.
     pub fn identity_directory(&self) -> PathBuf {
         self.data_dir.join("identity")
     }

@@ -114,8 +114,7 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate. If it expired while the agent was down, renews it with the locally stored intermediate
-/// CA.
+/// Loads the node certificate, renewing it with the stored intermediate CA if it expired during downtime.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,

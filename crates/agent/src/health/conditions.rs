@@ -1,5 +1,4 @@
-//! Turns the conditions that nodes report about their hosts or controllers into problems. `troubles` is their wire
-//! name.
+//! Turns the host and controller conditions that nodes report (`troubles` on the wire) into problems.
 
 use std::collections::BTreeMap;
 

@@ -193,8 +193,7 @@ impl Enrollment {
         result
     }
 
-    /// Renews a certificate only in the last third of its lifetime, so that a stolen key cannot extend its access
-    /// earlier.
+    /// Renews a certificate only in the last third of its lifetime, so a stolen key cannot renew it earlier.
     fn try_renew(&self, caller: &Caller, csr: &[u8]) -> Result<String, Failure> {
         let details = certificate::parse_der(&caller.certificate)
             .map_err(|error| Failure::Internal(error.to_string()))?;

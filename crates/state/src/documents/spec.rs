@@ -63,8 +63,7 @@ impl SpecCache {
         })
     }
 
-    /// Makes `attachments` available to specs that reference them by digest, for as long as the caller keeps them
-    /// alive.
+    /// Makes `attachments` available to specs that reference them by digest, while the caller keeps them alive.
     pub fn register_files(&self, attachments: &Attachments) {
         let mut files = self.registered_files.lock();
         files.retain(|(_, text)| text.strong_count() > 0);
