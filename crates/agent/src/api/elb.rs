@@ -10,7 +10,7 @@ use hafleet_api::{Failure, Gate, v1};
 use hafleet_aws::{Ec2Api, Ec2Factory, Ec2Settings};
 use hafleet_changes::EMPTY_SPEC;
 use hafleet_gateways::elb::{Elb, FleetSnapshot, Settings, stats_request};
-use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_identity::HttpIncoming;
 use hafleet_kit::block_in_place;
 use hafleet_model::report::Capability;
@@ -101,7 +101,7 @@ impl Elb for ElbAdapter {
         })
     }
 
-    async fn address_context(&self, balancers: &[LoadBalancer]) -> Places {
+    async fn address_context(&self, balancers: &[LoadBalancer]) -> AddressContext {
         let resolver = &self.api.local.renderer.resolver;
         let spec = self.api.fleet.specs.newest();
         let spec = spec.map(|loaded| loaded.spec.clone()).unwrap_or_default();
