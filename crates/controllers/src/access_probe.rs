@@ -134,13 +134,13 @@ impl Reconcile for AccessLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let inabilities = self.inabilities.borrow_and_update().clone();
+        let faults = self.inabilities.borrow_and_update().clone();
         self.requested = requested_keys(&view);
         match self.requested.clone().filter(|keys| !keys.is_empty()) {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
-        let denied = inabilities.keys().filter_map(Job::resource);
+        let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();
         let probed = results.filter_map(|(key, (result, _))| Some((key.clone(), (*result)?)));

@@ -1,7 +1,6 @@
 //! Reports persistent faults of leader tasks through gossip, such as unpublished DNS records or failing discovery
-//! sources.
-//!
-//! Every agent can then show them in `hafleet status` and in alerts.
+//! sources. Every agent can then show them in `hafleet status` and in alerts. In the report, they have the released
+//! name `troubles`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,6 +23,7 @@ pub(crate) struct ConditionReporter {
     cluster: Cluster,
     kinds: &'static [NodeCondition],
     first_seen: BTreeMap<NodeCondition, Instant>,
+    /// Each reported message, and when it was last updated.
     reported: BTreeMap<NodeCondition, (String, Instant)>,
 }
 
@@ -74,7 +74,7 @@ impl ConditionReporter {
     }
 }
 
-/// Formats one message per kind of condition: the names of the affected objects, and the reason for the first of them.
+/// Formats one message per kind of condition from its `(name, reason)` pairs: the names, and the first reason.
 pub(crate) fn with_reasons<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {

@@ -64,8 +64,8 @@ pub async fn put(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.name.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Put {
         pem: Confidential::new(request.pem),
@@ -73,35 +73,35 @@ pub async fn put(
     };
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.write(&name, &change, &intent).await?;
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveCertificateRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.name.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Remove {
         force: request.force,
     };
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.write(&name, &change, &intent).await?;
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
 pub async fn rotate_key(
     writer: &CertificateWriter,
     request: Request<v1::RotateSecretsKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.rotate_key(&intent).await?;
-    Ok(written.into_response(&note))
+    Ok(written.into_response(&audit))
 }
 
-/// Finds the users of certificates. That renders the spec, so it needs a permit.
+/// Finds the references to certificates. That renders the spec, so it needs a permit.
 async fn certificate_usage<T>(
     writer: &CertificateWriter,
     permits: &Permits,

@@ -94,10 +94,7 @@ impl LoadedCertificate {
     }
 }
 
-/// Queries HAProxy for the certificates that it has loaded.
-///
-/// # Errors
-/// Fails if HAProxy does not respond or the fleet's secrets cannot be read.
+/// Queries HAProxy for its loaded certificates. Fails if it does not respond or the fleet's secrets cannot be read.
 pub async fn query_certificates(renderer: &Renderer) -> Result<Vec<LoadedCertificate>, String> {
     let inspector = &renderer.inspector;
     let served = inspector.served_certificates().await;
@@ -136,9 +133,8 @@ fn from_runtime(
     }
 }
 
-/// Returns the earliest expiry in the chain of the fleet's certificate `name`.
-///
-/// A self-signed root is ignored, because clients use the copy in their own trust store.
+/// Returns the earliest expiry in the chain of the fleet's certificate `name`. A self-signed root is ignored, because
+/// clients use the copy in their own trust store.
 fn earliest_chain_expiry(secrets: &Secrets, name: &str) -> Option<Timestamp> {
     let pem = secrets.get(&name.parse().ok()?)?;
     let bundle = Bundle::read([pem.expose()]).ok()?;
@@ -190,6 +186,7 @@ fn find_problems(
         *host = truncate(host);
     }
     CertificateWarnings {
+        // `ending` and `nameless` are released names in the node's report.
         ending: expiring,
         nameless: uncovered,
     }
@@ -197,6 +194,7 @@ fn find_problems(
 
 /// Returns the frontends with a route whose host is not covered by the certificates of a TLS bind.
 fn uncovered_frontends(served: &[LoadedCertificate], spec: &Spec) -> Vec<UncoveredHosts> {
+    // With a template, the spec's binds and routes may not be what HAProxy runs.
     if spec.template.is_some() {
         return Vec::new();
     }
@@ -270,6 +268,7 @@ impl CertificateMonitor {
     /// Finds problems with `served`. The newest spec is considered only if HAProxy runs it.
     fn problems(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
         let newest = self.renderer.fleet.specs.document();
+        // The first element of the running state is the spec revision.
         let newest = newest.filter(|newest| Some(newest.revision()) == self.runs.0);
         let loaded = newest.and_then(|newest| self.renderer.fleet.specs.read(&newest).ok());
         let spec = loaded.as_ref().map(|loaded| &loaded.spec);

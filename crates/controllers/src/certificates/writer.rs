@@ -91,9 +91,8 @@ impl CertificateWriter {
         Ok(written.await?.with_warnings(warnings))
     }
 
-    /// Applies `change` to the fleet's secrets and writes the result.
-    ///
-    /// `change` returns whether it modified the secrets. It is called again if a concurrent write intervenes.
+    /// Applies `change` to the fleet's secrets and writes the result. `change` returns whether it modified the secrets,
+    /// and is called again if a concurrent write intervenes.
     pub(crate) async fn edit(
         &self,
         key: KeyChoice,
@@ -165,20 +164,20 @@ impl CertificateWriter {
         })
     }
 
-    /// Stores `issuer` as the fleet's intermediate CA. An existing one that `credentials` trust is kept unless
+    /// Stores `intermediate_ca` for the fleet. An existing intermediate CA that `credentials` trust is kept unless
     /// `replace` is set.
     ///
     /// # Errors
-    /// Fails if no root CA of the fleet has signed `issuer`, or a live agent does not support intermediate CAs.
+    /// Fails if no root CA of the fleet has signed it, or a live agent does not support intermediate CAs.
     pub async fn put_intermediate_ca(
         &self,
-        issuer: &IntermediateCa,
+        intermediate_ca: &IntermediateCa,
         credentials: &Credentials,
         replace: bool,
         intent: &WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let invalid = |problem: String| Failure::invalid("certificate_pem", problem);
-        if !issuer.is_fleet_wide() || !credentials.trusts_intermediate_ca(issuer) {
+        if !intermediate_ca.is_fleet_wide() || !credentials.trusts_intermediate_ca(intermediate_ca) {
             let problem = "not signed by a root CA of this fleet as a fleet-wide intermediate CA, or revoked; \
                  create one with `hafleet pki intermediate`";
             return Err(invalid(problem.to_owned()));
@@ -192,7 +191,7 @@ impl CertificateWriter {
         let is_trusted =
             current.is_some_and(|current| credentials.trusts_intermediate_ca(&current));
         let change = CertificateChange::PutIntermediateCa {
-            issuer: issuer.to_secret(),
+            issuer: intermediate_ca.to_secret(),
             replace: replace || !is_trusted,
         };
         let name = CertificateName::new(IntermediateCaKey::NAME);
@@ -262,6 +261,7 @@ impl CertificateWriter {
                 let result = secrets.put(name.clone(), bundle.pem().clone());
                 result.map_err(|error| Failure::invalid("pem", error.to_string()))?
             }
+            // This does not occur, because `validate` returns a bundle for every `Put`.
             (CertificateChange::Put { .. }, None) => false,
             (CertificateChange::PutAccessKey(key), _) => {
                 let result = secrets.put_access_key(name.clone(), key.clone());
@@ -342,8 +342,8 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
     let frontends = current.spec.frontends.iter().filter(lists_certificate);
     let frontends = frontends.filter(|_| !is_template);
     let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
-    let mut held = current.rendered().certificates().iter();
-    if users.is_empty() && held.any(|held: &InstalledCertificate| held.name() == name) {
+    let mut installed = current.rendered().certificates().iter();
+    if users.is_empty() && installed.any(|installed: &InstalledCertificate| installed.name() == name) {
         let text = if is_template { "template" } else { "raw text" };
         users.push(text.to_owned());
     }

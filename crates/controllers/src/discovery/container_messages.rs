@@ -1,4 +1,5 @@
-//! Converts the containers that a node discovers to and from the protobuf message for the leader.
+//! Converts the containers that a node discovers to and from the protobuf message for the leader, whose payload is
+//! `Said`.
 
 use std::net::IpAddr;
 
@@ -19,9 +20,9 @@ pub struct InvalidContainerError {
 /// Encodes the result of a node's Docker source for the leader.
 pub fn encode_report(result: Result<SourceResponse, SourceError>) -> Said {
     match result {
-        Ok(answer) => Said::Found(v1::FoundServers {
-            servers: answer.servers.into_iter().map(encode_server).collect(),
-            left_out: answer.skipped.into_iter().map(encode_skipped).collect(),
+        Ok(response) => Said::Found(v1::FoundServers {
+            servers: response.servers.into_iter().map(encode_server).collect(),
+            left_out: response.skipped.into_iter().map(encode_skipped).collect(),
         }),
         Err(error) => Said::Error(error.to_string()),
     }
@@ -66,13 +67,13 @@ pub fn decode_report(
         }
     };
     let decoded: Result<_, _> = servers.servers.into_iter().map(decode_server).collect();
-    let left_out = servers.left_out.into_iter().map(|item| SkippedItem {
+    let skipped = servers.left_out.into_iter().map(|item| SkippedItem {
         name: item.what,
         reason: item.why,
     });
     Ok(Ok(SourceResponse {
         servers: decoded?,
-        skipped: left_out.collect(),
+        skipped: skipped.collect(),
         ..SourceResponse::default()
     }))
 }
@@ -115,7 +116,7 @@ mod tests {
 
     #[test]
     fn report_round_trips() {
-        let answer = SourceResponse {
+        let response = SourceResponse {
             servers: vec![DiscoveredServer {
                 id: "web".into(),
                 addresses: vec![Address {
@@ -134,8 +135,8 @@ mod tests {
             }],
             ..SourceResponse::default()
         };
-        let decoded = decode_report(encode_report(Ok(answer.clone())), "n1").unwrap();
-        assert_eq!(decoded, Ok(answer));
+        let decoded = decode_report(encode_report(Ok(response.clone())), "n1").unwrap();
+        assert_eq!(decoded, Ok(response));
         let error = decode_report(Said::Error("it is down".into()), "n1").unwrap();
         let message = error.unwrap_err().to_string();
         assert!(

@@ -66,12 +66,12 @@ struct PendingApproval {
 }
 
 impl DiscoveryController {
-    /// Creates the controller, which starts sources through `launch`.
+    /// Creates the controller, which starts sources through `source_factory`.
     pub fn new(
         certificates: CertificateWriter,
         handle: DiscoveryHandle,
         fitness: Fitness,
-        launch: Arc<dyn SourceFactory>,
+        source_factory: Arc<dyn SourceFactory>,
     ) -> Self {
         let cluster = &certificates.fleet.cluster;
         Self {
@@ -86,7 +86,7 @@ impl DiscoveryController {
             fleet: certificates.fleet.clone(),
             fitness,
             certificates,
-            launch,
+            launch: source_factory,
         }
     }
 
@@ -140,14 +140,14 @@ impl DiscoveryController {
 
     /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
     async fn write_endpoints(&mut self, author: &str) -> Result<Option<Header>, String> {
-        let (writer, own_author) = (self.certificates.clone(), self.author());
+        let (writer, controller_author) = (self.certificates.clone(), self.author());
         let certificate_error = Mutex::new(None);
-        let (writer, own_author, certificate_error) = (&writer, &own_author, &certificate_error);
+        let (writer, controller_author, certificate_error) = (&writer, &controller_author, &certificate_error);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
             let decision = self.decide(&newest.readable.endpoints);
             async move {
                 let (decision, current) = (decision?, &newest.readable.endpoints);
-                let stored = store_certificates(writer, own_author, &decision).await;
+                let stored = store_certificates(writer, controller_author, &decision).await;
                 let desired = match &stored {
                     Ok(()) => decision.endpoints,
                     Err((missing, _)) => {
@@ -155,12 +155,14 @@ impl DiscoveryController {
                     }
                 };
                 *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
+                // An unreadable document is replaced even if nothing has changed.
                 (newest.error.is_some() || !endpoints_equivalent(current, &desired))
                     .then_some(desired)
             }
         });
         let written = written.await?;
         let newest = || Some(writer.fleet.endpoints.document()?.header().clone());
+        // A certificate that was not stored fails the round, although the endpoints were written.
         certificate_error
             .lock()
             .take()
@@ -301,9 +303,8 @@ impl MembershipSnapshot {
     }
 }
 
-/// Stores the new or changed certificates of discovered services in the fleet's secrets.
-///
-/// On failure, returns the names of the certificates that were not stored, and the reasons.
+/// Stores the new or changed certificates of discovered services in the fleet's secrets. On failure, returns the names
+/// of the certificates that were not stored, and the reasons.
 async fn store_certificates(
     writer: &CertificateWriter,
     author: &str,

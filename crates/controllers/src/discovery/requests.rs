@@ -20,7 +20,8 @@ pub enum DiscoveryRequest {
         /// The containers, or the error from listing them.
         result: Result<SourceResponse, SourceError>,
     },
-    /// Approves the held removals of a backend.
+    /// Approves the *held removals* of a backend: removals of servers that discovery defers because they look
+    /// implausible.
     Confirm {
         backend: String,
         /// The removals that the user saw. If empty, any held removals are approved.
@@ -38,7 +39,6 @@ pub struct Approval {
     pub(crate) header: Option<Header>,
 }
 
-/// An error from approving held removals.
 #[derive(Debug, Clone)]
 pub enum ApprovalError {
     /// This node is not the leader, or lost leadership.
@@ -50,7 +50,6 @@ pub enum ApprovalError {
     },
     /// The held removals differ from those that the user saw.
     Changed { removals: usize },
-    /// Writing the endpoints failed.
     WriteFailed(String),
 }
 

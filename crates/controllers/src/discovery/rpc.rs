@@ -16,7 +16,6 @@ use crate::task_handle::leader_not_ready;
 /// How long to wait for an approval to be written.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Handles `ListSources`.
 pub async fn list(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,

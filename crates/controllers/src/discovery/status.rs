@@ -100,9 +100,9 @@ fn held_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match held.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
         DeferralReason::Shrink {
-            removed: going,
-            total: of,
-        } => format!("{going} of {of} servers would be removed at once"),
+            removed: removed,
+            total: total,
+        } => format!("{removed} of {total} servers would be removed at once"),
         DeferralReason::Flapping => "servers are flapping".to_owned(),
     };
     v1::HeldBack {
@@ -117,7 +117,7 @@ fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Returns the conditions for failing sources and held removals.
+/// Returns the conditions for failing sources, and for removals of servers that are held back as implausible.
 pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, String> {
     let failing = || {
         let sources = status.sources.iter();
@@ -154,7 +154,7 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
 /// Returns the conditions for discovered servers and ELB instances whose addresses are rejected or on loopback.
 pub(crate) fn address_conditions(
     status: &Status,
-    misplaced: &[InvalidInstance],
+    invalid_instances: &[InvalidInstance],
 ) -> BTreeMap<NodeCondition, String> {
     let mut by_kind = BTreeMap::<_, Vec<_>>::new();
     let discovered = [
@@ -167,7 +167,7 @@ pub(crate) fn address_conditions(
             .map(|server| (server.name.clone(), server.reason.clone()));
         by_kind.entry(kind).or_default().extend(entries);
     }
-    for instance in misplaced {
+    for instance in invalid_instances {
         let kind = match instance.error {
             InstanceAddressError::Loopback(_) => NodeCondition::Loopback,
             InstanceAddressError::Forbidden(_) | InstanceAddressError::Unresolved => {

@@ -27,10 +27,10 @@ pub(super) struct TermState {
 }
 
 impl TermState {
-    pub(super) fn new(fleet: &str, term: Term, launch: Arc<dyn SourceFactory>) -> Self {
+    pub(super) fn new(fleet: &str, term: Term, source_factory: Arc<dyn SourceFactory>) -> Self {
         Self {
             term,
-            engine: Engine::new(fleet, launch),
+            engine: Engine::new(fleet, source_factory),
             spec: None,
             candidate: None,
             forgotten: BTreeSet::new(),
@@ -92,8 +92,7 @@ impl TermState {
         Ok(removals)
     }
 
-    /// Removes the containers of nodes that are no longer members. The containers of a member that is only down are
-    /// kept.
+    /// Removes the containers of nodes that are no longer members. A member that is only down keeps its containers.
     pub(super) fn forget_former_members(
         &mut self,
         endpoints: &Endpoints,

@@ -56,7 +56,8 @@ pub struct DnsController {
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which this node is known to hold every ownership record.
+    /// The term in which this node is known to hold every *ownership record*, the DNS record that leases a name to one
+    /// leader.
     leases_held: watch::Sender<Option<Term>>,
 }
 
@@ -103,9 +104,8 @@ impl DnsController {
         }
     }
 
-    /// Returns a watch of the term in which this node holds every DNS ownership record.
-    ///
-    /// The value is `None` while another leader holds a record, or while a zone cannot be read.
+    /// Returns a watch of the term in which this node holds every DNS ownership record. The value is `None` while
+    /// another leader holds a record, or while a zone cannot be read.
     pub fn leases_held(&self) -> watch::Receiver<Option<Term>> {
         self.leases_held.subscribe()
     }
@@ -140,6 +140,7 @@ impl DnsController {
         let loaded = loaded.map_err(|error| error.to_string())?;
         let mut publication = loaded.spec.dns.clone();
         for record in &mut publication.records {
+            // `moving` is the released name for the VIPs.
             if record.addresses.contains(&NodeAddress::Moving) {
                 let routers = loaded.spec.virtual_routers();
                 record.moving = routers.map(|(address, _)| address).collect();
@@ -223,9 +224,9 @@ impl DnsController {
             handle_request(&mut term_state.publisher, &input, request, &mut plans).await;
         }
         let round = term_state.publisher.run_round(&input).await;
-        let (rival, next) = (round.rival.clone(), round.next_round_in);
-        let held = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
-        self.leases_held.send_replace(held);
+        let (rival, next_round_in) = (round.rival.clone(), round.next_round_in);
+        let lease_term = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
+        self.leases_held.send_replace(lease_term);
         self.fitness
             .set_inaccessible(ResourceKind::Zone, inaccessible_zones(&round));
         self.conditions.update(&name_conditions(&round));
@@ -241,10 +242,10 @@ impl DnsController {
         self.term_state = Some(term_state);
         let (delay, reason) = match is_uncertain || is_unconfirmed {
             true => (
-                next.min(RECHECK_DELAY),
+                next_round_in.min(RECHECK_DELAY),
                 "the state of a node or the quorum is uncertain",
             ),
-            false => (next, "the next DNS check is due soon"),
+            false => (next_round_in, "the next DNS check is due soon"),
         };
         match report_result {
             Err(error) => Outcome::Failed(error),
@@ -335,12 +336,12 @@ fn holds_all_leases(round: &RoundReport, claimant: &Claimant) -> bool {
 /// Returns the zones that deny this node or do not respond to it. Another node may have access to them.
 fn inaccessible_zones(round: &RoundReport) -> BTreeMap<String, JobFault> {
     let zones = round.zone_errors.iter().filter_map(|(zone, error)| {
-        let inability = match error {
+        let fault = match error {
             ProviderError::Denied { .. } => JobFault::Denied(error.to_string()),
             ProviderError::Unreachable { .. } => JobFault::Unreachable(error.to_string()),
             _ => return None,
         };
-        Some((zone.clone(), inability))
+        Some((zone.clone(), fault))
     });
     zones.collect()
 }

@@ -31,19 +31,17 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Selects the ports of the health checks in `publication`.
-    ///
-    /// Without health checks, selects the leader's own HTTP listeners that are reachable at its address, since all
-    /// nodes have the same listeners. Other listeners are skipped because a connection to them would reach a backend
-    /// server.
-    pub(crate) fn new(publication: &Publication, own: &[Listener], own_address: IpAddr) -> Self {
+    /// Selects the ports of the health checks in `publication`. Without health checks, selects the leader's HTTP
+    /// listeners that are reachable at its address, since all nodes have the same listeners. Other listeners are
+    /// skipped because a connection to them would reach a backend server.
+    pub(crate) fn new(publication: &Publication, local: &[Listener], local_address: IpAddr) -> Self {
         let is_reachable = |listener: &&Listener| {
             listener
                 .address
-                .is_none_or(|address| address == own_address || address.is_unspecified())
+                .is_none_or(|address| address == local_address || address.is_unspecified())
         };
-        let reachable: Vec<_> = own.iter().filter(is_reachable).collect();
-        let tls = reachable.iter().filter(|own| own.tls).map(|own| own.port);
+        let reachable: Vec<_> = local.iter().filter(is_reachable).collect();
+        let tls = reachable.iter().filter(|local| local.tls).map(|local| local.port);
         let tls = tls.collect();
         let checks = publication.records.iter().filter_map(|record| {
             let check = record.health_check.as_ref()?;
@@ -51,8 +49,8 @@ impl Listeners {
         });
         let mut targets: BTreeSet<_> = checks.collect();
         if targets.is_empty() {
-            let http = reachable.iter().filter(|own| own.http);
-            targets = http.map(|own| (own.port, None)).collect();
+            let http = reachable.iter().filter(|local| local.http);
+            targets = http.map(|local| (local.port, None)).collect();
         }
         Self { targets, tls }
     }
@@ -62,15 +60,15 @@ impl Listeners {
         let candidate = renderer.read(document.body(), SpecOrigin::Stored);
         let candidate = candidate.map_err(|error| error.to_string())?;
         let publication = &candidate.spec.dns;
-        let own_address = renderer.inspector.node().address;
+        let local_address = renderer.inspector.node().address;
         Ok(Self::new(
             publication,
             candidate.rendered().listeners(),
-            own_address,
+            local_address,
         ))
     }
 
-    /// Probes the nodes whose HAProxy state is unknown, and returns the evidence for all `nodes`.
+    /// Probes the nodes whose HAProxy state is unknown, and returns the observations of all `nodes`.
     pub(crate) async fn evidence(
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,
@@ -102,9 +100,9 @@ impl Listeners {
             .targets
             .iter()
             .take(MAX_PROBED_PORTS)
-            .map(|(port, page)| {
+            .map(|(port, check)| {
                 let address = SocketAddr::new(address, *port);
-                probe(address, page.as_ref(), PROBE_TIMEOUT)
+                probe(address, check.as_ref(), PROBE_TIMEOUT)
             });
         let results = join_all(probes).await;
         match (
@@ -139,7 +137,7 @@ mod tests {
             tls: true,
             ..listener(None, 443, true)
         };
-        let own = [
+        let local = [
             tls,
             listener(None, 80, true),
             listener(Some(OWN), 81, true),
@@ -149,20 +147,21 @@ mod tests {
         let targets = |dns: &str| {
             let text = format!("version: 1\ndns: {{records: [{dns}]}}\n");
             let spec = hafleet_model::spec::load(&text).unwrap().spec;
-            Listeners::new(&spec.dns, &own, OWN.into()).targets
+            Listeners::new(&spec.dns, &local, OWN.into()).targets
         };
         let plain = "{zone: example.com, name: www.example.com}";
+        // Port 82 is on loopback, and port 3306 is not HTTP.
         assert_eq!(targets(plain), [(80, None), (81, None), (443, None)].into());
         for (port, tls) in [(80, false), (443, true)] {
             let checked = format!(
                 "{{zone: example.com, name: '*.example.com', routing: multivalue, health_check: {{port: {port}, path: /up}}}}"
             );
-            let page = HttpCheck {
+            let check = HttpCheck {
                 host: "health-check.example.com".to_owned(),
                 path: "/up".to_owned(),
                 tls,
             };
-            assert_eq!(targets(&checked), [(port, Some(page))].into());
+            assert_eq!(targets(&checked), [(port, Some(check))].into());
         }
     }
 }

@@ -14,42 +14,42 @@ use tokio::time::timeout;
 /// The maximum length of the HTTP status line, in bytes.
 const MAX_STATUS_LINE_LEN: usize = 256;
 
-/// Probes `address` once: with an HTTP request for `page` if given, otherwise with a TCP connect. `limit` bounds the
+/// Probes `address` once: with the HTTP request `check` if given, otherwise with a TCP connect. `limit` bounds the
 /// whole probe. Cancel-safe.
 pub(super) async fn probe(
     address: SocketAddr,
-    page: Option<&HttpCheck>,
+    check: Option<&HttpCheck>,
     limit: Duration,
 ) -> ProbeResult {
-    let result = timeout(limit, connect_and_check(address, page)).await;
+    let result = timeout(limit, connect_and_check(address, check)).await;
     match result {
         Ok(Some(())) => ProbeResult::Succeeded,
         Ok(None) | Err(_) => ProbeResult::Failed,
     }
 }
 
-async fn connect_and_check(address: SocketAddr, page: Option<&HttpCheck>) -> Option<()> {
+async fn connect_and_check(address: SocketAddr, check: Option<&HttpCheck>) -> Option<()> {
     let stream = TcpStream::connect(address).await.ok()?;
-    let Some(page) = page else {
+    let Some(check) = check else {
         return Some(());
     };
-    match page.tls {
+    match check.tls {
         true => {
             let trust = ExternalTrust::insecure().ok()?;
-            check_http(trust.connect(stream, &page.host).await.ok()?, page).await
+            check_http(trust.connect(stream, &check.host).await.ok()?, check).await
         }
-        false => check_http(stream, page).await,
+        false => check_http(stream, check).await,
     }
 }
 
-/// Requests `page`, and returns `Some` if the status is 2xx or 3xx.
-async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, page: &HttpCheck) -> Option<()> {
+/// Sends the request `check`, and returns `Some` if the status is 2xx or 3xx.
+async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, check: &HttpCheck) -> Option<()> {
     let has_status =
         |response: &[u8]| response.contains(&b'\n') || response.len() >= MAX_STATUS_LINE_LEN;
     let line = hafleet_kit::http::get(
         stream,
-        &page.host,
-        &page.path,
+        &check.host,
+        &check.path,
         "User-Agent: hafleet\r\n",
         has_status,
     );

@@ -14,7 +14,6 @@ use hafleet_state::{OverridesCache, leader_term};
 pub(crate) struct ServiceState {
     /// The current term, if this node is the leader.
     pub(crate) term: Option<Term>,
-    /// Whether a majority of the known nodes is alive.
     pub(crate) has_majority: bool,
     /// The state of all known nodes except witnesses, before probing.
     pub(crate) nodes: BTreeMap<NodeId, NodeServiceState>,
@@ -41,7 +40,7 @@ impl ServiceState {
         // A witness is never in service.
         let members = view.members.iter();
         let members = members.filter(|member| !member.report.is_witness);
-        let has_majority = view.has_quorum();
+        let has_quorum = view.has_quorum();
         let nodes = members.map(|member| {
             let id = member.report.id.clone();
             let is_live = match trusts_links {
@@ -50,14 +49,14 @@ impl ServiceState {
             };
             let is_drained = drained.contains(&id);
             let node = NodeServiceState {
-                is_dead_to_quorum: has_majority && !member.liveness.is_live(),
+                is_dead_to_quorum: has_quorum && !member.liveness.is_live(),
                 ..NodeServiceState::from_member(member, is_live, is_drained)
             };
             (id, node)
         });
         Self {
             term: leader_term(view),
-            has_majority,
+            has_majority: has_quorum,
             nodes: nodes.collect(),
         }
     }

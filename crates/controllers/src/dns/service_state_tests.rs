@@ -1,3 +1,4 @@
+//! Tests how liveness, probes and drains determine whether a node is published in DNS.
 use std::sync::Arc;
 
 use hafleet_cluster::machines::blank_report;
@@ -39,6 +40,7 @@ fn suspect(id: &str) -> Member {
     member(id, Liveness::Suspect { reason })
 }
 
+/// Returns the state as the leader `own` sees it, with the node named `drained` drained.
 fn state(others: Vec<Member>) -> ServiceState {
     let own = Member {
         is_self: true,
@@ -69,28 +71,29 @@ fn standing(
 
 #[test]
 fn broken_link_counts_only_while_most_links_are_up() {
-    let majority = state(vec![suspect("a"), member("b", Liveness::Live)]);
+    let most_links_up = state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
-        standing(&majority, "a", ProbeResult::Failed),
+        standing(&most_links_up, "a", ProbeResult::Failed),
         service::PublicationState::OutOfService(_)
     ));
     assert_eq!(
-        standing(&majority, "b", ProbeResult::Succeeded),
+        standing(&most_links_up, "b", ProbeResult::Succeeded),
         service::PublicationState::InService
     );
 
     assert!(
         matches!(
-            standing(&majority, "a", None),
+            standing(&most_links_up, "a", None),
             service::PublicationState::Uncertain(_)
         ),
         "the node is still live in gossip"
     );
 
-    let minority = state(vec![suspect("a"), suspect("b")]);
-    assert!(minority.has_majority);
+    let most_links_down = state(vec![suspect("a"), suspect("b")]);
+    // Suspect nodes are still live in gossip, so they count towards the quorum.
+    assert!(most_links_down.has_majority);
     assert_eq!(
-        standing(&minority, "a", None),
+        standing(&most_links_down, "a", None),
         service::PublicationState::InService
     );
 }
@@ -101,25 +104,25 @@ fn quorum_decides_when_no_listener_can_be_probed() {
         let reason = "no answer".to_owned();
         member("a", Liveness::Dead { reason })
     };
-    let majority = state(vec![dead(), member("b", Liveness::Live)]);
-    let standing_of = |state: &ServiceState| standing(state, "a", None);
+    let with_quorum = state(vec![dead(), member("b", Liveness::Live)]);
+    let state_of_a = |state: &ServiceState| standing(state, "a", None);
     assert!(matches!(
-        standing_of(&majority),
+        state_of_a(&with_quorum),
         service::PublicationState::OutOfService(_)
     ));
     let partitioned = Member {
         report: member("b", Liveness::Live).report,
         ..dead()
     };
-    let minority = state(vec![dead(), partitioned]);
+    let without_quorum = state(vec![dead(), partitioned]);
     assert!(matches!(
-        standing_of(&minority),
+        state_of_a(&without_quorum),
         service::PublicationState::Uncertain(_)
     ));
 }
 
 #[test]
-fn agent_restart_does_not_take_node_out_of_service() {
+fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
     let mut waiting = member("a", Liveness::Live);
     let report = Arc::make_mut(&mut waiting.report);
     report.apply = ApplyState::Waiting;
@@ -131,13 +134,13 @@ fn agent_restart_does_not_take_node_out_of_service() {
     let mut with_spec = waiting.clone();
     let report = Arc::make_mut(&mut with_spec.report);
     report.held.insert(DocumentKind::Spec, revision_id);
-    let standing_of = |member: Member| standing(&state(vec![member]), "a", ProbeResult::Succeeded);
+    let state_of = |member: Member| standing(&state(vec![member]), "a", ProbeResult::Succeeded);
     assert!(matches!(
-        standing_of(with_spec),
+        state_of(with_spec),
         service::PublicationState::Uncertain(_)
     ));
     assert!(matches!(
-        standing_of(waiting),
+        state_of(waiting),
         service::PublicationState::OutOfService(_)
     ));
 }

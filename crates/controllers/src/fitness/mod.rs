@@ -1,7 +1,7 @@
-//! Decides whether this node is fit to lead. A leader must be able to publish DNS records, query EC2, write to its
-//! disk, and check the validity period of certificates.
+//! Decides whether this node is fit to lead. A leader has *jobs*: it must be able to publish DNS records, query EC2,
+//! write to its disk, and check the validity period of certificates.
 //!
-//! A leader that cannot do its work steps down by reporting itself as unfit, but only if another node can do better: a
+//! A leader that cannot do a job steps down by reporting itself as unfit, but only if another node can do better: a
 //! leader that cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs:
 //! it never leads.
 
@@ -51,17 +51,17 @@ impl Fitness {
         resources: BTreeMap<String, JobFault>,
     ) {
         let jobs = resources.into_iter();
-        let jobs = jobs.map(|(name, inability)| (Job::Access(Resource { kind, name }), inability));
+        let jobs = jobs.map(|(name, fault)| (Job::Access(Resource { kind, name }), fault));
         self.replace(
             |job| job.resource().is_some_and(|resource| resource.kind == kind),
             jobs,
         );
     }
 
-    fn set(&self, job: &Job, inability: Option<JobFault>) {
+    fn set(&self, job: &Job, fault: Option<JobFault>) {
         self.replace(
             |existing| existing == job,
-            inability.map(|inability| (job.clone(), inability)),
+            fault.map(|fault| (job.clone(), fault)),
         );
     }
 
@@ -93,11 +93,10 @@ pub struct FitnessLoop {
 }
 
 impl FitnessLoop {
-    /// Creates the loop, which acts on the reports to `fitness`.
     pub fn new(
         cluster: Cluster,
         fitness: &Fitness,
-        machine: HostCheck,
+        host: HostCheck,
         features: FeatureCheck,
         required: RequiredResources,
     ) -> Self {
@@ -105,7 +104,7 @@ impl FitnessLoop {
             view: cluster.view(),
             inabilities: fitness.inabilities.subscribe(),
             fitness: fitness.clone(),
-            machine,
+            machine: host,
             features,
             required,
             cluster,
@@ -134,7 +133,6 @@ fn disk_condition(view: &View) -> Option<String> {
 
 /// Checks the local resources that a leader needs: disk, file descriptors and clock.
 pub struct HostCheck {
-    /// The agent's data directory.
     pub data_dir: PathBuf,
     /// This node's certificate and key.
     pub credentials: Arc<Credentials>,
@@ -174,11 +172,11 @@ impl HostCheck {
     /// Checks that this node's certificate is valid at `now`. If it is not, the clock may be wrong, and the node would
     /// reject valid certificates of its callers.
     fn check_clock(&self, now: Timestamp) -> Option<JobFault> {
-        let facts = self.credentials.certificate_details();
-        (now < facts.not_before || now > facts.not_after).then(|| {
+        let certificate = self.credentials.certificate_details();
+        (now < certificate.not_before || now > certificate.not_after).then(|| {
             JobFault::Denied(format!(
                 "this node's certificate is not valid at the system time {now}: it is valid from {} to {}",
-                facts.not_before, facts.not_after
+                certificate.not_before, certificate.not_after
             ))
         })
     }
@@ -225,6 +223,8 @@ impl Reconcile for FitnessLoop {
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
         let leadership = leadership_state(&self.view.borrow_and_update());
+        // The leader's disk check writes a file, so it runs only on the timer. Followers reuse their reported
+        // condition.
         if activation == Activation::Timer || !leadership.is_leader {
             let storage_fault = match self.cluster.storage_error() {
                 Some(error) => Some(JobFault::Denied(error)),
@@ -236,16 +236,17 @@ impl Reconcile for FitnessLoop {
             let clock_fault = host.and_then(|host| host.check_clock(Timestamp::now()));
             self.fitness.set(&Job::Identity, clock_fault);
         }
-        let mut inabilities = self.inabilities.borrow_and_update().clone();
+        let mut faults = self.inabilities.borrow_and_update().clone();
         let view = Arc::clone(&self.view.borrow());
-        inabilities.retain(|job, _| {
+        // Stepping down for a resource helps only if a peer can access it.
+        faults.retain(|job, _| {
             job.resource()
                 .is_none_or(|resource| resources::is_accessible_to_peer(&view, resource))
         });
         self.rule
             .release_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
-        let unfit = self.rule.decide(now, leadership, &inabilities);
+        let unfit = self.rule.decide(now, leadership, &faults);
         let unfit = self.features.missing().or(unfit);
         if unfit != self.published {
             match &unfit {

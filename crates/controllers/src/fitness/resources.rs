@@ -80,7 +80,6 @@ pub struct RequiredResources {
 }
 
 impl RequiredResources {
-    /// Creates a cache that tracks the specs of `fleet`.
     pub fn new(fleet: Fleet) -> Self {
         Self {
             fleet,

@@ -14,8 +14,7 @@ use super::resources::Resource;
 const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long a disk must keep hanging after its check has timed out.
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// How long a service must be unreachable. This is long because no other node can do better if the service itself is
-/// down.
+/// How long a service must be unreachable. This is long because no node can do better if the service itself is down.
 const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// How long a node stays unfit after it first steps down. The hold doubles each further time.
 const INITIAL_HOLD: Duration = Duration::from_secs(600);
@@ -69,8 +68,7 @@ pub(crate) struct FitnessRule {
     failing_since: BTreeMap<Job, Instant>,
     /// The job that made this node unfit, the reason, and the end of the hold.
     unfit: Option<(Job, String, Instant)>,
-    /// The length of the next hold. It grows each time the node steps down, until the node leads without faults for a
-    /// while.
+    /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.
     holds: Backoff,
     /// The time since which this node has led without faults.
     healthy_since: Option<Instant>,
@@ -145,6 +143,7 @@ impl FitnessRule {
             let storage_fault = storage_fault.filter(|_| leadership.is_another_fit);
             return storage_fault.map(JobFault::to_string);
         }
+        // The leader steps down once a fault has outlasted its grace period, if another node is fit.
         self.record_health(now, faults.is_empty());
         self.failing_since.retain(|job, _| faults.contains_key(job));
         for job in faults.keys() {

@@ -1,3 +1,4 @@
+//! Tests the grace periods (3 s if denied, 30 s if unreachable) and the hold (initially 600 s).
 use super::*;
 use crate::fitness::resources::ResourceKind;
 
@@ -19,7 +20,7 @@ struct Fixture {
 impl Fixture {
     /// Creates a leader that is denied access to a zone, while another node is fit to lead.
     fn denied_leader() -> Self {
-        let refused = JobFault::Denied("no credentials".into());
+        let denied = JobFault::Denied("no credentials".into());
         Self {
             rule: FitnessRule::default(),
             start: Instant::now(),
@@ -27,7 +28,7 @@ impl Fixture {
                 is_leader: true,
                 is_another_fit: true,
             },
-            faults: [(zone(), refused)].into(),
+            faults: [(zone(), denied)].into(),
         }
     }
 

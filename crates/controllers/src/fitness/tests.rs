@@ -1,3 +1,4 @@
+//! Tests the checks of the disk and the clock.
 use std::time::{Duration, SystemTime};
 
 use hafleet_identity::{IdentityFiles, IssueRequest, RootCa};
@@ -38,12 +39,12 @@ fn disk_check_names_unwritable_directory() {
 
 #[test]
 fn clock_check_reports_time_outside_certificate_validity() {
-    let machine = host_check(PathBuf::from("/"));
+    let host = host_check(PathBuf::from("/"));
     let now = Timestamp::now();
-    assert_eq!(machine.check_clock(now), None);
+    assert_eq!(host.check_clock(now), None);
     let day = Duration::from_secs(86_400);
     for skewed in [now - day, now + day * 800] {
-        let Some(JobFault::Denied(reason)) = machine.check_clock(skewed) else {
+        let Some(JobFault::Denied(reason)) = host.check_clock(skewed) else {
             panic!("{skewed} is within the certificate's validity period");
         };
         assert!(reason.contains(&skewed.to_string()), "{reason}");

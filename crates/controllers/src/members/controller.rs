@@ -59,6 +59,7 @@ impl MembersController {
             .clock
             .is_stable_for(self.retention, Instant::now(), now_ms());
         let is_clock_in_sync = !clocks::skews(&view).contains_key(&self.fleet.node);
+        // With an unreliable clock, no dead node expires.
         let retention = match is_clock_stable && is_clock_in_sync {
             true => self.retention,
             false => Duration::MAX,
@@ -138,6 +139,7 @@ impl LeaderTask for MembersController {
         if !view.has_quorum() {
             return Outcome::Idle("removing a node requires a quorum");
         }
+        // Assign the fleet ID (`origin`) if the fleet has none yet.
         if let Err(error) = self.fleet.cluster.ensure_origin(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
         }
@@ -200,9 +202,7 @@ fn rewrite(
 /// it was set or the machine was suspended.
 const MAX_CLOCK_DRIFT_MS: u64 = 10_000;
 
-/// Detects jumps of the wall clock.
-///
-/// Last-seen times use the wall clock, so after a jump they do not show how long a node has been dead.
+/// Detects jumps of the wall clock, after which last-seen times do not show how long a node has been dead.
 #[derive(Debug, Default)]
 struct ClockJumpDetector {
     last: Option<(Instant, i64)>,
@@ -210,7 +210,7 @@ struct ClockJumpDetector {
 }
 
 impl ClockJumpDetector {
-    /// Records that the wall clock shows `now_ms` at `now`, and returns whether no jump was detected within the last
+    /// Records that the wall clock shows `now_ms` at `now`, and returns whether it has not jumped within the last
     /// `span`.
     fn is_stable_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
         if let Some((at, ms)) = self.last.replace((now, now_ms)) {
@@ -240,6 +240,7 @@ mod tests {
             let now = start + Duration::from_secs(seconds);
             detector.is_stable_for(day, now, clock_s * 1_000)
         };
+        // The arguments are the monotonic and wall-clock seconds. A drift of 8 s is tolerated.
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));
         assert!(!is_stable(15, 900_000), "forward jump");
         assert!(!is_stable(86_400, 986_385));

@@ -83,6 +83,7 @@ pub async fn leave<A: Admin>(
         }
         Err(failure) => {
             tracing::warn!(%failure, "failed to leave the fleet");
+            // Become eligible to lead again.
             fleet.cluster.resign(None);
             Err(failure.into())
         }
@@ -94,21 +95,20 @@ pub async fn accept(
     local: &LocalNode,
     request: Request<v1::AcceptLeaveRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
+    // `via` is the forwarding node. Without it, the leaving node handled its own call as the leader.
     let node = caller(&request)?.via.clone();
     let node = node.ok_or_else(|| Failure::NoLeader {
         reason: format!("{} became the leader again while leaving", local.fleet.node),
     })?;
-    let (note, author) = (audit_context(&request), author(&request)?);
-    note.set_subject(node.as_str());
+    let (audit, author) = (audit_context(&request), author(&request)?);
+    audit.set_subject(node.as_str());
     wait_until_unfit(&local.fleet, &node).await?;
     let write = OverrideWrite::leave(author, node, request.into_inner());
-    write_override(local, write, None, &note).await
+    write_override(local, write, None, &audit).await
 }
 
-/// Waits until `node` reports itself unfit to lead, as every leaving node does.
-///
-/// This confirms that the node really is leaving: agents of version 0.2.0 forward a user's `AcceptLeave` call as if it
-/// were their own.
+/// Waits until `node` reports itself unfit to lead, as every leaving node does. This confirms that the node really is
+/// leaving: agents of version 0.2.0 forward a user's `AcceptLeave` call as if it were their own.
 async fn wait_until_unfit(fleet: &Fleet, node: &NodeId) -> Result<(), Failure> {
     let mut view = fleet.cluster.view();
     let unfit_reason = |view: &View| view.member(node)?.report.unfit.clone();
@@ -141,7 +141,7 @@ async fn request_removal<A: Admin>(
     let generation = view
         .borrow()
         .local_member()
-        .map(|generation| generation.report.generation);
+        .map(|member| member.report.generation);
     let request = v1::AcceptLeaveRequest {
         generation: generation.unwrap_or_default(),
         comment: leave.comment.clone(),

@@ -9,9 +9,8 @@ use hafleet_model::overrides::{Removal, RemovalReason};
 
 use crate::instance::Ec2Instance;
 
-/// A single membership change.
-///
-/// A quorum stores each change before the next one starts, so any two consecutive quorums have a node in common.
+/// A single membership change. A quorum stores each change before the next one starts, so any two consecutive quorums
+/// have a node in common.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MembershipChange {
     /// Readmits a removed node that has returned.

@@ -1,3 +1,4 @@
+//! Tests which nodes the leader readmits and removes.
 use hafleet_cluster::LeadershipStatus;
 use hafleet_cluster::machines::blank_report;
 use hafleet_model::Term;
@@ -12,6 +13,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
+/// Returns a connected node of generation 5, last seen 30 s ago. Removed nodes have `is_counted` false.
 fn member(name: &str, is_live: bool, is_counted: bool) -> Member {
     let address: std::net::IpAddr = [192, 0, 2, 1].into();
     let report = blank_report(id(name), 5, (address, 7440).into());
@@ -79,6 +81,7 @@ fn crashed_node_still_live_in_gossip_is_not_readmitted() {
 #[test]
 fn returning_node_is_readmitted_but_leaving_node_is_not() {
     let readmit = Some(MembershipChange::Readmit { node: id("b") });
+    // A removal at generation 4 means that the node has restarted since.
     for (reason, generation, is_readmitted) in [
         (RemovalReason::Left, 5, false),
         (RemovalReason::Left, 4, true),

@@ -18,10 +18,8 @@ use super::targets::{KnownServers, OverrideTargets, suggest};
 /// HAProxy.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
-/// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes.
-///
-/// # Errors
-/// Fails if the node or server does not exist, or if the request conflicts with an existing override.
+/// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
+/// or server does not exist, or if the request conflicts with an existing override.
 pub(crate) fn rewrite(
     mut active: Overrides,
     write: &OverrideWrite,
@@ -107,6 +105,7 @@ pub(crate) fn rewrite(
             true
         }
         OverrideChange::Dismiss { kind, revision } => {
+            // Several conflicts can share a revision number, and all of them are dismissed.
             let revision_ids = targets.conflicts.iter();
             let revision_ids = revision_ids.filter(|(conflict_kind, revision_id)| {
                 conflict_kind == kind && revision_id.revision == *revision
@@ -213,6 +212,7 @@ impl WriteContext<'_> {
                 provenance.comment.clone_from(&existing.provenance.comment);
             }
         }
+        // The pattern shadows the changed setting, and the other setting keeps its value.
         let (state, weight) = match setting {
             ServerSetting::State(state) => (state, weight),
             ServerSetting::Weight(weight) => (state, weight),

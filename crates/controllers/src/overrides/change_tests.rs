@@ -1,3 +1,4 @@
+//! Tests how requests change the overrides document.
 use hafleet_model::{Digest, RevisionId, Term};
 
 use super::*;
@@ -21,20 +22,21 @@ fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
     }
 }
 
-fn state(name: &str, state: AdminState, secs: Option<u64>) -> OverrideWrite {
+/// Returns a request with the comment "disks".
+fn state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
         state,
-        duration: secs.map(Duration::from_secs),
+        duration: ttl_secs.map(Duration::from_secs),
     };
     write(change, "disks")
 }
 
-fn weight(name: &str, weight: Option<u16>, secs: Option<u64>) -> OverrideWrite {
+fn weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::Weight {
         server: server(name),
         weight,
-        duration: secs.map(Duration::from_secs),
+        duration: ttl_secs.map(Duration::from_secs),
     };
     write(change, "")
 }

@@ -59,8 +59,8 @@ impl ExpiryController {
             .value
             .next_expiry()
             .and_then(|ms| newest.clock.instant_at(ms));
-        let ends = [next, self.replaced_since];
-        ends.into_iter().flatten().min()?.checked_add(REMOVAL_DELAY)
+        let expiries = [next, self.replaced_since];
+        expiries.into_iter().flatten().min()?.checked_add(REMOVAL_DELAY)
     }
 }
 
@@ -123,8 +123,8 @@ fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Optio
     (!is_current).then(|| format!("{author} wrote spec {revision}"))
 }
 
-/// Removes the expired entries from `stored`, and a rollout that `spec` has made stale. Returns `None` if there are
-/// none.
+/// Removes the expired entries from `stored`, and a rollout that `spec` has made stale. Returns `None` if nothing
+/// changes.
 fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<OverridesUpdate> {
     let now_ms = now_ms();
     let nodes = stored.nodes.iter();
@@ -147,6 +147,7 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let mut overrides = stored.clone();
     let spec = spec.map(|spec| spec.revision_id().digest);
     match rollout {
+        // The candidate has become the spec, so this is no rollback.
         Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => {
             overrides.drop_rollout()
         }
@@ -217,6 +218,8 @@ mod tests {
             ..Overrides::default()
         };
         let later = now_ms() + 3_600_000;
+        // The base spec is "a" and the candidate "b". `None` means no update, and `Some(None)` an update without a
+        // rollback.
         let rollback_reason = |until_ms, text| {
             let update = remove_expired(&stored(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");

@@ -29,7 +29,7 @@ pub async fn list(
 ) -> RpcResult<v1::ListOverridesResponse> {
     let overrides = local.fleet.overrides.unexpired();
     let servers = known_servers(local);
-    let header = local.fleet.overrides.document();
+    let document = local.fleet.overrides.document();
     let node = |(id, drain): (NodeId, NodeDrain)| {
         let without_effect =
             (!local.fleet.is_member(&id)).then(|| "there is no such node".to_owned());
@@ -55,7 +55,7 @@ pub async fn list(
         .open_conflicts(DocumentKind::Overrides)
         .into_iter();
     Ok(Response::new(v1::ListOverridesResponse {
-        revision: header.map(|document| document.header().clone().into()),
+        revision: document.map(|document| document.header().clone().into()),
         nodes: overrides.nodes.into_iter().map(node).collect(),
         servers: overrides.servers.into_iter().map(server).collect(),
         conflicts: conflicts.map(Into::into).collect(),
@@ -176,6 +176,7 @@ pub(crate) async fn write_override(
         response.get_mut().until = expiry_time(local, &write.change);
         return Ok(response);
     }
+    // Nothing changed, so confirm the existing revision, if there is one.
     let Some(current) = overrides.document() else {
         let known_nodes = local.fleet.view().known_count();
         return Ok(Response::new(v1::WriteOverrideResponse {

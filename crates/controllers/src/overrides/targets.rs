@@ -89,8 +89,8 @@ impl KnownServers {
         }
     }
 
-    /// Returns whether the server at `path` is defined in raw text or a template. Its state can be overridden, but its
-    /// weight cannot.
+    /// Returns whether the server at `path` is defined in raw text or a template, so that only its state can be
+    /// overridden.
     pub(crate) fn is_raw(&self, path: &ServerPath) -> bool {
         self.raw.contains(path)
     }

@@ -1,9 +1,8 @@
 //! Synchronizes the counters of fleet-wide rate limits.
 //!
-//! Every second, each agent sends its HAProxy's per-client counts to the leader, and gives HAProxy the sum of the other
-//! nodes' counts.
-//! HAProxy expires those within seconds, so without a leader or an agent each load balancer enforces the limit on its
-//! own traffic.
+//! Every second, each agent sends its HAProxy's per-client counts (`ClientRates`) to the leader, and gives HAProxy the
+//! sum of the other nodes' counts. HAProxy expires that sum within seconds, so without a leader or an agent each load
+//! balancer enforces the limit on its own traffic.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -44,8 +43,8 @@ impl FleetCounts {
         by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < COUNTS_TTL);
         let mut others = CountsByLimit::new();
         for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
-            for (limit, clients) in counts {
-                let sums = others.entry(limit.clone()).or_default();
+            for (table, clients) in counts {
+                let sums = others.entry(table.clone()).or_default();
                 for (client, count) in clients {
                     let sum = sums.entry(*client).or_default();
                     *sum = sum.saturating_add(*count);
@@ -56,7 +55,7 @@ impl FleetCounts {
         drop(by_node);
         let others = others.into_iter();
         others
-            .map(|(limit, clients)| (limit, keep_busiest(clients)))
+            .map(|(table, clients)| (table, keep_busiest(clients)))
             .collect()
     }
 }
@@ -70,14 +69,15 @@ pub struct RateLimitController {
 }
 
 impl RateLimitController {
-    async fn exchange(&self, rates: &[SharedRateLimit], leader: &NodeId) -> Result<(), String> {
+    async fn exchange(&self, limits: &[SharedRateLimit], leader: &NodeId) -> Result<(), String> {
         let (fleet, inspector) = (&self.renderer.fleet, &self.renderer.inspector);
+        // The number of nodes that share each limit.
         let node_count = self.renderer.shared_limits.share_count();
         let mut local = CountsByLimit::new();
-        for rate in rates {
-            let clients = inspector.client_rates(rate, node_count).await;
+        for limit in limits {
+            let clients = inspector.client_rates(limit, node_count).await;
             let clients = clients.map_err(|error| with_causes(&error))?;
-            local.insert(rate.table.clone(), clients);
+            local.insert(limit.table.clone(), clients);
         }
         let others = match *leader == fleet.node {
             true => {
@@ -89,9 +89,9 @@ impl RateLimitController {
                 from_messages(others.await?)?
             }
         };
-        for rate in rates {
-            if let Some(clients) = others.get(&rate.table) {
-                let result = inspector.set_remote_client_rates(rate, clients).await;
+        for limit in limits {
+            if let Some(clients) = others.get(&limit.table) {
+                let result = inspector.set_remote_client_rates(limit, clients).await;
                 result.map_err(|error| with_causes(&error))?;
             }
         }
@@ -103,15 +103,15 @@ impl Reconcile for RateLimitController {
     const NAME: &'static str = "rate limits";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        let rates = self.renderer.inspector.shared_rates();
-        if rates.is_empty() {
+        let limits = self.renderer.inspector.shared_rates();
+        if limits.is_empty() {
             return Outcome::Idle("there are no fleet-wide rate limits");
         }
         let leader = self.renderer.fleet.view().leadership.leader.clone();
         let Some(leader) = leader else {
             return Outcome::Idle("no leader; each load balancer counts only its own requests");
         };
-        match self.exchange(&rates, &leader).await {
+        match self.exchange(&limits, &leader).await {
             Ok(()) => Outcome::Done,
             Err(reason) => Outcome::Failed(format!(
                 "this load balancer counts only its own requests: {reason}"
@@ -121,8 +121,8 @@ impl Reconcile for RateLimitController {
 }
 
 pub(crate) fn to_messages(counts: CountsByLimit) -> Vec<v1::CountedClients> {
-    let to_message = |(limit, clients): (String, ClientRates)| v1::CountedClients {
-        limit,
+    let to_message = |(table, clients): (String, ClientRates)| v1::CountedClients {
+        limit: table,
         clients: clients
             .into_iter()
             .map(|(client, count)| (client.to_string(), count))
@@ -131,10 +131,7 @@ pub(crate) fn to_messages(counts: CountsByLimit) -> Vec<v1::CountedClients> {
     counts.into_iter().map(to_message).collect()
 }
 
-/// Parses the counts that another agent has sent.
-///
-/// # Errors
-/// Fails if a client is not an IPv6 or IPv4-mapped address.
+/// Parses the counts that another agent has sent. Fails if a client is not an IPv6 or IPv4-mapped address.
 pub(crate) fn from_messages(limits: Vec<v1::CountedClients>) -> Result<CountsByLimit, String> {
     let parse = |message: v1::CountedClients| {
         let clients = message.clients.into_iter().map(|(client, count)| {
@@ -169,6 +166,7 @@ mod tests {
         assert_eq!(exchange("n2", 20, 0), 100);
         assert_eq!(exchange("n3", 3, 1), 120);
         assert_eq!(exchange("n1", 101, 1), 23);
+        // At 3 s only the counts of n1 and n3, sent at 1 s, are summed.
         assert_eq!(exchange("n2", 20, 3), 104);
         assert_eq!(
             exchange("n3", 3, 30),

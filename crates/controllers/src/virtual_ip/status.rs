@@ -45,7 +45,7 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
     addresses.chain(elastic).collect()
 }
 
-/// Returns the live nodes that report holding the VIP `address`.
+/// Returns the live nodes that report holding the VIP `address`. `moving` is the released name of a report's VIPs.
 pub fn holders_of(view: &View, address: IpAddr) -> impl Iterator<Item = &Member> {
     let holds_address =
         move |member: &&Member| matches!(member.report.moving.get(&address), Some(Some(_)));

@@ -143,8 +143,7 @@ impl AcmeController {
         let is_ordered = |name: &&String| orders.iter().any(|order| order.name() == **name);
         let result = match names.iter().find(|name| !is_ordered(name)) {
             Some(unknown) => Err(RenewError::UnknownCertificate(unknown.clone())),
-            // Store the request before the order starts. Otherwise the stored flag could trigger a second order for the
-            // same request.
+            // Store the request before the order starts, or the stored flag could trigger a second order for it.
             None => self.store_renewal_request(&names, revoke, author).await,
         };
         if result.is_ok() {
@@ -189,7 +188,7 @@ fn is_referenced(spec: &Spec, name: &CertificateName) -> bool {
     let raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let global_texts = [&spec.raw, &spec.template, &spec.haproxy_cfg];
     let mut texts = raw.chain(global_texts.into_iter().flatten());
-    references.any(|references| references == name.as_str())
+    references.any(|reference| reference == name.as_str())
         || texts.any(|text| text.contains(name.as_str()))
 }
 

@@ -1,6 +1,5 @@
-//! Certificate revocation and account key rollover.
-//!
-//! Pending jobs are recorded in the fleet's secrets, so a new leader resumes them.
+//! Certificate revocation and account key rollover. Pending jobs are recorded in the secrets, so a new leader resumes
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +38,8 @@ pub(super) struct MaintenanceQueue(BTreeMap<MaintenanceJob, JobState>);
 impl MaintenanceQueue {
     /// Updates the queue to match the jobs recorded in `account`. An expired certificate needs no revocation.
     pub(super) fn sync_with(&mut self, account: &AcmeAccount, now: Timestamp) {
-        let issuers = account.registrations.iter();
-        let with_former_key = issuers.filter(|(_, issuer)| issuer.former_key.is_some());
+        let registrations = account.registrations.iter();
+        let with_former_key = registrations.filter(|(_, registration)| registration.former_key.is_some());
         let rollovers = with_former_key
             .map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
         let replaced = account.to_revoke.iter();
@@ -68,18 +67,18 @@ impl MaintenanceQueue {
 
     pub(super) fn record_result(
         &mut self,
-        chore: &MaintenanceJob,
+        job: &MaintenanceJob,
         result: Result<(), AcmeError>,
         now: Timestamp,
     ) {
-        let Some(state) = self.0.get_mut(chore) else {
+        let Some(state) = self.0.get_mut(job) else {
             return;
         };
         state.is_running = false;
         match result {
             Ok(()) => state.is_done = true,
             Err(error) => {
-                tracing::warn!(?chore, %error, "ACME revocation or key rollover failed; will retry");
+                tracing::warn!(chore = ?job, %error, "ACME revocation or key rollover failed; will retry");
                 state.failures = state.failures.saturating_add(1);
                 let next = now + renewal_schedule::retry_delay(state.failures, BACKOFF_LIFETIME);
                 state.retry_at = Some(error.retry_after.map_or(next, |at| at.max(next)));
@@ -115,6 +114,7 @@ impl MaintenanceJob {
         let directory = match (self, to_revoke) {
             (Self::ChangeKey(directory), _) => directory,
             (Self::Revoke(_), Some(replaced)) => &replaced.directory,
+            // The revocation is no longer pending.
             (Self::Revoke(_), None) => return Ok(()),
         };
         let mut configured = orders.iter().flat_map(|order| &order.issuers);
@@ -136,8 +136,8 @@ impl MaintenanceJob {
     pub(super) fn remove_from(&self, account: &mut AcmeAccount) {
         match self {
             Self::ChangeKey(directory) => {
-                if let Some(issuer) = account.registrations.get_mut(directory) {
-                    issuer.former_key = None;
+                if let Some(registration) = account.registrations.get_mut(directory) {
+                    registration.former_key = None;
                 }
             }
             Self::Revoke(sha256) => {

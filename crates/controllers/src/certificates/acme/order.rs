@@ -1,5 +1,5 @@
-//! Runs one certificate order: a preflight check of the names, then each ACME CA in turn until one issues the
-//! certificate.
+//! Runs one certificate order: a preflight check of the names, then each ACME CA (`issuers` in the spec) until one
+//! succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,6 +117,7 @@ impl OrderJob {
             attempts_left -= 1;
             match preflight::check(names, thumbprint).await {
                 PreflightOutcome::Passed => return Ok(()),
+                // A closed port is inconclusive, because the CA may still be able to connect.
                 PreflightOutcome::PortClosed if attempts_left == 0 => return Ok(()),
                 PreflightOutcome::Failed(reason) if attempts_left == 0 => return Err(reason),
                 PreflightOutcome::PortClosed | PreflightOutcome::Failed(_) => {
@@ -195,7 +196,7 @@ impl OrderJob {
     }
 }
 
-/// Combines the errors of all CAs, each prefixed with the CA's name. The result has the earliest retry time.
+/// Combines the errors of all CAs under the earliest retry time. If CAA records forbid every CA, no order was placed.
 fn combine_failures(failures: Vec<(&str, AcmeError)>) -> OrderError {
     let message = match failures.as_slice() {
         [(_, only)] => only.message.clone(),
@@ -218,12 +219,13 @@ fn combine_failures(failures: Vec<(&str, AcmeError)>) -> OrderError {
 }
 
 impl OrderHooks for OrderJob {
-    async fn publish_challenges(&self, proofs: &[ChallengeRecord]) -> Result<(), AcmeError> {
-        let (Some(zone), false) = (&self.zone, proofs.is_empty()) else {
+    async fn publish_challenges(&self, challenges: &[ChallengeRecord]) -> Result<(), AcmeError> {
+        let (Some(zone), false) = (&self.zone, challenges.is_empty()) else {
             return Ok(());
         };
+        // Like finalisation, a DNS write needs a confirmed term (invariant I21).
         self.before_finalize().await?;
-        let records = records(proofs);
+        let records = records(challenges);
         self.records.lock().clone_from(&records);
         self.zones.publish(zone, &records).await
     }

@@ -60,7 +60,6 @@ pub(super) struct Progress {
     /// The spec entry to which the other fields apply.
     order: Option<CertificateOrder>,
     pub(super) is_running: bool,
-    /// Whether a user has requested an immediate renewal.
     is_requested: bool,
     /// The renewal window that the CA suggests, if any.
     window: Option<RenewalWindow>,
@@ -74,7 +73,6 @@ pub(super) struct Progress {
     failing_since: Option<Timestamp>,
     /// The time of the first failed preflight check.
     preflight_failing_since: Option<Timestamp>,
-    /// The reason for the last failure.
     pub(super) last_error: Option<String>,
     /// A URL at which a user can ask the CA to resume issuance.
     pub(super) link: Option<String>,
@@ -141,10 +139,10 @@ impl Progress {
     /// Marks a query of the renewal window as started and returns `true`, if one is due.
     pub(super) fn should_query(&mut self, stored: &StoredCertificate, now: Timestamp) -> bool {
         let is_due = self.next_window_query.is_none_or(|at| at <= now);
-        let asks =
+        let starts_query =
             is_due && !self.is_running && !self.is_querying_window && stored.directory.is_some();
-        self.is_querying_window |= asks;
-        asks
+        self.is_querying_window |= starts_query;
+        starts_query
     }
 
     /// Records the result of a renewal window query. `None` keeps the previous window.
@@ -201,6 +199,7 @@ impl Progress {
         self.failing_since.get_or_insert(now);
         self.link = error.link;
         self.last_error = Some(match error.kind {
+            // Matches "Secondary validation" with either capitalisation.
             AcmeErrorKind::ChallengeFailed if error.message.contains("econdary validation") => {
                 format!(
                     "{} (only some of the CA's validation locations can connect; check whether a \
@@ -221,9 +220,8 @@ impl Progress {
         };
     }
 
-    /// Returns the problem to report once failures have lasted long enough.
-    ///
-    /// A renewal is overdue a day after the first failure, or after 1/24 of the lifetime of a short-lived certificate.
+    /// Returns the problem to report once failures have lasted long enough. A renewal is overdue after the longest
+    /// retry delay: a day, or 1/24 of the lifetime of a short-lived certificate.
     pub(super) fn problem(
         &self,
         stored: Option<&StoredCertificate>,

@@ -1,3 +1,4 @@
+//! Tests when certificates are ordered, retried and reported.
 use hafleet_model::spec;
 
 use super::*;
@@ -14,6 +15,7 @@ fn now() -> Timestamp {
     Timestamp::from_second(1_800_000_000).unwrap()
 }
 
+/// Returns a 90-day certificate for the space-separated `names`, which the default CA issued a day ago.
 fn stored_certificate(names: &str) -> StoredCertificate {
     let issuer = &order("a.example").issuers[0];
     StoredCertificate {

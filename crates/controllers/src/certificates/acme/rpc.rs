@@ -1,4 +1,4 @@
-//! RPC handlers for ACME orders and accounts.
+//! RPC handlers for ACME orders and accounts. In the API, an *issuer* is an ACME CA.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,7 @@ pub async fn order(
     acme: &AcmeHandle,
     request: Request<v1::OrderCertificateRequest>,
 ) -> RpcResult<v1::OrderCertificateResponse> {
-    let (note, author, request) = received(request)?;
+    let (audit, author, request) = received(request)?;
     let requested_name = match (request.all, request.name.as_str()) {
         (true, "") => None,
         (true, _) => Err(Failure::invalid(
@@ -37,7 +37,7 @@ pub async fn order(
         ))?,
         (false, name) => Some(required::<String>("name", name)?),
     };
-    note.set_subject(requested_name.as_deref().unwrap_or("all certificates"));
+    audit.set_subject(requested_name.as_deref().unwrap_or("all certificates"));
     fleet.require_leader()?;
     let newest = fleet.specs.newest();
     let orders = newest.iter().flat_map(|newest| &newest.spec.certificates);
@@ -65,10 +65,10 @@ pub async fn order(
         "immediate certificate renewal requested"
     );
     let secrets = fleet.secrets.decrypt_newest().map_err(Failure::from)?;
-    let others = secrets.iter().map(|(name, _)| name.to_string());
-    let others = others.filter(|name| request.all && !ordered.contains(name));
+    let unmanaged = secrets.iter().map(|(name, _)| name.to_string());
+    let unmanaged = unmanaged.filter(|name| request.all && !ordered.contains(name));
     Ok(Response::new(v1::OrderCertificateResponse {
-        others: others.collect(),
+        others: unmanaged.collect(),
         ordered,
         unrevoked,
     }))
@@ -111,8 +111,8 @@ pub async fn put_issuer(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateIssuerRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (note, author, request) = received(request)?;
-    note.set_subject(request.directory.as_str());
+    let (audit, author, request) = received(request)?;
+    audit.set_subject(request.directory.as_str());
 
     let imported = match request.account_key_pem.as_str() {
         "" => None,
@@ -163,12 +163,11 @@ pub async fn put_issuer(
             (&request.directory, binding.as_ref()),
         )
     });
-    Ok(written.await?.into_response(&note))
+    Ok(written.await?.into_response(&audit))
 }
 
-/// Stores the account key and the external account binding, and returns whether the secrets changed.
-///
-/// An `imported` key replaces the current key. The `generated` key is used only if there is neither.
+/// Stores the account key and the external account binding, and returns whether the secrets changed. An `imported` key
+/// replaces the current key. The `generated` key is used only if there is neither.
 fn result(
     secrets: &mut Secrets,
     imported: Option<&AcmeAccount>,
@@ -178,20 +177,20 @@ fn result(
     let mut account = secrets.acme().unwrap_or(generated).clone();
     if let Some(imported) = imported.filter(|imported| imported.thumbprint != account.thumbprint) {
         // Accounts belong to the former key, so only the external account bindings are kept.
-        let issuers = std::mem::take(&mut account.registrations).into_iter();
-        let bound = issuers.filter_map(|(directory, mut issuer)| {
-            (issuer.account, issuer.former_key) = (None, None);
-            issuer.binding.is_some().then_some((directory, issuer))
+        let registrations = std::mem::take(&mut account.registrations).into_iter();
+        let bound = registrations.filter_map(|(directory, mut registration)| {
+            (registration.account, registration.former_key) = (None, None);
+            registration.binding.is_some().then_some((directory, registration))
         });
         account.registrations = bound.collect::<BTreeMap<_, _>>();
         (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());
     }
     if let Some(binding) = binding {
-        let issuer = account
+        let registration = account
             .registrations
             .entry(directory.to_owned())
             .or_default();
-        issuer.binding = Some(binding.clone());
+        registration.binding = Some(binding.clone());
     }
     let put = secrets.put_acme(account);
     put.map_err(|error| Failure::Internal(error.to_string()))

@@ -51,9 +51,7 @@ impl AcmeController {
     }
 
     /// Marks the certificates `names` for renewal, and with `revoke` for revocation, so that any leader acts on the
-    /// request.
-    ///
-    /// Returns the names of the certificates that cannot be revoked because the fleet did not order them.
+    /// request. Returns the names of those that cannot be revoked because the fleet did not order them.
     pub(super) async fn store_renewal_request(
         &self,
         names: &[String],
@@ -77,6 +75,7 @@ impl AcmeController {
             };
             let issued = account.issued.iter_mut();
             for (_, issued) in issued.filter(|(name, _)| contains_name(names, name)) {
+                // These are the stored names for "renewal requested" and "key compromised".
                 issued.is_wanted = true;
                 issued.is_exposed |= revoke;
             }
@@ -108,6 +107,7 @@ impl AcmeController {
             };
             match self.writer.validate(&change).await {
                 Ok(Some(bundle)) => valid.push((name, certificate, bundle)),
+                // `validate` returns `None` only for changes other than `Put`.
                 Ok(None) => {}
                 Err(error @ Failure::InvalidArgument { .. }) => {
                     let message = format!("the ACME CA issued an unusable certificate: {error}");
@@ -174,11 +174,11 @@ fn put_all(
         let revocation = pending_revocation(secrets, name, account.issued.get(*name));
         account.to_revoke.extend(revocation);
         is_changed |= secrets.put((*name).clone(), bundle.pem().clone())?;
-        let issuer = account
+        let registration = account
             .registrations
             .entry(certificate.directory.clone())
             .or_default();
-        issuer.account = Some(certificate.account.clone());
+        registration.account = Some(certificate.account.clone());
         account
             .issued
             .insert((*name).clone(), issuance_record(certificate, bundle));

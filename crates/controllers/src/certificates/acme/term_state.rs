@@ -1,5 +1,4 @@
-//! The ACME controller's state for one leadership term: running tasks, order progress and certificates that are not
-//! stored yet.
+//! The ACME controller's state for one leadership term: running tasks, order progress and unstored certificates.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +49,7 @@ pub(super) struct TermState {
     pub(super) finished: Vec<TaskResult>,
     pub(super) progress: BTreeMap<CertificateName, Progress>,
     pub(super) maintenance: MaintenanceQueue,
-    /// Issued certificates that are not stored yet. `ready_since` is the time at which the oldest was issued.
+    /// Issued certificates that are not stored yet. `unstored_since` is the time at which the oldest was issued.
     pub(super) ready: BTreeMap<CertificateName, IssuedCertificate>,
     pub(super) ready_since: Option<Timestamp>,
     /// The stored certificates, cached for the revision IDs of the secrets and the spec in `stored_revisions`.
@@ -91,8 +90,8 @@ impl TermState {
                         .or_default()
                         .record_window(window, now);
                 }
-                TaskResult::Maintenance(chore, result) => {
-                    self.maintenance.record_result(&chore, result, now)
+                TaskResult::Maintenance(job, result) => {
+                    self.maintenance.record_result(&job, result, now)
                 }
                 TaskResult::ZoneSweep => {}
             }
@@ -123,8 +122,7 @@ impl TermState {
         }
     }
 
-    /// Returns whether pending results should be stored now. A first certificate under its name never waits for a
-    /// batch.
+    /// Returns whether pending results should be stored now. The first certificate of a name never waits for a batch.
     pub(super) fn should_store(&self, now: Timestamp) -> bool {
         let mut ready = self.ready.keys();
         let has_new = ready.any(|name| !self.stored.contains_key(name));
@@ -189,6 +187,7 @@ impl TermState {
                 continue;
             }
             let is_due = progress.due_at(order, stored, now) <= now;
+            // Start an order if `options` is set. Otherwise query the renewal window, if that is due.
             let options = progress.start_options(now).filter(|_| is_due);
             let queries_window = options.is_none()
                 && stored.is_some_and(|stored| progress.should_query(stored, now));

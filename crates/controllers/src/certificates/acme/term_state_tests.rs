@@ -1,3 +1,4 @@
+//! Tests the batching of writes during a mass renewal.
 use hafleet_acme::renewal_schedule::Validity;
 use hafleet_model::spec;
 use jiff::SignedDuration;
@@ -41,7 +42,8 @@ fn mass_renewal_meets_windows_and_batches_writes() {
     let mut waiting: Vec<_> = renewals.collect();
     waiting.sort_by_key(|(due, _)| std::cmp::Reverse(*due));
 
-    let (mut running, mut since) = (Vec::<Timestamp>::new(), None);
+    // Simulate the controller, jumping from each order's start or end to the next. `running` holds the end times.
+    let (mut running, mut batch_since) = (Vec::<Timestamp>::new(), None);
     let (mut ready, mut stored, mut writes) = (0, 0, 0);
     while stored < COUNT {
         let next = waiting.last().map(|(due, _)| *due);
@@ -52,7 +54,7 @@ fn mass_renewal_meets_windows_and_batches_writes() {
         let finished = before - running.len();
         if finished > 0 {
             ready += finished;
-            since.get_or_insert(now);
+            batch_since.get_or_insert(now);
         }
         while running.len() < MAX_CONCURRENT_TASKS
             && let Some((_, window)) = waiting.pop_if(|(due, _)| *due <= now)
@@ -63,8 +65,8 @@ fn mass_renewal_meets_windows_and_batches_writes() {
             );
             running.push(now + ORDER_DURATION);
         }
-        if ready > 0 && is_batch_due(since, !running.is_empty(), now) {
-            (stored, ready, since) = (stored + ready, 0, None);
+        if ready > 0 && is_batch_due(batch_since, !running.is_empty(), now) {
+            (stored, ready, batch_since) = (stored + ready, 0, None);
             writes += 1;
         }
     }

@@ -98,11 +98,11 @@ impl ChallengeZones {
 }
 
 /// Groups the values of challenge records by DNS name.
-pub(super) fn records(proofs: &[ChallengeRecord]) -> ChallengeDigests {
+pub(super) fn records(challenges: &[ChallengeRecord]) -> ChallengeDigests {
     let mut by_name = ChallengeDigests::new();
-    for proof in proofs {
-        let values = by_name.entry(proof.name.clone()).or_default();
-        values.insert(proof.value.clone());
+    for challenge in challenges {
+        let values = by_name.entry(challenge.name.clone()).or_default();
+        values.insert(challenge.value.clone());
     }
     by_name
 }

@@ -24,7 +24,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A stream of the node's current drain progress, followed by every change.
 pub type DepartureStream = BoxStream<'static, Result<v1::Departure, Status>>;
 
-/// Handles `WatchDeparture`.
 pub async fn watch<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,
@@ -73,8 +72,7 @@ impl<A: Admin> DepartureWatcher<A> {
         }
     }
 
-    /// Queries the leader for the DNS status and the node for its connections. The next poll retries after a transient
-    /// error.
+    /// Queries the leader for the DNS status and the node for its connections. The next poll retries transient errors.
     async fn poll(&mut self) -> Result<(), Status> {
         let client = &mut self.client;
         match split_transient(client.list_dns(v1::ListDnsRequest {}).await)? {

@@ -106,6 +106,7 @@ impl Departure {
             let message = format!("{} has not been read yet", name.name);
             return DnsProgress::Unknown(with_reasons(&message, &name.held_back));
         }
+        // The TTL starts once the removal has propagated. Without `changed_at`, an earlier leader made the change.
         let since = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
             (Some(since), _, _) => since,
             (None, Some(_), None) => return DnsProgress::Propagating(name.name.clone()),
@@ -120,7 +121,6 @@ impl Departure {
         }
     }
 
-    /// Records that the DNS status is unavailable.
     pub(super) fn set_dns_unknown(&mut self, reason: String) {
         self.dns = DnsProgress::Unknown(reason);
     }
@@ -133,12 +133,10 @@ impl Departure {
         };
     }
 
-    /// Records that the connection count is unavailable.
     pub(super) fn set_connections_unknown(&mut self, reason: String) {
         self.connections = ConnectionCount::Unknown(reason);
     }
 
-    /// Records which floating IPs the node holds.
     pub(super) fn observe_floating_ips(&mut self, statuses: Vec<v1::AddressStatus>) {
         let is_held = |address: &v1::AddressStatus| {
             let mut holders = address.holders.iter();
@@ -163,7 +161,6 @@ impl Departure {
             && self.connections == ConnectionCount::Open(0)
     }
 
-    /// Returns the progress as an API message.
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
@@ -223,10 +220,10 @@ impl Departure {
 impl DnsProgress {
     /// Returns the less advanced of two states.
     fn slowest(self, other: Self) -> Self {
-        let (rank, other_rank) = (self.rank(), other.rank());
+        let (distance, other_distance) = (self.rank(), other.rank());
         match (self, other) {
             (Self::Cached(left), Self::Cached(other)) => Self::Cached(left.max(other)),
-            (this, _) if rank >= other_rank => this,
+            (this, _) if distance >= other_distance => this,
             (_, other) => other,
         }
     }
@@ -273,6 +270,7 @@ mod tests {
     const TTL: Duration = Duration::from_secs(30);
     const EPSILON: Duration = Duration::from_millis(1);
 
+    /// Returns the departure of `lb1`, which has no connections.
     fn departure() -> Departure {
         let mut departure = Departure::new(&"lb1".parse().unwrap());
         departure.observe_node(&v1::NodeDetail {
@@ -282,6 +280,7 @@ mod tests {
         departure
     }
 
+    /// Returns an in-sync DNS name that publishes `nodes` with a TTL of [`TTL`].
     fn name(nodes: &[&str]) -> v1::DnsName {
         v1::DnsName {
             zone: "Z1".into(),

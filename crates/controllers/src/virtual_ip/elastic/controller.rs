@@ -1,7 +1,5 @@
-//! The leader's control loop that keeps Elastic IPs associated with nodes in service.
-//!
-//! It queries EC2 whenever the last snapshot calls for a move, and also periodically, because users can move addresses
-//! too.
+//! The leader's control loop that keeps Elastic IPs associated with nodes in service. It queries EC2 whenever the last
+//! snapshot calls for a move, and also periodically, because users can move addresses too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -166,8 +164,8 @@ impl ElasticIpController {
             Some((member.report.id.clone(), instance))
         });
         let mut instances: BTreeMap<_, _> = instances.collect();
-        let nodes = nodes.iter().map(|(id, evidence)| {
-            let node = Node::new(evidence, instances.remove(id));
+        let nodes = nodes.iter().map(|(id, observation)| {
+            let node = Node::new(observation, instances.remove(id));
             (id.clone(), node)
         });
         let nodes: BTreeMap<_, _> = nodes.collect();
@@ -176,6 +174,7 @@ impl ElasticIpController {
             .read_at
             .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         let mut error = None;
+        // Never move an address based on a cached snapshot.
         if is_due || !term_state.snapshot.moves(&nodes).is_empty() {
             match self
                 .fetch_snapshot(term_state, &nodes, state.has_majority)
@@ -216,7 +215,7 @@ impl ElasticIpController {
         &self,
         term_state: &mut TermState,
         nodes: &BTreeMap<NodeId, Node>,
-        has_majority: bool,
+        view_has_quorum: bool,
     ) -> Result<Ec2Snapshot, SourceError> {
         let instances = nodes.values().filter_map(|node| node.instance.clone());
         let mut snapshot =
@@ -225,27 +224,26 @@ impl ElasticIpController {
         for (id, address) in &mut snapshot.addresses {
             term_state
                 .fence
-                .observe(id, &mut address.association, has_majority, now);
+                .observe(id, &mut address.association, view_has_quorum, now);
         }
         Ok(snapshot)
     }
 
-    /// Performs the moves that are needed and allowed, and returns whether no early recheck is needed.
-    ///
-    /// For each address that could not move, adds the reason to `blockers`.
+    /// Performs the moves that are needed and allowed, and returns whether no early recheck is needed. For each address
+    /// that could not move, adds the reason to `blockers`, by allocation ID.
     async fn apply_moves(
         &self,
         term_state: &mut TermState,
         nodes: &BTreeMap<NodeId, Node>,
-        has_majority: bool,
+        view_has_quorum: bool,
         blockers: &mut BTreeMap<String, String>,
     ) -> bool {
         let mut due = term_state.snapshot.moves(nodes);
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
-        let has_quorum =
-            has_majority && (due.is_empty() || self.cluster.confirm_term(term_state.term).await);
+        let is_quorum_confirmed =
+            view_has_quorum && (due.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
-        term_state.fence.set_quorum(has_quorum, now);
+        term_state.fence.set_quorum(is_quorum_confirmed, now);
         let holds_dns = *self.leases_held.borrow() == Some(term_state.term);
         due.retain(|planned| {
             let id = &planned.address.id;
@@ -262,13 +260,14 @@ impl ElasticIpController {
             blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
             may_move
         });
+        // A failed move may leave the address disassociated, so its retry must remember the original cause.
         for planned in &due {
             let id = planned.address.id.clone();
             let cause = term_state.pending_causes.entry(id);
             cause.or_insert_with(|| planned.cause.to_string());
         }
         let outcomes = join_all(due.iter().map(|planned| self.move_address(planned))).await;
-        let mut is_settled = has_quorum == has_majority;
+        let mut is_settled = is_quorum_confirmed == view_has_quorum;
         term_state.last_move_error = None;
         for (planned, outcome) in due.iter().zip(outcomes) {
             let Move { address, node, .. } = planned;
@@ -367,8 +366,8 @@ impl ElasticIpController {
         let failure = error
             .or(term_state.last_move_error.as_ref())
             .or(blocking_denial);
-        let inability = failure.and_then(JobFault::from_aws);
-        let inaccessible = inability.map(|inability| (String::new(), inability));
+        let fault = failure.and_then(JobFault::from_aws);
+        let inaccessible = fault.map(|fault| (String::new(), fault));
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
         let error = failure.or(term_state.permission_error());
@@ -396,6 +395,7 @@ impl ElasticIpController {
             (NodeCondition::Stranded, &stranded[..]),
             (NodeCondition::Immovable, &obstacles[..]),
         ]));
+        // Without a snapshot or earlier placements, there is nothing to report.
         if term_state.read_at.is_none() && term_state.placements.is_empty() {
             return;
         }
@@ -409,7 +409,7 @@ impl ElasticIpController {
         let placements: BTreeMap<_, _> = placements.collect();
         if view
             .local_member()
-            .is_none_or(|own| own.report.elastic_ips != placements)
+            .is_none_or(|local| local.report.elastic_ips != placements)
         {
             let placements = placements.clone();
             self.cluster
@@ -481,11 +481,12 @@ impl LeaderTask for ElasticIpController {
         if term_state.allocation_ids.is_empty() {
             if view
                 .local_member()
-                .is_some_and(|own| !own.report.elastic_ips.is_empty())
+                .is_some_and(|local| !local.report.elastic_ips.is_empty())
             {
                 self.cluster
                     .update_report(|report| report.elastic_ips.clear());
             }
+            // Only clear the reported faults; the term state is restored below.
             self.step_down();
             self.term_state = Some(term_state);
             return Outcome::Idle("the spec has no Elastic IPs");

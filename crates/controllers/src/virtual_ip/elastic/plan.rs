@@ -21,15 +21,15 @@ pub(super) struct Node {
 }
 
 impl Node {
-    pub(super) fn new(evidence: &NodeObservation, instance: Option<Ec2Instance>) -> Self {
+    pub(super) fn new(observation: &NodeObservation, instance: Option<Ec2Instance>) -> Self {
         Self {
-            status: evidence.service_state(),
-            is_live: evidence.is_live,
+            status: observation.service_state(),
+            is_live: observation.is_live,
             instance,
         }
     }
 
-    /// Returns the node's fitness. A node whose health is uncertain keeps its addresses but receives no new ones.
+    /// Returns the node's eligibility. A node whose health is uncertain keeps its addresses but receives no new ones.
     fn fitness(&self, holds_any: bool) -> Eligibility {
         match self.status {
             PublicationState::InService => Eligibility::InService,
@@ -76,9 +76,8 @@ impl Ec2Snapshot {
             .find_map(|(id, node)| is_holder(&node).then_some(id))
     }
 
-    /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs.
-    ///
-    /// The instance's own public address and Elastic IPs outside the spec are never displaced.
+    /// Returns the private addresses of `node` that hold or can hold one of the spec's Elastic IPs. The instance's own
+    /// public address and Elastic IPs outside the spec are never displaced.
     fn targets(&self, node: &Node) -> impl Iterator<Item = &PrivateAddress> {
         let instance = node.instance.as_ref().map(|instance| instance.id.clone());
         self.private_addresses.iter().filter(move |target| {
@@ -93,7 +92,7 @@ impl Ec2Snapshot {
         addresses.any(|address| Some(address.address) == target.public)
     }
 
-    /// Returns the planner's input: each node's fitness and capacity, and the holder of each address.
+    /// Returns the planner's input: each node's eligibility and capacity, and the holder of each allocation ID.
     fn hosts(
         &self,
         nodes: &Nodes,
@@ -187,6 +186,7 @@ impl Ec2Snapshot {
                 let reason = "the account has no such Elastic IP in the load balancers' region";
                 (id.clone(), reason.to_owned())
             });
+        // `None` if EC2 did not report the node's primary address.
         let has_public_ip = |node: &Node| {
             let instance = &node.instance.as_ref()?.id;
             let mut private_addresses = self.private_addresses.iter();

@@ -1,3 +1,4 @@
+//! Tests the planned moves of Elastic IPs and the obstacles to a failover.
 use hafleet_aws::Association;
 
 use super::*;
@@ -8,17 +9,18 @@ fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
 }
 
-fn node(name: &str, standing: PublicationState) -> (NodeId, Node) {
+/// Returns a node, which is not live if `status` is `Uncertain` or `OutOfService("silent")`.
+fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     let instance = Ec2Instance {
         region: None,
         id: format!("i-{name}"),
     };
     let is_live = !matches!(
-        standing,
+        status,
         PublicationState::OutOfService("silent") | PublicationState::Uncertain(_)
     );
     let node = Node {
-        status: standing,
+        status: status,
         is_live,
         instance: Some(instance),
     };
@@ -27,7 +29,7 @@ fn node(name: &str, standing: PublicationState) -> (NodeId, Node) {
 
 /// Returns a node's primary private address and `spare` secondary addresses.
 fn addresses(name: &str, spare: u8) -> Vec<PrivateAddress> {
-    let places = (0..=spare).map(|number| PrivateAddress {
+    let addresses = (0..=spare).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
         instance: format!("i-{name}"),
         interface: format!("eni-{name}"),
@@ -35,7 +37,7 @@ fn addresses(name: &str, spare: u8) -> Vec<PrivateAddress> {
         is_primary: number == 0,
         public: (number == 0).then_some(INSTANCE_PUBLIC_IP.into()),
     });
-    places.collect()
+    addresses.collect()
 }
 
 /// Builds a snapshot of the nodes `lb1` to `lb3`, with the Elastic IPs `a`, `b`, … associated with `holders`.
@@ -100,7 +102,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
         moves(&snapshot, &all_in_service()),
         std::slice::from_ref(&free)
     );
-    for (standing, reason) in [
+    for (status, reason) in [
         (PublicationState::Draining, "lb1 is drained"),
         (
             PublicationState::OutOfService("silent"),
@@ -112,7 +114,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
         ),
     ] {
         let mut nodes = all_in_service();
-        nodes.extend([node("lb1", standing)]);
+        nodes.extend([node("lb1", status)]);
         let actual = moves(&snapshot, &nodes);
         assert!(
             actual
@@ -181,9 +183,9 @@ fn failover_obstacles_are_reported_in_advance() {
         ("lb4", "set `instance`"),
     ];
     assert_eq!(obstacles.len(), expected.len(), "{obstacles:?}");
-    for ((subject, reason), (node, fragment)) in obstacles.iter().zip(expected) {
+    for ((subject, reason), (expected_subject, fragment)) in obstacles.iter().zip(expected) {
         assert!(
-            subject == node && reason.contains(fragment),
+            subject == expected_subject && reason.contains(fragment),
             "{subject}: {reason}"
         );
     }

@@ -63,7 +63,6 @@ pub struct VrrpController {
 }
 
 impl VrrpController {
-    /// Creates the controller, which keeps its files in `data_dir`.
     pub fn new(fleet: Fleet, data_dir: &Path, unsupervised: UnsupervisedVips) -> Self {
         let (cluster, files) = (&fleet.cluster, VrrpFiles::new(data_dir));
         Self {
@@ -81,6 +80,8 @@ impl VrrpController {
         }
     }
 
+    /// Configures keepalived for the `desired` VIPs with their virtual router IDs, then updates the report and the
+    /// ranks.
     fn sync_vips(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let networks = Networks::read();
@@ -150,12 +151,12 @@ impl VrrpController {
         vips: &[VrrpInstance],
         hosts: &BTreeMap<NodeId, FailoverHost<IpAddr>>,
     ) -> BTreeMap<IpAddr, VipOwnership> {
-        let times: BTreeMap<IpAddr, i64> = read_address_map(&self.files.held_file());
+        let acquired_ms: BTreeMap<IpAddr, i64> = read_address_map(&self.files.held_file());
         let now_ms = now_ms();
         let held = vips.iter().filter(|vip| has_address(vip.address));
         let held = held.map(|vip| {
             let recorded = self.held.get(&vip.address);
-            let since_ms = times.get(&vip.address).copied();
+            let since_ms = acquired_ms.get(&vip.address).copied();
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
@@ -164,6 +165,8 @@ impl VrrpController {
                 (Some(recorded), _) if is_settled => recorded.cause.clone(),
                 (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
                 (Some(recorded), None) => recorded.cause.clone(),
+                // Without a known previous holder, the cause is known only if the VIP arrived while this agent was
+                // running.
                 (None, None) if since_ms >= self.started_ms => MoveReason::Unassigned.to_string(),
                 (None, None) => String::new(),
             };
@@ -172,6 +175,7 @@ impl VrrpController {
         held.collect()
     }
 
+    /// Gossips the VIPs that this node holds or can hold, under the released name `moving`.
     fn report(&self, vips: &[VrrpInstance]) {
         let is_stable = self
             .supervised_since
@@ -184,7 +188,7 @@ impl VrrpController {
         let view = self.view.borrow();
         if view
             .local_member()
-            .is_none_or(|own| own.report.moving != reported)
+            .is_none_or(|local| local.report.moving != reported)
         {
             drop(view);
             self.fleet
@@ -233,11 +237,12 @@ impl VrrpController {
                 };
                 self.remote.insert(vip.address, remote);
             }
-            let is_due = |ranking: &&FailoverOrder| {
+            // Rebalancing waits until every VIP has exactly one holder.
+            let applies_now = |ranking: &&FailoverOrder| {
                 holder.is_some()
                     && (is_settled || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
             };
-            let rank = match ranking.filter(is_due) {
+            let rank = match ranking.filter(applies_now) {
                 Some(ranking) => ranking
                     .nodes
                     .iter()
@@ -291,21 +296,21 @@ fn move_cause(
     recorded: Option<&VipOwnership>,
 ) -> String {
     let holder = &previous.holder;
-    let fitness = hosts
+    let eligibility = hosts
         .get(holder)
         .map_or(Eligibility::Unreachable, |host| host.eligibility);
-    match (&previous.planned, fitness, recorded) {
+    match (&previous.planned, eligibility, recorded) {
         (Some(planned), ..) => planned.to_string(),
         (None, Eligibility::InService, Some(recorded)) => recorded.cause.clone(),
         // keepalived detected the failure before gossip did.
         (None, Eligibility::InService, None) => {
             MoveReason::Ineligible(holder.clone(), Eligibility::Unreachable).to_string()
         }
-        (None, fitness, _) => MoveReason::Ineligible(holder.clone(), fitness).to_string(),
+        (None, eligibility, _) => MoveReason::Ineligible(holder.clone(), eligibility).to_string(),
     }
 }
 
-/// Returns each member's fitness and the VIPs that it reports being able to hold.
+/// Returns each member's eligibility and the VIPs that it reports being able to hold.
 fn candidate_hosts(
     view: &View,
     drained: &BTreeSet<NodeId>,
@@ -313,16 +318,15 @@ fn candidate_hosts(
     let members = view.members.iter().filter(|member| member.is_counted);
     let hosts = members.map(|member| {
         let report = &member.report;
-        let fitness = match member.liveness.is_live() {
+        let eligibility = match member.liveness.is_live() {
             _ if drained.contains(&report.id) => Eligibility::Drained,
             false => Eligibility::Unreachable,
-            // Only `Down` counts as a failure, because an agent that has just started has not reported HAProxy's health
-            // yet.
+            // Only `Down` is a failure, because an agent that has just started has not reported HAProxy's health yet.
             true if report.data_plane.health == DataPlaneHealth::Down => Eligibility::Failing,
             true => Eligibility::InService,
         };
         let host = FailoverHost {
-            eligibility: fitness,
+            eligibility: eligibility,
             assignable: report.moving.keys().copied().collect(),
             capacity: usize::MAX,
         };

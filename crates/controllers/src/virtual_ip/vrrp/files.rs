@@ -23,8 +23,8 @@ impl VrrpFiles {
         &self.0
     }
 
-    /// Returns the path of keepalived's configuration, which the agent writes. The file is absent if the node can hold
-    /// no VIP.
+    /// Returns the path of keepalived's configuration, which the agent writes. It is absent if the node can hold no
+    /// VIP.
     pub(super) fn configuration(&self) -> PathBuf {
         self.0.join("keepalived.conf")
     }
@@ -59,9 +59,7 @@ impl VrrpFiles {
     }
 
     /// Takes the supervisor's lock, which [`hafleet_haproxy::is_in_use`] detects, until the returned file is dropped.
-    ///
-    /// # Errors
-    /// Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock, or with any other I/O error.
+    /// Fails with [`io::ErrorKind::WouldBlock`] if another supervisor holds the lock.
     pub(super) fn lock(&self) -> io::Result<fs::File> {
         file::create_dir_all(&self.0)?;
         let lock = file::create(&self.0.join("lock"), file::PUBLIC)?;

@@ -1,8 +1,8 @@
 //! Renders keepalived's configuration.
 //!
 //! The configuration depends only on the spec and the machine's interfaces, so membership changes never cause a reload.
-//! Priorities change
-//! through files whose values keepalived adds to the base priority (keepalived.conf(5), `track_file`).
+//! Priorities change through files whose values keepalived adds to the base priority (keepalived.conf(5),
+//! `track_file`): `serves` for HAProxy's health, and `place-*` for the node's rank.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,7 @@ use super::files::VrrpFiles;
 
 /// The priority adjustment for a healthy HAProxy. It is large enough to outrank every node without one.
 pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
-/// The priority of an unranked node without a healthy HAProxy. With any adjustments, the priority stays between 1 and
-/// 254.
+/// The priority of an unranked node without a healthy HAProxy. Adjustments keep the priority between 1 and 254.
 const BASE_PRIORITY: u8 = 60;
 
 /// A VIP that this machine can hold.
@@ -27,8 +26,8 @@ pub(super) struct VrrpInstance {
 /// Returns the priority adjustment for the node's `rank` among the candidates for a VIP.
 ///
 /// The top ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder fails.
-pub(super) fn rank_priority(place: Option<usize>, is_drained: bool) -> &'static str {
-    match place {
+pub(super) fn rank_priority(rank: Option<usize>, is_drained: bool) -> &'static str {
+    match rank {
         _ if is_drained => "-50\n",
         Some(0) => "40\n",
         Some(1) => "30\n",
@@ -38,10 +37,7 @@ pub(super) fn rank_priority(place: Option<usize>, is_drained: bool) -> &'static 
     }
 }
 
-/// Renders `keepalived.conf` for `vips`.
-///
-/// # Errors
-/// Fails if the directory's path contains characters that keepalived's syntax cannot express.
+/// Renders `keepalived.conf` for `vips`. Fails if keepalived's syntax cannot express the directory's path.
 pub(super) fn render_configuration(
     files: &VrrpFiles,
     vips: &[VrrpInstance],

@@ -1,5 +1,4 @@
-//! `hafleet agent vrrp`: supervises keepalived and reports HAProxy's health to it. It keeps working while no agent
-//! runs.
+//! `hafleet agent vrrp`: supervises keepalived and reports HAProxy's health to it, even while no agent runs.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -83,12 +82,12 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     result
 }
 
-/// Resets the node's rank for each VIP, unless the node is drained.
-///
-/// The ranks may have become stale while keepalived was down, and must not preempt a VIP's current holder.
+/// Resets the node's rank for each VIP, unless the node is drained. The ranks may have become stale while keepalived
+/// was down, and must not preempt a VIP's current holder.
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
+        // Only a drained node has a negative adjustment.
         if !fs::read(&path)?.starts_with(b"-") {
             write_if_changed(&path, super::keepalived::rank_priority(None, false))?;
         }
@@ -160,6 +159,7 @@ impl Keepalived {
                     self.reload().await;
                 }
                 (Some(_), None) => self.stop().await,
+                // keepalived is up to date, not needed, or waiting for its restart backoff.
                 _ => {}
             }
             self.record_held_vips();
@@ -229,10 +229,8 @@ impl Keepalived {
         self.running = None;
     }
 
-    /// Stops leftover keepalived processes and removes their PID files.
-    ///
-    /// keepalived refuses to start while a PID file names any running process, which after a reboot may be an unrelated
-    /// program.
+    /// Stops leftover keepalived processes and removes their PID files. keepalived refuses to start while a PID file
+    /// names any running process, which after a reboot may be an unrelated program.
     async fn clean_up_stale_processes(&self) {
         let configuration = self.files.configuration().into();
         for path in self.pid_files() {
