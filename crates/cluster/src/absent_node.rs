@@ -8,7 +8,6 @@ use std::time::Duration;
 pub struct AbsentNode {
     /// The node ID, or the configured address of a seed that has never been reached.
     pub name: String,
-    /// The reason why the node is unavailable.
     pub reason: String,
     /// The time since the node was last seen, if it ever was.
     pub last_seen_ago: Option<Duration>,
@@ -27,7 +26,6 @@ impl fmt::Display for AbsentNode {
 /// The maximum number of nodes listed by name. Further nodes are only counted.
 const MAX_LISTED: usize = 10;
 
-/// Formats `absent` as a comma-separated list.
 pub(crate) fn format_list(absent: &[AbsentNode]) -> String {
     let mut names: Vec<_> = absent
         .iter()

@@ -43,7 +43,6 @@ const LEAVE_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(500);
 /// An error that prevents the cluster from starting or continuing, or from reaching a member.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// The certificate was issued to a different node or fleet.
     #[error(
         "the certificate was issued to {found}, but this is node {node} of fleet {fleet}: issue a \
          certificate for this node"
@@ -54,7 +53,6 @@ pub enum ClusterError {
         node: NodeId,
         fleet: FleetName,
     },
-    /// The certificate does not include the advertised address.
     #[error(
         "the certificate does not include the advertised address {address}: issue a certificate \
          that includes it, or advertise one of {granted}"
@@ -93,7 +91,6 @@ pub enum ClusterError {
     Stopping,
 }
 
-/// The result of [`Cluster::erase_bodies`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EraseSummary {
     /// The number of bodies erased.

@@ -73,7 +73,7 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
         if self.is_majority(same_fleet.count() + 1) {
             return OriginDecision::Keep;
         }
-        // The majority may be a fleet that has no identity yet and whose documents are unrelated to the local ones.
+        // The majority may be a fleet that has no ID yet and whose documents are unrelated to the local ones.
         let is_unrelated = |other: &&NodeOrigin| {
             let spec = other.spec.filter(|spec| !(self.is_in_history)(*spec));
             other.origin.is_none() && spec.is_some()
@@ -116,7 +116,7 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
             };
         };
         // If peers hold a newer spec, repair fetches it, and its ancestry shows whether it descends from the local
-        // spec. That does not apply if the local spec carries a different identity that was never committed.
+        // spec. That does not apply if the local spec carries a different ID that was never committed.
         let holders = self.peers.iter().filter(|peer| peer.origin == Some(fleet_id));
         let is_behind = holders
             .filter_map(|peer| peer.spec)
@@ -127,8 +127,8 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
         }
     }
 
-    /// Returns the highest identity among the peers, if all nodes are live and no majority shares the local documents.
-    /// A fleet without an identity then yields to one that has an identity.
+    /// Returns the highest ID among the peers, if all nodes are live and no majority shares the local documents.
+    /// A fleet without an ID then yields to one that has an ID.
     fn highest_peer_origin(&self) -> Option<FleetId> {
         let are_all_live = self.peers.len() + 1 == self.member_count;
         let same_fleet = self.peers.iter().filter(|peer| {
@@ -147,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns two fleet identities, the lower first.
+    /// Returns two fleet IDs, the lower first.
     fn two_origins() -> (FleetId, FleetId) {
         (FleetId::generate(1, 0), FleetId::generate(2, 0))
     }
@@ -281,7 +281,7 @@ mod tests {
             };
             inputs.decide()
         };
-        // No other node stored the first leader's only write, and the next leader generated a new identity.
+        // No other node stored the first leader's only write, and the next leader generated a new ID.
         let later = node(Some(b), spec(2, 1));
         let decision = decide_for(Some(a), spec(1, 1), &[later, later], 3);
         assert_eq!(decision, OriginDecision::Switch(Some(b)));
@@ -295,7 +295,7 @@ mod tests {
             OriginDecision::Keep,
             "one node is down"
         );
-        // A majority holds the same spec, but no node has recorded its identity as committed yet.
+        // A majority holds the same spec, but no node has recorded its ID as committed yet.
         let same = node(None, spec(1, 1));
         assert_eq!(
             decide_for(Some(a), spec(1, 1), &[same, later], 3),

@@ -51,7 +51,6 @@ pub enum AncestryError {
     /// Sequence numbers start at 1.
     #[error("a revision has sequence 0")]
     SequenceZero,
-    /// The revision with sequence number 1 has a parent.
     #[error("{first} is the first revision of its history, but has a parent")]
     RootHasParent { first: RevisionId },
 }

@@ -39,7 +39,6 @@ pub enum Presence {
 pub struct Candidate {
     pub id: NodeId,
     pub presence: Presence,
-    /// Whether the peer is eligible to lead.
     pub is_eligible: bool,
     /// Whether the peer has recently started or stalled, and would therefore not replace a failed leader yet.
     pub is_settling: bool,

@@ -16,7 +16,6 @@ use crate::absent_node::AbsentNode;
 use crate::documents::{Documents, origins_differ};
 use crate::leadership::{Candidate, Presence, Role};
 
-/// The state of the connection to a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkState {
     /// The first connection attempt is in progress.
@@ -221,7 +220,6 @@ impl View {
             && counted.all(|member| nodes.contains(&member.report.id))
     }
 
-    /// Returns whether the live members form a quorum.
     pub fn has_quorum(&self) -> bool {
         self.is_quorum(|member| member.liveness.is_live())
     }

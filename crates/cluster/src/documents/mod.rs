@@ -62,7 +62,6 @@ pub enum AdoptOutcome {
 pub enum AdoptError {
     #[error("invalid ancestry: {0}")]
     Ancestry(#[from] AncestryError),
-    /// The header and the ancestry name different parents.
     #[error("the header's parent is {header:?}, but the ancestry starts with {ancestry:?}")]
     ParentMismatch {
         header: Option<RevisionId>,
@@ -73,7 +72,6 @@ pub enum AdoptError {
         "this node is starting and accepts no documents until it has the list of revoked certificates"
     )]
     RevocationCheckPending,
-    /// The revision's term is implausibly high.
     #[error("{stamp} has an implausibly high term; the highest term known to this node is {known}")]
     ImplausibleTerm { stamp: RevisionId, known: Term },
     #[error("{0} is incomplete: attached files are missing")]

@@ -44,7 +44,7 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// A revision that an older agent wrote or relayed has no identity. It is foreign if its ancestry is complete and
+    /// A revision that an older agent wrote or relayed has no ID. It is foreign if its ancestry is complete and
     /// shares nothing with the local history.
     pub(super) fn is_foreign(
         &self,

@@ -373,7 +373,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
         let outcome = documents.adopt(higher.clone(), &[common.revision_id()], is_final);
         assert_eq!(outcome.unwrap(), AdoptOutcome::OtherFleet);
     }
-    // An older agent sends no fleet identity, so the ancestry decides.
+    // An older agent sends no fleet ID, so the ancestry decides.
     let without_fleet_id = child_of(None, 8, "from an old agent");
     let outcome = documents.adopt(without_fleet_id.clone(), &[], false).unwrap();
     assert_eq!(outcome, AdoptOutcome::OtherFleet);

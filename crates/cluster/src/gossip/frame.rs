@@ -43,7 +43,6 @@ const PREAMBLE_LEN: usize = 4;
 /// The length of the three counters in a digest entry.
 const COUNTERS_LEN: usize = 24;
 
-/// The reason why a frame was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("frame of {len} bytes exceeds the limit of {MAX_FRAME_LEN}")]

@@ -39,7 +39,6 @@ pub struct Conflict {
     pub found_at_ms: i64,
 }
 
-/// The reason why a revision is a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictReason {
@@ -76,7 +75,6 @@ pub struct StoreChange {
     pub trimmed: Vec<RevisionId>,
     /// Revisions whose bodies are deleted but whose headers remain.
     pub evicted_bodies: Vec<RevisionId>,
-    /// Conflicts to delete.
     pub evicted_conflicts: Vec<RevisionId>,
     /// The maximum number of conflicts to retain. The lowest revisions are deleted first.
     pub conflict_limit: Option<usize>,

@@ -33,7 +33,7 @@ use reopen_guard::ReopenGuard;
 /// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// String metadata: `node` (the store's owner), `promised_to` (the leader that holds `promised_term`) and `origin` (the
-/// fleet identity).
+/// fleet ID).
 const META_TEXT: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
 
 const GENERATION: &str = "generation";

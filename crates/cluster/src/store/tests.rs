@@ -340,7 +340,7 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
 }
 
-/// Returns the revision `sequence` with `texts` attached.
+/// Returns the revision `sequence` with one attachment for each of `contents`.
 fn with_texts(sequence: u64, contents: &[&str]) -> Document {
     let mut attached = Attachments::default();
     let digests = contents.iter().map(|text| attached.add(*text)).collect();

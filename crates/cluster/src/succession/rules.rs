@@ -22,7 +22,6 @@ pub enum SuccessionAction {
     Finish(SuccessionOutcome),
 }
 
-/// The result of a succession attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionOutcome {
     /// A quorum reaches no leader and has promised this term, which the node should claim immediately.

@@ -111,7 +111,6 @@ pub enum WriteError {
         /// A description of this node's current role.
         reason: String,
     },
-    /// Too few nodes are live.
     #[error(
         "no quorum: only {live} of {known} known nodes are live, and more than half are required \
          (missing: {}): wait for them, or force the write",

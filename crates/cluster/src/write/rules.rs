@@ -174,7 +174,7 @@ impl PendingWrite {
     /// Appends the new revision to the local history.
     ///
     /// `still_leads` is called under the document's lock, because this node may have lost its term since the write
-    /// started. `entropy` is a random number for the fleet identity, in case this write generates it.
+    /// started. `entropy` is a random number for the fleet ID, in case this write generates it.
     ///
     /// # Errors
     /// Fails if the term was superseded, the precondition does not hold, or the store fails.

@@ -1,4 +1,4 @@
-//! Tests of promises, commitment and fleet identity in the write state machine.
+//! Tests of promises, commitment and fleet ID in the write state machine.
 
 use std::collections::BTreeMap;
 
@@ -207,7 +207,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
     assert!(matches!(step, WriteStep::Append), "{step:?}");
 }
 
-/// Returns a view in which all agents except `old` support fleet identities.
+/// Returns a view in which all agents except `old` support fleet IDs.
 fn with_origin_support(names: &[&str], old: &[&str]) -> Arc<View> {
     let mut view = View::clone(&fleet(names, Term(1)));
     for member in &mut view.members {
@@ -237,7 +237,7 @@ fn identity_is_committed_by_a_quorum_write() {
     let (first, document) = write(&upgraded, false);
     let generated = document.header().origin;
     assert!(generated.is_some());
-    // The identity takes effect once a quorum has it, and no other identity is generated in the meantime.
+    // The ID takes effect once a quorum has it, and no other ID is generated in the meantime.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
     first.commit_origin(&documents, &uncommitted).unwrap();
     assert_eq!(documents.origin(), None);
