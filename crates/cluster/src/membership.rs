@@ -521,7 +521,7 @@ impl Membership {
             return SeedStatus::default();
         }
         SeedStatus {
-            seed_shortfall: seed_shortfall,
+            seed_shortfall,
             ..SeedStatus::default()
         }
     }

@@ -180,7 +180,7 @@ impl Components {
             links: Arc::clone(&self.links),
             seeds,
             membership,
-            succession_runner: succession_runner,
+            succession_runner,
             view: view_sender,
             openings: inbox_receiver.openings,
             wake: self.wake,
@@ -300,7 +300,7 @@ fn peer_server(
         documents: Arc::clone(documents),
         inbox: inbox.clone(),
         links: Arc::clone(links),
-        key_provider: key_provider,
+        key_provider,
         membership: Arc::clone(membership),
     };
     PeerServer::new(service)

@@ -113,8 +113,8 @@ impl Documents {
             tracing::info!(%kind, bodies = evicted_bodies.len(), conflicts = evicted_conflicts.len(), "evicting old revisions that exceed the size limit");
             has_evicted = true;
             let change = StoreChange {
-                evicted_bodies: evicted_bodies,
-                evicted_conflicts: evicted_conflicts,
+                evicted_bodies,
+                evicted_conflicts,
                 ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;

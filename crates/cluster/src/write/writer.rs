@@ -102,7 +102,7 @@ impl Writer {
                 }
                 WriteStep::Reject {
                     error,
-                    later_term: later_term,
+                    later_term,
                 } => {
                     if let Some(later) = later_term {
                         self.learn_term(later).await;
