@@ -92,7 +92,7 @@ impl Documents {
             let mut history = self.lock_for_update(kind)?;
             let lost = history.revision_ids().iter();
             let change = StoreChange {
-                lost
+                lost: lost
                     .map(|revision_id| (*revision_id, ConflictReason::Fork))
                     .collect(),
                 lost_origin: Some(old_fleet_id),

@@ -94,7 +94,7 @@ impl Peer for PeerService {
             stamp: Some(wire::stamp_message(revision_id)),
         };
         Ok(Response::new(proto::HeadsReply {
-            heads
+            heads: heads
                 .into_iter()
                 .filter(|(kind, _)| known.contains(kind))
                 .map(head)
