@@ -170,7 +170,7 @@ mod tests {
                 "lb1",
                 "192.168.100.111:7440",
                 "live, drained",
-                "it was asked to by ada",
+                "by ada for a new disk",
             ],
             &["lb2", "192.168.100.112:7440", "leader", ""],
         ]);

@@ -307,8 +307,8 @@ mod tests {
         assert!(pending_reason(&node("3.9", ""), &response).is_some());
         assert!(pending_reason(&node("", ""), &response).is_some());
         assert_eq!(
-            pending_reason(&node("3.10", "no"), &response).as_deref(),
-            Some("no")
+            pending_reason(&node("3.10", "disk full"), &response).as_deref(),
+            Some("disk full")
         );
     }
 
@@ -322,13 +322,13 @@ mod tests {
             }],
             nodes: vec![v1::BlocksOnNode {
                 node_id: "lb2".into(),
-                problem: "it is old".into(),
+                problem: "agent is outdated".into(),
                 ..Default::default()
             }],
             ..Default::default()
         };
         let text = format_blocklist(&list, Timestamp::UNIX_EPOCH);
-        for expected in ["203.0.113.7", "1204", "lb2: it is old"] {
+        for expected in ["203.0.113.7", "1204", "lb2: agent is outdated"] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
     }

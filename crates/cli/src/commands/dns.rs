@@ -344,7 +344,7 @@ mod tests {
             nodes: vec![v1::DnsNode {
                 id: "lb2".into(),
                 standing: v1::dns_node::Standing::Out.into(),
-                reason: "it is dead".into(),
+                reason: "node is down".into(),
             }],
             ..v1::ListDnsResponse::default()
         };
@@ -354,7 +354,7 @@ mod tests {
             "60 s ago, in sync",
             " lb1 ",
             "deferred",
-            "it is dead",
+            "node is down",
             "www.example.com: min_published is 2",
             "no quorum",
         ] {

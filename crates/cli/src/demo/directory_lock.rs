@@ -117,7 +117,7 @@ mod tests {
         let directory = parent.path().join("demo");
         let first = lock(&directory).unwrap();
         let file = directory.join("lb1");
-        fs::write(&file, "what the demo knows").unwrap();
+        fs::write(&file, "node data").unwrap();
 
         let error = lock(&directory).err().unwrap().to_string();
         let process = format!("process {}", std::process::id());

@@ -158,7 +158,7 @@ mod tests {
             "the fleet may have the content"
         );
         let saved = directory.path().join("a.map");
-        fs::write(&saved, "another").unwrap();
+        fs::write(&saved, "content with another digest").unwrap();
         assert_eq!(read_with_digest(), Ok(HashMap::new()));
         fs::write(&saved, "").unwrap();
         assert_eq!(

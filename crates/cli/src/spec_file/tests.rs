@@ -43,9 +43,9 @@ fn spec_with_cfg_extension_is_still_a_spec() {
     let (_dir, paths) = write_files(&[("spec.cfg", text)]);
     let file = SpecFile::read(&paths).unwrap();
     assert_eq!(file.text, text);
-    let message = file.format_diagnostic(&Diagnostic::new("global", "it is wrong"));
+    let message = file.format_diagnostic(&Diagnostic::new("global", "invalid value"));
     assert!(
-        message.ends_with("spec.cfg: global: it is wrong"),
+        message.ends_with("spec.cfg: global: invalid value"),
         "{message}"
     );
 }
@@ -60,7 +60,7 @@ fn syntax_errors_quote_the_source() {
         message.ends_with("     3  - binds: [{port: 80}\n     4    name: a"),
         "{message}"
     );
-    let message = file.format_diagnostic(&Diagnostic::new("global", "it is wrong"));
+    let message = file.format_diagnostic(&Diagnostic::new("global", "invalid value"));
     assert!(!message.contains('\n'), "{message}");
 }
 
