@@ -160,7 +160,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
     },
-    /// A released spelling. [`Cli::resolve_aliases`] replaces it before the command runs.
+    /// A command's former name, kept for compatibility. [`Cli::resolve_aliases`] replaces it before the command runs.
     #[command(flatten)]
     Alias(Alias),
 }

@@ -10,10 +10,11 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
     help::parse_from(arguments.map(OsString::from).collect())
 }
 
-/// Returns the parsed command line in a comparable form.
+/// Asserts that `line` parses, and returns the result in a comparable form.
 fn parsed(line: &str) -> String {
     let cli = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     let command = match cli.command {
+        // `block NETWORK` and `block add NETWORK` differ until the default subcommand is filled in.
         Command::Block(args) => format!("{:?}", args.into_command()),
         command => format!("{command:?}"),
     };

@@ -28,7 +28,6 @@ fn pages() -> BTreeMap<PathBuf, String> {
     pages.into_iter().map(read).collect()
 }
 
-/// Lists the files under `directory` that have one of `extensions`.
 fn find_files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
     let (mut directories, mut paths) = (vec![directory.to_owned()], Vec::new());
     while let Some(directory) = directories.pop() {
@@ -53,12 +52,12 @@ fn prose(text: &str) -> String {
 
 /// Iterates over the lines of a page, each with the language of its fenced code block, or `None` outside blocks.
 fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)> {
-    let mut block = None;
+    let mut block_language = None;
     text.lines().filter_map(move |line| {
         let Some(language) = line.trim_start().strip_prefix("```") else {
-            return Some((block, line));
+            return Some((block_language, line));
         };
-        block = match block {
+        block_language = match block_language {
             Some(_) => None,
             None => Some(language),
         };
@@ -66,7 +65,7 @@ fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)>
     })
 }
 
-/// Extracts the hafleet invocations from a shell line, skipping other uses of the name such as `systemctl restart
+/// Extracts the hafleet invocations from a shell line. Skips other uses of the name, such as `systemctl restart
 /// hafleet`.
 fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
@@ -93,6 +92,7 @@ fn commands_in_code_blocks_parse() {
     for (path, text) in pages() {
         let mut input = String::new();
         for (language, line) in lines_with_language(&text) {
+            // A `console` block mixes output with input, which follows a prompt such as `lb1$ ` or continues a line.
             let (prompt, rest) = line.split_once(['$', '#']).unwrap_or_default();
             let is_input = match language {
                 Some("sh" | "crontab") => true,
@@ -115,6 +115,7 @@ fn commands_in_code_blocks_parse() {
             input.push_str(line);
             for arguments in hafleet_invocations(&std::mem::take(&mut input)) {
                 count += 1;
+                // clap also reports `--help` as an error, with exit code 0.
                 if let Err(error) = Cli::try_parse_from(&arguments)
                     && error.exit_code() != 0
                 {
@@ -133,8 +134,7 @@ fn commands_in_code_blocks_parse() {
     assert!(count > 80, "only {count} commands were found");
 }
 
-/// Returns the first unknown subcommand or option in `synopsis`, which may contain notation such as `a|b` and
-/// `[--flag]`.
+/// Returns the first unknown subcommand or option in `synopsis`, which may contain `a|b` and `[--flag]`.
 fn find_unknown_word(synopsis: &str) -> Option<String> {
     let mut command = Cli::command();
     command.build();
@@ -169,6 +169,7 @@ fn inline_commands_exist() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
         let prose = prose(&text);
+        // Every second part is inside backticks.
         for code in prose.split('`').skip(1).step_by(2) {
             if !code.starts_with("hafleet ") {
                 continue;
@@ -186,6 +187,7 @@ fn inline_commands_exist() {
     assert!(count > 80, "only {count} commands were found");
 }
 
+/// Returns the link targets of a page: its headings and its explicit HTML IDs.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut anchors: BTreeSet<_> = entries(text).into_iter().map(|entry| entry.id).collect();
     let explicit = text

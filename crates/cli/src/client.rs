@@ -39,7 +39,6 @@ pub(crate) struct Client {
     pub admin: AdminClient<Channel>,
     /// The underlying connection, for clients of other gRPC services.
     pub channel: Channel,
-    /// The authenticated caller.
     pub principal: hafleet_identity::Principal,
     timeout: Duration,
 }
@@ -47,6 +46,7 @@ pub(crate) struct Client {
 impl Client {
     /// Connects to the first reachable endpoint, and renews the caller's certificate if it is due.
     pub(crate) async fn connect(target: &Target) -> Result<Self, Failure> {
+        // Report a missing endpoint before a missing identity.
         endpoints(target)?;
         let (credentials, files) = load_credentials(target.identity.as_deref())?;
         let mut client = Self::connect_as(&credentials, target).await?;
@@ -69,6 +69,7 @@ impl Client {
                     "{file} expires at {expiry} and could not be renewed: {failure}"
                 ));
             }
+            // The current certificate stays valid for a while, so a later command can retry a failed renewal.
             _ => {}
         }
         Ok(client)
@@ -201,7 +202,6 @@ fn identity_error(message: String, directory: Option<&Path>) -> Failure {
     )
 }
 
-/// Appends the default port to `endpoint` if it has none.
 pub(crate) fn with_default_port(endpoint: &str) -> String {
     let is_bare_v6 = endpoint.parse::<std::net::Ipv6Addr>().is_ok();
     let has_port = endpoint

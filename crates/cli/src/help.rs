@@ -41,7 +41,6 @@ pub(crate) const GROUPS: [(&str, &[&str]); 6] = [
     ("Administer", &["agent", "pki", "compat", "completions"]),
 ];
 
-/// The examples at the end of `hafleet --help`.
 const TOP_LEVEL_EXAMPLES: &[&str] = &[
     "hafleet status",
     "hafleet plan shop.yaml",
@@ -219,7 +218,7 @@ pub(crate) fn examples(path: &str) -> &'static [&'static str] {
 /// Builds the clap command with customised help. A global option is listed only by the command that defines it, but all
 /// subcommands accept it.
 pub(crate) fn command() -> Command {
-    // `block NETWORK` is the released spelling of `block add NETWORK`.
+    // Hide the arguments of `block NETWORK`, the older form of `block add NETWORK`.
     let command = Cli::command().mut_subcommand("block", |block| {
         let block = block.override_usage("hafleet block <COMMAND>");
         block.mut_args(|argument| argument.hide(true))
@@ -228,10 +227,7 @@ pub(crate) fn command() -> Command {
     customize_help(command, &mut Vec::new(), &[]).help_template(overview)
 }
 
-/// Parses the process's arguments.
-///
-/// # Errors
-/// Fails on a usage error, and for `--help` and `--version`, which clap reports as errors.
+/// Parses the process's arguments. clap also reports `--help` and `--version` as errors.
 pub(crate) fn parse() -> Result<Cli, clap::Error> {
     parse_from(std::env::args_os().collect())
 }
@@ -246,8 +242,8 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
     Ok(cli.resolve_aliases())
 }
 
-/// Adds examples to the help of `command` and its subcommands, and hides the global options in `inherited`. Each of
-/// those is paired with the name of the command that defines it.
+/// Adds examples to the help of `command` and its subcommands, and hides inherited global options. `inherited` pairs
+/// the name of an ancestor command with each global option that it defines.
 fn customize_help(
     command: Command,
     path: &mut Vec<String>,
@@ -346,8 +342,7 @@ fn overview_template(command: &Command) -> String {
     text
 }
 
-/// Extends an unknown-command error with nested commands of that name, such as `hafleet node drain` for `hafleet
-/// drain`.
+/// Adds nested commands to an unknown-command error, such as `hafleet node drain` for `hafleet drain`.
 pub(crate) fn suggest_nested_commands(error: &mut clap::Error) {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return;

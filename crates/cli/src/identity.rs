@@ -27,12 +27,12 @@ pub(crate) async fn renew(client: &mut Client, files: &IdentityFiles) -> Result<
     {
         return Ok(());
     }
-    let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
+    let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let request = client.request(v1::RenewCertificateRequest {
-        request: key.csr().to_vec(),
+        request: signing_request.csr().to_vec(),
     });
     let response = into_message(client.admin.renew_certificate(request).await)?;
-    let issued = key.with_certificate(response.certificate_pem);
+    let issued = signing_request.with_certificate(response.certificate_pem);
     issued.replace(files).map_err(anyhow::Error::from)?;
     if !response.revocations_pem.is_empty() {
         let result = files.save_revocations(&response.revocations_pem);

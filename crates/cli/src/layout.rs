@@ -52,6 +52,7 @@ pub(crate) fn table(
         let word_widths =
             column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
         let min_width: usize = word_widths.iter().sum();
+        // Select the widest (left, right) padding with which each column still fits its longest word.
         let padding = match available {
             available if unwrapped_width <= available => return render_trimmed(&table),
             available if min_width + 2 * word_widths.len() <= available => (1, 1),

@@ -142,6 +142,7 @@ async fn run_with_exit_code(cli: Cli, printer: Printer) -> Result<ExitCode, Fail
 async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
     let target = &cli.target;
     match cli.command {
+        // Unreachable here: `main` runs the agent, aliases are resolved, and `run_with_exit_code` runs the other three.
         Command::Agent(AgentArgs { command: None, .. })
         | Command::Alias(_)
         | Command::Check(_)

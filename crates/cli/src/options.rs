@@ -11,7 +11,6 @@ use hafleet_model::spec::TimeSpan;
 
 use crate::prompt::ConfirmArgs;
 
-/// The default path of the agent configuration.
 pub(crate) const AGENT_CONFIG_PATH: &str = "/etc/hafleet/agent.toml";
 
 /// The time limit of a bare `--wait` after a change to the spec. It has to cover a whole rollout.
@@ -54,7 +53,6 @@ pub(crate) enum Output {
     File(PathBuf),
 }
 
-/// A parser for [`Output`] that depends on the command.
 #[derive(Debug, Clone)]
 pub(crate) struct OutputParser;
 
@@ -191,7 +189,7 @@ pub(crate) fn long_duration(text: &str) -> Result<Duration, String> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Expiry(pub(crate) Option<Duration>);
 
-/// The values of `--for` that mean no expiry. `ever` is the released spelling.
+/// The values of `--for` that mean no expiry. `ever` is kept for compatibility.
 const NO_EXPIRY: [&str; 2] = ["forever", "ever"];
 
 const FOR_SYNTAX: &str = "expected an integer and a unit (ms, s, m, h or d), such as 30m or 7d";

@@ -40,6 +40,7 @@ fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
         let (start, end) = fields.next()?.split_once('-')?;
         let start = usize::from_str_radix(start, 16).ok()?;
         let end = usize::from_str_radix(end, 16).ok()?;
+        // The path follows the permissions, offset, device and inode.
         Some((start, end, fields.nth(4)?))
     });
     let mappings: Vec<_> = mappings.collect();

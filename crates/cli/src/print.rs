@@ -29,7 +29,6 @@ static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// A printer of command results in the selected output format.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Printer {
     format: Format,
@@ -135,6 +134,7 @@ pub(crate) fn file(text: &str) -> Result<(), Failure> {
 }
 
 pub(crate) fn clear() -> Result<(), Failure> {
+    // Move the cursor home, erase the screen, and move the cursor home again.
     line(&["", "[H", "[2J", "[H"].join(&TRUSTED_ESCAPE))
 }
 

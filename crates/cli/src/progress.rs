@@ -10,7 +10,7 @@ use crate::print::{is_dumb_terminal, note, sanitize_line, stderr_is_terminal};
 /// The minimum interval between two plain lines that differ only in counters or other details.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The lines printed without a spinner, which keeps repetitions out of CI logs.
+/// A record of the lines printed without a spinner, used to keep repetitions out of CI logs.
 #[derive(Debug, Default)]
 struct Log {
     lines: HashSet<String>,
@@ -44,8 +44,7 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
-    /// Starts the indicator. On a capable terminal each message replaces the previous one; elsewhere each is printed on
-    /// its own line.
+    /// Starts the indicator. On a terminal each message replaces the previous one; elsewhere each gets its own line.
     pub(crate) fn start(message: impl Into<String>) -> Self {
         let bar = (stderr_is_terminal() && !is_dumb_terminal()).then(|| {
             let bar = ProgressBar::new_spinner();

@@ -98,8 +98,7 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
     Ok(Some(binary_path.to_owned()))
 }
 
-/// Installs the agent and VRRP units unless the agent unit exists, and returns whether it did. The agent runs as root,
-/// as the manual describes.
+/// Installs the agent and VRRP units, to run as root, unless the agent unit exists. Returns whether it did.
 pub(crate) fn install_agent() -> Result<bool, Failure> {
     let Some(binary) = binary_for_new_unit()? else {
         return Ok(false);
@@ -147,8 +146,7 @@ pub(crate) fn agent_user() -> Option<(u32, u32)> {
         .map(|user| (user.uid, user.gid))
 }
 
-/// Transfers ownership of `directory` and its files to the agent unit's user, so that the agent can read and renew
-/// them.
+/// Gives `directory` and its files to the agent unit's user, so that the agent can read and renew them.
 pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
     let Some((user, group)) = agent_user() else {
         return Ok(());

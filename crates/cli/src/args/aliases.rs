@@ -1,7 +1,7 @@
-//! Hidden top-level commands that keep released spellings working.
+//! Hidden top-level commands that keep the command names of earlier releases working.
 //!
-//! A command that was only renamed has a clap `alias` instead. Aliases print no deprecation warning, because cron jobs and
-//! monitoring systems treat unexpected output as a failure.
+//! A command that was only renamed has a clap `alias` instead. Aliases print no deprecation warning, because cron jobs
+//! and monitoring systems treat unexpected output as a failure.
 
 use std::time::Duration;
 
@@ -107,7 +107,7 @@ fn blocklist(command: BlocklistCommand) -> Command {
 }
 
 impl Cli {
-    /// Replaces a released spelling with the documented command.
+    /// Replaces an [`Alias`] with the documented command.
     pub(crate) fn resolve_aliases(self) -> Self {
         let command = match self.command {
             Command::Alias(alias) => alias.resolve(self.target.timeout),

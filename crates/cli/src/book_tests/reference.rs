@@ -156,9 +156,9 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, own): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.contains(argument));
+    let (shared, specific): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.contains(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
-    if !own.is_empty() || !shared.is_empty() {
+    if !specific.is_empty() || !shared.is_empty() {
         let usage = command.clone().render_usage().to_string();
         let usage = usage.lines().next().unwrap_or_default();
         write!(text, "`{}`: ", usage.trim_start_matches("Usage: ")).unwrap();
@@ -175,8 +175,8 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         write!(text, " {}", note.replace('\n', " ")).unwrap();
     }
     text.push('\n');
-    if !own.is_empty() || !shared.is_empty() {
-        write!(text, "\n{}", format_arguments(own.into_iter())).unwrap();
+    if !specific.is_empty() || !shared.is_empty() {
+        write!(text, "\n{}", format_arguments(specific.into_iter())).unwrap();
     }
     if !shared.is_empty() {
         let names = shared.iter().filter_map(|option| option.get_long());
@@ -195,7 +195,6 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
     }
 }
 
-/// Formats `arguments` as a Markdown list.
 fn format_arguments<'a>(arguments: impl Iterator<Item = &'a Arg>) -> String {
     let mut text = String::new();
     for argument in arguments {

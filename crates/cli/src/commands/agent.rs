@@ -17,7 +17,6 @@ use crate::systemd;
 /// The time that an exiting agent waits for its final error to be written, and for its threads to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the agent until it is stopped, or only validates its setup.
 pub(crate) fn run(args: &AgentArgs, printer: Printer) -> ExitCode {
     memory::reexec_with_tuned_malloc();
     if args.check
@@ -48,7 +47,7 @@ fn check_as_service_user() -> Option<ExitCode> {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // systemd would create the state directory before the first start.
+    // systemd would create the state directory before the first start. The path is `/var/lib/` if the unit sets none.
     let state_dir =
         Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
     if state_dir != Path::new("/var/lib/")

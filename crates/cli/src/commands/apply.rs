@@ -38,6 +38,7 @@ pub(crate) async fn apply(
         args.write.consent.confirm(warning, printer)?;
     }
     let expected = args.write.expect.map(|revision| revision.to_string());
+    // `trial` holds the `--canary` options.
     if args.trial.is_requested() {
         let expected = expected.or(base_revision).unwrap_or_default();
         return rollout::start(client, (&file, files), expected, args, printer).await;
@@ -83,8 +84,8 @@ pub(super) fn with_skip_tests_hint(failure: Failure, status: &Status) -> Failure
     }
 }
 
-/// Restores `revision`, or by default the previous one, as a new revision. Without a revision, a rollout before its
-/// last wave is aborted instead.
+/// Restores `revision`, or by default the previous revision, as a new revision. If `revision` is `None` and a rollout
+/// has not reached its last wave, aborts that rollout instead.
 pub(crate) async fn rollback(
     revision: Option<Revision>,
     write: &WriteArgs,
@@ -173,12 +174,13 @@ async fn abort_only(
     ensure_committed(&response, write)
 }
 
-/// Prompts if the rollback would affect clients, or if the user gave no revision, in which case `description` describes
-/// the default. After an earlier rollback, the previous revision may be the bad one.
+/// Prompts if the rollback would affect clients, or if the user gave no revision: after an earlier rollback, the
+/// default may be the bad revision. `default_description` describes the default, and is `None` if the user gave a
+/// revision.
 async fn confirm_rollback(
     client: &mut Client,
     revision: &str,
-    description: Option<String>,
+    default_description: Option<String>,
     write: &WriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
@@ -190,15 +192,15 @@ async fn confirm_rollback(
         Some(restored) => client_impact::for_spec_change(client, |_| restored).await,
         None => None,
     };
-    let Some(description) = description else {
+    let Some(default_description) = default_description else {
         return write.consent.confirm(warning, printer);
     };
     if !printer.can_prompt() {
         return Err(Failure::invalid(format_args!(
-            "specify a revision: {description}. To restore it: hafleet rollback {revision}"
+            "specify a revision: {default_description}. To restore it: hafleet rollback {revision}"
         )));
     }
-    print::note(&description);
+    print::note(&default_description);
     warning.iter().for_each(|warning| print::note(warning));
     prompt::confirm(&format!("Roll back to {revision}?"))
 }
@@ -230,7 +232,6 @@ async fn previous_revision(client: &mut Client) -> Result<(String, String), Fail
     Ok((previous.revision, description))
 }
 
-/// Prints `warnings` with their locations in `file`.
 pub(super) fn print_warnings(warnings: &[v1::Finding], file: &SpecFile) {
     for warning in warnings {
         let warning = Diagnostic::from(warning.clone());
@@ -255,7 +256,7 @@ pub(crate) async fn finish(
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
-            // The fleet may already have rolled the change back.
+            // Fail now if the fleet has already rolled the change back. The deadline has passed, so this does not wait.
             let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }

@@ -9,7 +9,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Prints the latest audit records.
 pub(crate) async fn run(
     args: &AuditArgs,
     target: &Target,

@@ -23,7 +23,6 @@ struct BackendState {
     sessions: u64,
 }
 
-/// Lists the backends of all load balancers.
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let overview = server_list::overview(target).await?;
     let states: Vec<_> = overview.nodes.iter().flat_map(backend_states).collect();
@@ -107,6 +106,7 @@ mod tests {
 
     use super::*;
 
+    /// Creates a node whose only backend, `site`, is `UP` and has one server for each of `statuses`.
     fn node(id: &str, statuses: &[&str]) -> NodeView {
         let servers = statuses.iter().map(|status| ServerView {
             backend: "site".into(),

@@ -25,10 +25,10 @@ use crate::print::{self, Printer, Tone, note, plain, truncated_list};
     arg_required_else_help = true
 )]
 pub(crate) struct BlocklistArgs {
-    /// Absent in the released form `block NETWORK`.
+    /// Absent in the older form `block NETWORK`.
     #[command(subcommand)]
     command: Option<BlocklistCommand>,
-    /// The arguments of the released form, which the help omits.
+    /// The arguments of the older form, which the help omits.
     #[command(flatten)]
     add: BlockArgs,
 }
@@ -158,6 +158,7 @@ async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     printer.print(&list, |list| format_blocklist(list, Timestamp::now()))
 }
 
+/// Formats the CIDRs, with each IPv6 address widened to its /64.
 fn cidr_strings(entries: &[NetworkArg]) -> Vec<String> {
     let networks = entries.iter().flat_map(|entry| &entry.0);
     networks

@@ -137,7 +137,6 @@ fn not_covered(mut names: Vec<String>, covering: &[String]) -> Vec<String> {
     names
 }
 
-/// Returns the warning for removing the certificate `name`.
 async fn removal_warning(client: &mut Client, name: &CertificateName) -> String {
     let used_by = get(client, name).await.map(|info| info.used_by);
     let used_by = used_by.unwrap_or_default();
@@ -154,14 +153,13 @@ async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::Certific
     into_message(client.admin.get_certificate(request).await)
 }
 
-/// Reads `files` into a bundle. The bundle is assembled locally, so that a private key is only sent together with its
-/// certificate.
+/// Reads `files` into a bundle locally, so that a private key is only sent together with its certificate.
 fn read_bundle(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failure> {
     let password = password_file.map(|file| read_text_limited(file, MAX_PASSWORD_BYTES));
     let password = password.transpose()?;
     let password = password
         .as_deref()
-        .map(|read_pem| read_pem.lines().next().unwrap_or_default());
+        .map(|text| text.lines().next().unwrap_or_default());
     let read_pem = |file: &PathBuf| {
         convert_to_pem(read_bytes(file, MAX_PEM_BYTES)?, password)
             .map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))
@@ -258,7 +256,7 @@ fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
 pub(super) fn format_used_by(info: &v1::CertificateInfo) -> String {
     match info.used_by.as_slice() {
         [] => "-".to_owned(),
-        users => users.join(", "),
+        used_by_names => used_by_names.join(", "),
     }
 }
 
@@ -314,7 +312,7 @@ fn format_time(timestamp: Option<&pbjson_types::Timestamp>) -> String {
 fn format_details(info: &v1::CertificateInfo) -> String {
     let used_by = match info.used_by.as_slice() {
         [] => "none".to_owned(),
-        users => users.join(", "),
+        used_by_names => used_by_names.join(", "),
     };
     let mut lines = vec![
         format!("name        {}", info.name),

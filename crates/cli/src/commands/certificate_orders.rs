@@ -63,7 +63,7 @@ fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) 
             names.join(", ")
         ),
     };
-    let others = match response.others.as_slice() {
+    let not_ordered = match response.others.as_slice() {
         [] => String::new(),
         names => format!(
             "\nnot ordered, because they are not in the spec's `certificates`: {}. Replace them \
@@ -71,7 +71,7 @@ fn format_renewal_result(response: &v1::OrderCertificateResponse, revoke: bool) 
             names.join(", ")
         ),
     };
-    format!("{ordered}{revoked}{unrevoked}{others}")
+    format!("{ordered}{revoked}{unrevoked}{not_ordered}")
 }
 
 /// Formats all certificates with their renewal status, followed by any order errors.
@@ -153,14 +153,14 @@ fn format_renewal(order: &v1::CertificateOrder, now: Timestamp) -> (String, Tone
         return ("failing, see below".to_owned(), Tone::Bad);
     }
     let due = order.due.as_ref().and_then(to_timestamp);
-    let issuer = order.issuers.first().map_or("", String::as_str);
+    let ca = order.issuers.first().map_or("", String::as_str);
     match due.filter(|due| *due > now) {
         Some(due) => {
             let due = due.to_string();
             let day = due.split('T').next().unwrap_or_default();
-            plain(format!("{day}, {issuer}"))
+            plain(format!("{day}, {ca}"))
         }
-        None => plain(format!("in progress, {issuer}")),
+        None => plain(format!("in progress, {ca}")),
     }
 }
 

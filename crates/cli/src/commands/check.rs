@@ -44,7 +44,8 @@ const NOT_INSTALLED: &str = "it is not installed on this machine";
 #[derive(Serialize)]
 struct ValidationReport {
     valid: bool,
-    /// The validator: `the fleet`, `HAProxy`, or `its form alone` if HAProxy was skipped. These values are released.
+    /// The validator: `the fleet`, `HAProxy`, or `its form alone` if HAProxy was skipped. Scripts may match these
+    /// values.
     checked_by: &'static str,
     warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
@@ -54,7 +55,6 @@ struct ValidationReport {
     unasked: Option<&'static str>,
 }
 
-/// Validates a spec without applying it.
 pub(crate) async fn validate(
     files: &[PathBuf],
     target: &Target,
@@ -163,8 +163,8 @@ async fn validate_locally(
     let haproxy = LocalHaproxy::new(rendered, binary)?;
     if has_certificates {
         // Routing tests need no certificates.
-        let untested = haproxy.run_routing_tests(file, loaded).await?;
-        return skipped(skip_reason, loaded.spec.tests.len(), untested);
+        let warnings = haproxy.run_routing_tests(file, loaded).await?;
+        return skipped(skip_reason, loaded.spec.tests.len(), warnings);
     }
     let checker = haproxy.checker();
     let result = checker.check(&haproxy.rendered, SpecPermission::Apply);
@@ -232,8 +232,8 @@ impl LocalHaproxy {
         if tests.is_empty() {
             return Ok(Vec::new());
         }
-        let subject = self.subject(loaded);
-        let routes = self.checker().trace_routes(subject, tests).await;
+        let input = self.subject(loaded);
+        let routes = self.checker().trace_routes(input, tests).await;
         let routes = routes.map_err(|error| validation_failure(file, loaded, error))?;
         let routes = routes.into_iter();
         let routes: Vec<_> = routes
@@ -243,8 +243,8 @@ impl LocalHaproxy {
             .collect();
         match dry_run::failed_tests(tests, &routes) {
             failures if failures.is_empty() => {
-                let unreached = dry_run::uncovered_rules(subject, &routes);
-                Ok(coverage_warnings(with_locations(loaded, unreached)))
+                let uncovered = dry_run::uncovered_rules(input, &routes);
+                Ok(coverage_warnings(with_locations(loaded, uncovered)))
             }
             failures => Err(file.failure(&Diagnostics(with_locations(loaded, failures)))),
         }

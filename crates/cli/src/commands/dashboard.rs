@@ -51,6 +51,7 @@ pub(crate) enum DashboardCommand {
 
 /// A dashboard host with one session, granted to the first browser that opens the login link.
 struct SingleUserHost {
+    /// The digest of the login link's key, or `None` once the link has been used.
     secret: Mutex<Option<Digest>>,
     session: Arc<Session>,
     /// Notified when the link has been used.
@@ -117,7 +118,7 @@ pub(crate) async fn run(
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
-    let (key, secret) = new_secret();
+    let (key, key_digest) = new_secret();
     let url = format!("http://{address}{}", login_path(&key));
     printer.print(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
@@ -141,7 +142,7 @@ pub(crate) async fn run(
         Arc::default(),
     );
     let host = SingleUserHost {
-        secret: Mutex::new(Some(secret)),
+        secret: Mutex::new(Some(key_digest)),
         session,
         logged_in,
     };
@@ -153,8 +154,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private redirect file, because other users could read the secret from the browser's command
-/// line.
+/// Opens `url` through a private redirect file, because other users could read its key from the browser's command line.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut directory = tempfile::Builder::new();
     directory

@@ -1,4 +1,5 @@
-//! `hafleet dns`: lists, previews, adopts and releases the DNS records that point to the fleet.
+//! `hafleet dns`: lists, previews, adopts and releases the DNS records that point to the fleet. In the API, `wanted`
+//! means the desired records, `held_back` the reasons for deferring a change, and `holder` the owner of a name.
 
 use hafleet_api::v1;
 use hafleet_query::{Answer, Datum, Standing};
@@ -71,7 +72,7 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
     let Some(oldest) = oldest else {
-        // The spec has no names, or the leader has read none yet, or it is too old to report the time.
+        // The spec has no names, the leader has not read any yet, or the leader's version does not report read times.
         if names.iter().any(|name| name.published.is_empty()) && result.standing() == Standing::Ok {
             result.set_standing(Standing::Unknown);
             "the leader has not read the DNS records yet".clone_into(&mut result.summary);

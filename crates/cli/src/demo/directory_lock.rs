@@ -11,8 +11,7 @@ use jiff::Timestamp;
 use super::with_path;
 use crate::failure::{Exit, Failure};
 
-/// The file that marks a directory as reusable by later demos. The running demo locks the file and describes itself in
-/// it.
+/// Marks a directory as reusable by later demos. The running demo locks this file and describes itself in it.
 const MARKER_FILE: &str = ".hafleet-demo";
 
 /// An exclusive lock on a demo directory, released on drop or when the process exits.

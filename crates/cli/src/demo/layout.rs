@@ -26,7 +26,6 @@ const TRAFFIC_PORT: u16 = 8080;
 /// The last octet of the first node's address.
 const FIRST_OCTET: u8 = 11;
 
-/// One load balancer of the demo.
 pub(super) struct DemoNode {
     pub(super) id: NodeId,
     /// The address of both its HAProxy and its agent.
@@ -164,6 +163,7 @@ impl Layout {
             .iter()
             .map(|node| format!("\"{}:{DEFAULT_PORT}\"", node.address))
             .collect();
+        // Give the first node the intermediate CA, with which the fleet issues certificates.
         let first = self.nodes.first().context("the demo has no nodes")?;
         let intermediate_ca = intermediate_ca::create(&root_ca, &pki)?;
         intermediate_ca::stage(&intermediate_ca, &first.dir.join("data/identity"))?;
@@ -187,7 +187,7 @@ impl Layout {
 
 /// Returns the address of the node with the zero-based `index`.
 fn node_address(index: u8) -> IpAddr {
-    // Skip 127.0.0.21 to 127.0.0.24, which the backend servers use.
+    // After 127.0.0.20, continue at 127.0.0.35, because the backend servers use 127.0.0.21 to 127.0.0.24.
     let last_octet = FIRST_OCTET + index + if index >= 10 { 14 } else { 0 };
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }

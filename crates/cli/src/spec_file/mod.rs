@@ -43,7 +43,6 @@ pub(crate) struct SpecFile {
     parts: Vec<ConfigPart>,
 }
 
-/// One file of a haproxy.cfg.
 #[derive(Debug)]
 struct ConfigPart {
     name: String,
@@ -198,6 +197,7 @@ impl SpecFile {
             let message = Diagnostics::from(diagnostic.clone()).with_file(&self.name);
             return format!("{message}{}", self.excerpt(diagnostic));
         }
+        // Diagnostics for a haproxy.cfg start with "line N: ", where N counts lines in the joined text.
         let location = (diagnostic.path == HAPROXY_CFG_FIELD)
             .then(|| diagnostic.message.strip_prefix("line ")?.split_once(": "))
             .flatten()
@@ -210,6 +210,7 @@ impl SpecFile {
 
     /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
     fn excerpt(&self, diagnostic: &Diagnostic) -> String {
+        // Only a syntax error has a position but no field path.
         let (true, Some(line), Some(_)) = (
             diagnostic.path.is_empty(),
             diagnostic.line,

@@ -145,6 +145,7 @@ mod tests {
             assert!(error.contains(expected) && error.contains(from), "{error}");
             assert!(error.contains("files.a.map"), "{error}");
         }
+        // The SHA-256 of an empty file.
         let digest = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         let read_with_digest = || {
             read_entry(
