@@ -1,5 +1,4 @@
-//! The fleet's intermediate CA: every node can admit nodes and issue or revoke user certificates, and revoking a node
-//! replaces the CA.
+//! The intermediate CA (`issuer` in commands and the API) lets every node admit nodes and issue or revoke certificates.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -110,6 +109,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         });
     }
 
+    // Revoking a node replaces the intermediate CA, so both commands ask for confirmation. Declining exits with 3.
     let revoke = ["revoke", "--node", "n2", "--publish"];
     for args in [&revoke[..], &["issuer", "--replace"]] {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();

@@ -67,7 +67,6 @@ fn curl(fleet: &Fleet, number: usize, arguments: &[&str]) -> (u16, Value) {
     curl_with(fleet, number, Command::new("curl"), arguments)
 }
 
-/// Like [`curl`], but with a `command` that is curl or a wrapper around it.
 fn curl_with(
     fleet: &Fleet,
     number: usize,
@@ -149,7 +148,7 @@ fn python_requests_client_works_unchanged() {
         return;
     };
     let section = "default_backend = \"scaling_nodes\"\ncertificate = \"{pki}/ada/cert.pem\"";
-    let fleet = Fleet::builder().settings(move |settings| {
+    let builder = Fleet::builder().settings(move |settings| {
         let pki = settings
             .identity_dir
             .parent()
@@ -158,7 +157,7 @@ fn python_requests_client_works_unchanged() {
         let section = section.replace("{pki}", &pki.to_string());
         settings.extra_sections = vec![format!("[lb_agent]\n{section}")];
     });
-    let fleet = fleet.start();
+    let fleet = builder.start();
     let number = fleet.follower();
     let client = CliClient {
         namespace: Some(fleet.node(number).namespace()),
@@ -224,6 +223,7 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     );
     assert_eq!(fleet.spec_revision(number), revision);
 
+    // 5 MiB of comments, in lines of 31 bytes.
     let padding = "# nothing, over and over again\n".repeat(5 * 1024 * 1024 / 31);
     let large = format!("{padding}{}", fleet_config(&fleet, "large", 8001));
     let chunked = ["-H", "Transfer-Encoding: chunked"];
@@ -347,6 +347,7 @@ fn public_listener_requires_a_token_or_certificate() {
     assert_eq!(send(&second, &admin), up_to_date());
     fleet.wait_served("second");
 
+    // Without TLS or tokens, the agent refuses to listen on a public address.
     let insecure = fleet.node(1).settings().clone();
     let mut insecure = insecure;
     insecure.extra_sections = vec![format!(
@@ -449,7 +450,6 @@ fn post_as(fleet: &Fleet, uid: u32, config: &str) -> (u16, Value) {
     curl_as(fleet, uid, &["--data-binary", config, &url])
 }
 
-/// Runs curl on node 1 as the user `uid`.
 fn curl_as(fleet: &Fleet, uid: u32, arguments: &[&str]) -> (u16, Value) {
     let id = uid.to_string();
     let mut command = Command::new("setpriv");

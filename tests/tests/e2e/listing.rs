@@ -37,7 +37,7 @@ fn every_noun_is_listed_as_text_and_json() {
 fn backend_list_counts_a_drained_server_as_not_up() {
     let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
-    let wait_until_not_up = |expected: u64| {
+    let wait_for_not_up_count = |expected: u64| {
         wait_for("all load balancers agree", Duration::from_secs(20), || {
             let listed = client.run(&["backend", "list", "--output", "json"]);
             let states: Vec<Value> = listed.expect_code(0).json();
@@ -51,18 +51,18 @@ fn backend_list_counts_a_drained_server_as_not_up() {
             }
         });
     };
-    wait_until_not_up(0);
+    wait_for_not_up_count(0);
     let drained = client
         .run(&[
             "server", "drain", "--wait", "app/s0", "--for", "forever", "--yes",
         ])
         .expect_code(0);
     assert!(!drained.stdout.contains("overrides"), "{drained}");
-    wait_until_not_up(1);
+    wait_for_not_up_count(1);
     client
         .run(&["server", "undrain", "app/s0", "--wait"])
         .expect_code(0);
-    wait_until_not_up(0);
+    wait_for_not_up_count(0);
 }
 
 #[test]

@@ -116,7 +116,6 @@ impl AgingFleet {
         self.site.boot_with_agent_unit(number, &environment)
     }
 
-    /// Boots a new machine and joins it to the fleet.
     fn add(&mut self, number: u8) -> Option<()> {
         let machine = self.machine(number)?;
         self.join(machine);
@@ -150,8 +149,7 @@ impl AgingFleet {
         machine.run("env", &args)
     }
 
-    /// Runs `hafleet` as root on `machine`. If the output suggests issuing an admin certificate first, does so and
-    /// retries.
+    /// Runs `hafleet` as root on `machine`. If it suggests issuing an admin certificate first, does so and retries.
     fn hafleet(&self, machine: &SiteMachine, args: &str) -> MachineOutput {
         let output = self.run(machine, &format!("hafleet {args}"));
         let mut lines = output.text.lines().map(str::trim);
@@ -174,8 +172,7 @@ impl AgingFleet {
         }
     }
 
-    /// Waits until the first line of `status` contains `summary` on every machine, and the fleet's DNS name resolves to
-    /// all of them.
+    /// Waits until every machine's `status` has `summary` in its first line, and DNS lists all machines.
     #[track_caller]
     fn wait_status(&self, summary: &str) {
         let mut addresses: Vec<_> = self
@@ -205,6 +202,7 @@ impl AgingFleet {
         self.wait_status(": healthy");
     }
 
+    /// Applies a spec whose server weight depends on the day, so that each day writes a new revision.
     fn apply(&self) {
         let server = self.knot.address();
         let spec = format!(
@@ -284,14 +282,14 @@ fn unattended_fleet_keeps_working() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    // The next test covers the time up to day 500.
+    // `node_rejoins_automatically_after_a_year_offline` covers the time up to day 500.
     fleet.assert_works_on_days(&[0, 21, 45]);
     if is_long_run() {
         fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);
     }
 }
 
-/// This also works without the machine on which the fleet was created.
+/// The machine on which the fleet was created is removed first, to show that rejoining does not depend on it.
 #[test]
 #[ignore = "needs root"]
 fn node_rejoins_automatically_after_a_year_offline() {

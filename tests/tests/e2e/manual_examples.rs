@@ -1,5 +1,4 @@
-//! Runs the commands on the manual's most important how-to pages, in order, on a fleet like the one that each page
-//! assumes.
+//! Runs the commands of the manual's main how-to pages, in order, on a fleet like the one that each page assumes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -41,46 +40,46 @@ fn readme_links_to_each_tested_page() {
 #[test]
 #[ignore = "needs root"]
 fn members_page_replaces_a_failed_node() {
-    let Some(mut reader) = DocRunner::with_fleet("members.md") else {
+    let Some(mut runner) = DocRunner::with_fleet("members.md") else {
         return;
     };
-    reader.destroy_machine("lb2");
-    reader.wait_status("lb1", "2 of 3 live");
-    reader.run_until("hafleet node leave lb3");
-    reader.wait_status("lb1", "3 of 3 live");
-    reader.run_to_end();
-    reader.wait_status("lb1", "4 of 4 live");
-    reader.wait_healthy();
+    runner.destroy_machine("lb2");
+    runner.wait_status("lb1", "2 of 3 live");
+    runner.run_until("hafleet node leave lb3");
+    runner.wait_status("lb1", "3 of 3 live");
+    runner.run_to_end();
+    runner.wait_status("lb1", "4 of 4 live");
+    runner.wait_healthy();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn changes_page_adds_a_route_and_a_certificate() {
-    let Some(mut reader) = DocRunner::with_fleet("changes.md") else {
+    let Some(mut runner) = DocRunner::with_fleet("changes.md") else {
         return;
     };
-    reader.start_server("10.0.1.12:8080", "shop2");
-    reader.start_server("10.0.2.11:8080", "api1");
-    reader.run_until("hafleet apply shop.yaml");
+    runner.start_server("10.0.1.12:8080", "shop2");
+    runner.start_server("10.0.2.11:8080", "api1");
+    runner.run_until("hafleet apply shop.yaml");
     for (path, server) in [("", "site1"), ("api/", "api1")] {
         let curl = format!(
             "curl -sf --cacert fullchain.pem --resolve www.example.com:443:192.0.2.12 https://www.example.com/{path}"
         );
-        assert_eq!(reader.run_command("lb1", &curl), server, "{path}");
+        assert_eq!(runner.run_command("lb1", &curl), server, "{path}");
     }
-    reader.run_to_end();
-    reader.wait_healthy();
+    runner.run_to_end();
+    runner.wait_healthy();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn security_page_grants_and_revokes_access() {
-    let Some(mut reader) = DocRunner::with_fleet("security.md") else {
+    let Some(mut runner) = DocRunner::with_fleet("security.md") else {
         return;
     };
-    reader.run_until("hafleet pki revoke --person ada");
-    reader.run_command("lb1", "! hafleet status --identity ada");
-    reader.run_to_end();
+    runner.run_until("hafleet pki revoke --person ada");
+    runner.run_command("lb1", "! hafleet status --identity ada");
+    runner.run_to_end();
 }
 
 #[test]
@@ -97,39 +96,39 @@ fn upgrading_page_upgrades_without_failed_requests() {
         &previous_hafleet().unwrap_or_else(hafleet_binary),
     );
     build_deb(&shared, 2, &hafleet_binary());
-    let mut reader = DocRunner::new("upgrading.md", site, BTreeMap::new());
+    let mut runner = DocRunner::new("upgrading.md", site, BTreeMap::new());
     for name in FLEET_HOSTS {
-        if reader.add_machine(name).is_none() {
+        if runner.add_machine(name).is_none() {
             return;
         }
         // Install hafleet from the package, and allow the package to start services.
-        reader.run_command(
+        runner.run_command(
             name,
             "umount /usr/local/bin/hafleet && rm /usr/local/bin/hafleet",
         );
-        reader.run_command(name, "rm -f /usr/sbin/policy-rc.d");
-        reader.run_command(name, "dpkg --install /srv/hafleet_1.deb");
-        reader.run_command(name, "cp /srv/hafleet_2.deb .");
+        runner.run_command(name, "rm -f /usr/sbin/policy-rc.d");
+        runner.run_command(name, "dpkg --install /srv/hafleet_1.deb");
+        runner.run_command(name, "cp /srv/hafleet_2.deb .");
     }
-    let Some(mut reader) = reader.set_up_fleet() else {
+    let Some(mut runner) = runner.set_up_fleet() else {
         return;
     };
-    let load = reader
+    let load = runner
         .site
-        .start_load(&FLEET_HOSTS.map(|name| reader.machine(name)), 100);
+        .start_load(&FLEET_HOSTS.map(|name| runner.machine(name)), 100);
     // The leader is upgraded last.
     for name in ["lb2", "lb3", "lb1"] {
-        reader.run_until("apt install ./hafleet_*.deb");
+        runner.run_until("apt install ./hafleet_*.deb");
         let running = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
         assert_eq!(
-            reader.run_command(name, running).trim(),
+            runner.run_command(name, running).trim(),
             "/srv/hafleet-2",
             "{name}"
         );
-        reader.wait_status("lb1", "3 of 3 live");
+        runner.wait_status("lb1", "3 of 3 live");
     }
-    reader.run_to_end();
-    reader.wait_healthy();
+    runner.run_to_end();
+    runner.wait_healthy();
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 }
@@ -149,13 +148,13 @@ fn api_page_calls_the_api_from_python() {
         copy(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
         bin_dir = Path::new("/srv/venv/bin");
     }
-    let Some(mut reader) = DocRunner::new("api.md", site, BTreeMap::new()).set_up_fleet() else {
+    let Some(mut runner) = DocRunner::new("api.md", site, BTreeMap::new()).set_up_fleet() else {
         return;
     };
     // The page assumes the source tree and a Python with gRPC.
-    reader.run_command("lb1", "ln -s /srv/proto .");
-    reader.run_command("lb1", &format!("PATH={}:$PATH", bin_dir.display()));
-    reader.run_to_end();
+    runner.run_command("lb1", "ln -s /srv/proto .");
+    runner.run_command("lb1", &format!("PATH={}:$PATH", bin_dir.display()));
+    runner.run_to_end();
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -172,25 +171,25 @@ fn ec2_page_discovers_servers_by_tag() {
         .outside
         .run(|| MockAws::start_at([192, 0, 2, 1].into()));
     let environment = cloud.environment().into();
-    let Some(mut reader) = DocRunner::new("sources-ec2.md", site, environment).set_up_fleet()
+    let Some(mut runner) = DocRunner::new("sources-ec2.md", site, environment).set_up_fleet()
     else {
         return;
     };
-    let address = reader.site.outside.run(|| {
+    let address = runner.site.outside.run(|| {
         let group = cloud.add_security_group("web");
         cloud.launch_instance(&group, &[("role", "database")]);
         cloud.private_ip(&cloud.launch_instance(&group, &[("role", "web")]))
     });
-    reader.start_server(&format!("{address}:8080"), "app1");
-    reader.run_to_end();
+    runner.start_server(&format!("{address}:8080"), "app1");
+    runner.run_to_end();
     wait_for("the instance is discovered", WAIT_TIMEOUT, || {
-        let sources = reader
+        let sources = runner
             .machine("lb1")
             .run("env", &["HOME=/root", "hafleet", "sources"]);
         let is_found = sources.text.contains("+1 ") && sources.text.contains("in sync");
         is_found.then_some(()).ok_or(sources.text)
     });
-    reader.wait_healthy();
+    runner.wait_healthy();
 }
 
 #[test]
@@ -199,7 +198,7 @@ fn keepalived_page_fails_over_both_vips() {
     if !is_installed("keepalived") {
         return;
     }
-    let Some(mut reader) = DocRunner::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
+    let Some(mut runner) = DocRunner::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
         return;
     };
     // The page assumes an existing keepalived that assigns its VIP to either node.
@@ -207,46 +206,46 @@ fn keepalived_page_fails_over_both_vips() {
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
                 ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
     for name in ["lb1", "lb2"] {
-        let systemd = &reader.machine(name).systemd;
+        let systemd = &runner.machine(name).systemd;
         systemd.write("/etc/systemd/system/keepalived.service", unit);
         systemd.write("/etc/keepalived/keepalived.conf", keepalived_conf);
         systemd.systemctl_checked(&["daemon-reload"]);
         systemd.systemctl_checked(&["start", "keepalived"]);
     }
     // hafleet manages a second VIP alongside the existing one.
-    reader.run_until("hafleet status");
-    wait_managed_vip(&reader, &["lb1", "lb2"]);
-    reader.run_until("hafleet node drain lb1");
-    wait_managed_vip(&reader, &["lb2"]);
-    reader.run_until("hafleet node undrain lb1");
-    wait_managed_vip(&reader, &["lb2"]);
-    reader.run_until("hafleet node drain lb1");
-    wait_existing_vip(&reader, "lb2");
-    reader.run_until("hafleet node undrain lb1");
-    wait_existing_vip(&reader, "lb1");
-    reader.run_to_end();
+    runner.run_until("hafleet status");
+    wait_managed_vip(&runner, &["lb1", "lb2"]);
+    runner.run_until("hafleet node drain lb1");
+    wait_managed_vip(&runner, &["lb2"]);
+    runner.run_until("hafleet node undrain lb1");
+    wait_managed_vip(&runner, &["lb2"]);
+    runner.run_until("hafleet node drain lb1");
+    wait_existing_vip(&runner, "lb2");
+    runner.run_until("hafleet node undrain lb1");
+    wait_existing_vip(&runner, "lb1");
+    runner.run_to_end();
     for name in ["lb1", "lb2"] {
-        reader.run_command(name, "systemctl stop hafleet");
+        runner.run_command(name, "systemctl stop hafleet");
     }
-    // All health checks now fail, but one machine still holds the VIP.
+    // Give the health checks 10 s to fail on both machines. One machine must still hold the VIP.
     repeat_for(Instant::now(), Duration::from_secs(10), || ());
-    wait_existing_vip(&reader, "lb1");
+    wait_existing_vip(&runner, "lb1");
 }
 
 /// Waits until only the machine `name` holds the existing keepalived's VIP, and serves clients on it.
-fn wait_existing_vip(reader: &DocRunner, name: &str) {
-    wait_served_at(reader, 10, &[name]);
+fn wait_existing_vip(runner: &DocRunner, name: &str) {
+    wait_served_at(runner, 10, &[name]);
 }
 
 /// Waits until exactly one of the machines `names` holds hafleet's VIP, and serves clients on it.
-fn wait_managed_vip(reader: &DocRunner, names: &[&str]) {
-    wait_served_at(reader, 20, names);
+fn wait_managed_vip(runner: &DocRunner, names: &[&str]) {
+    wait_served_at(runner, 20, names);
 }
 
-fn wait_served_at(reader: &DocRunner, last_octet: u8, names: &[&str]) {
+fn wait_served_at(runner: &DocRunner, last_octet: u8, names: &[&str]) {
     wait_for("the VIP is on the expected machine", WAIT_TIMEOUT, || {
         let holds_vip = |name: &&str| {
-            let addresses = reader.machine(name).run("ip", &["-brief", "address"]);
+            let addresses = runner.machine(name).run("ip", &["-brief", "address"]);
             addresses.text.contains(&format!("192.0.2.{last_octet}/"))
         };
         let holders: Vec<_> = ["lb1", "lb2"].into_iter().filter(holds_vip).collect();
@@ -254,7 +253,7 @@ fn wait_served_at(reader: &DocRunner, last_octet: u8, names: &[&str]) {
             return Err(format!("the VIP is held by {holders:?}"));
         }
         let web = ([192, 0, 2, last_octet], 80).into();
-        let response = http_get_from(&reader.site.outside, web, Duration::from_secs(1));
+        let response = http_get_from(&runner.site.outside, web, Duration::from_secs(1));
         response.map(drop).map_err(|error| error.to_string())
     });
 }

@@ -14,7 +14,6 @@ fn node_id(fleet: &Fleet, number: usize) -> String {
     fleet.node(number).id().to_owned()
 }
 
-/// Waits until the status of node `number` satisfies `condition`, and returns that status.
 #[track_caller]
 fn wait_status(
     fleet: &Fleet,
@@ -42,7 +41,6 @@ fn removal_reason<'a>(status: &'a v1::FleetStatus, id: &str) -> Option<&'a str> 
         .map(|removed| removed.reason.as_str())
 }
 
-/// Waits until the agent of node `number` exits, and returns its exit code.
 fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
     wait_for("the agent exits", FLEET_TIMEOUT, || {
         let exit_status = fleet
@@ -61,7 +59,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let leaving_node = fleet.leader();
     let name = node_id(&fleet, leaving_node);
     let others = fleet.all_except(&[leaving_node]);
-    let generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
+    let old_generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
         .nodes
         .iter()
         .find(|node| node.id == name)
@@ -134,7 +132,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let status = wait_status(&fleet, last, "the node responds", |_| true);
     let rejoined = status.nodes.iter().find(|node| node.id == name);
     assert!(
-        rejoined.map(|node| node.generation) > generation,
+        rejoined.map(|node| node.generation) > old_generation,
         "{status:#?}"
     );
     fleet.wait_served("alone");
@@ -244,8 +242,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // The other node may have just promised its vote to another leader, in which case it receives the write slightly
-    // later.
+    // Exit status 3 is allowed: the other node may have just promised another leader, and then gets the write later.
     assert!(matches!(dismissed.code, Some(0 | 3)), "{dismissed}");
     for number in [1, 2] {
         wait_status(&fleet, number, "the conflict is dismissed", |status| {

@@ -25,7 +25,7 @@ fn start_monitored_fleet() -> Fleet {
     builder.start()
 }
 
-/// Returns a spec with one health-checked external server on `port`.
+/// Returns a spec with one health-checked server on `port`. The tests listen on 8101, and never on 8199.
 fn health_checked_spec(fleet: &Fleet, port: u16) -> String {
     let server = fleet.outside_address();
     format!(
@@ -35,7 +35,6 @@ fn health_checked_spec(fleet: &Fleet, port: u16) -> String {
     )
 }
 
-/// Runs `program` in the namespace of `client` and returns its stdout.
 fn stdout_of(client: &CliClient<'_>, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     command.args(arguments);
@@ -174,8 +173,7 @@ fn prometheus_scrapes_metrics_and_problems() {
     );
 }
 
-/// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Series with the value NaN
-/// are omitted.
+/// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Skips NaN values.
 fn series(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter_map(|line| line.rsplit_once(' '));
@@ -214,8 +212,7 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series(&String::from_utf8_lossy(&built_in));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent omits a legacy alias of another metric, check results that did not occur, and the code of a check that
-    // has none.
+    // The agent omits a legacy alias, check results that did not occur, and the code of a check that has none.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -228,7 +225,7 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     assert!(missing.is_empty(), "{missing:#?}");
 }
 
-/// Decodes all spans that the OTLP receiver has written to `file`.
+/// Decodes the spans in `file`, to which the OTLP receiver writes one hex-encoded request per line.
 fn spans(file: &Path) -> Vec<Span> {
     let text = fs::read_to_string(file).unwrap_or_default();
     let lines = text.lines().map(|line| {

@@ -14,32 +14,33 @@ const TTL: Duration = Duration::from_secs(5);
 #[test]
 #[ignore = "needs root"]
 fn node_leaves_one_ttl_after_its_dns_removal() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let (leader, leaving_node) = (fleet.leader(), fleet.follower());
     let id = fleet.node(leaving_node).id();
     let client = fleet.client_for(leader);
 
     // While the leader's Route53 writes are held, the node stays in the fleet, drained, and the command reports this.
-    published.set_mode(leader, ForwardingMode::HoldBatches);
+    dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
     let timed_out = client.run(&["node", "leave", id, "--wait", "3s"]);
     let timed_out = timed_out.expect_code(4);
     timed_out.expect_stderr(&["drained", "--now", "hafleet node undrain"]);
     assert!(fleet.node(leaving_node).is_agent_running());
     let status = fleet.status_of(leader).expect("the node responds");
     assert!(status.nodes.iter().any(|node| node.id == id), "{status:#?}");
-    published.set_mode(leader, ForwardingMode::Forward);
+    dns_fleet.set_mode(leader, ForwardingMode::Forward);
 
     let left = client.run(&["node", "leave", id, "-m", "scaled in"]);
     let left_at = Instant::now();
     left.expect_code(0);
-    published.wait_published(&published.others(leaving_node));
+    dns_fleet.wait_published(&dns_fleet.others(leaving_node));
     wait_until("the agent exits", FLEET_TIMEOUT, || {
         !fleet.node(leaving_node).is_agent_running()
     });
-    let batches = published.recorder().batches();
+    // Find when the node was removed from the A record, and check that it left at least one TTL later.
+    let batches = dns_fleet.recorder().batches();
     let address = fleet.node(leaving_node).address().to_string();
-    let sets: Vec<_> = batches
+    let record_sets: Vec<_> = batches
         .iter()
         .filter(|batch| batch.is_applied)
         .flat_map(|batch| {
@@ -50,27 +51,27 @@ fn node_leaves_one_ttl_after_its_dns_removal() {
         })
         .filter(|(_, change)| change.record_type == "A" && change.action != "DELETE")
         .collect();
-    let last_with_node = sets
+    let last_with_node = record_sets
         .iter()
         .rposition(|(_, set)| set.values.contains(&address));
-    let first_without_node = sets.get(last_with_node.map_or(0, |last| last + 1));
+    let first_without_node = record_sets.get(last_with_node.map_or(0, |last| last + 1));
     let (removed_at, _) = first_without_node.expect("the last record set excludes the node");
     let waited = left_at.saturating_duration_since(*removed_at);
     assert!(
         waited >= TTL,
-        "the node left {waited:?} after its record was removed: {sets:#?}"
+        "the node left {waited:?} after its record was removed: {record_sets:#?}"
     );
     let status = fleet.status_of(leader).expect("the node responds");
     assert!(status.nodes.iter().all(|node| node.id != id), "{status:#?}");
     fleet.assert_serves(leaving_node, "first");
-    published.recorder().assert_fenced();
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn leave_with_stop_haproxy_waits_for_open_connections() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let leaving_node = fleet.follower();
     let id = fleet.node(leaving_node).id();
     let client = fleet.client();
@@ -98,8 +99,8 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
             false => Err(format!("{haproxies:?}")),
         }
     });
-    published.wait_published(&published.others(leaving_node));
-    for number in published.others(leaving_node) {
+    dns_fleet.wait_published(&dns_fleet.others(leaving_node));
+    for number in dns_fleet.others(leaving_node) {
         fleet.assert_serves(number, "first");
     }
 }

@@ -1,7 +1,4 @@
-//! Replaces every machine in turn, as an Auto Scaling instance refresh does.
-//!
-//! Each node's seeds are the nodes that existed when it was launched, all of which are eventually removed. No write may
-//! be rejected.
+//! The seeds of a new node are the nodes that ran at its launch, and they leave one by one. No write may be rejected.
 
 use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::agent::PORT;
@@ -10,7 +7,7 @@ use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 /// The number of nodes that run at a time.
 const FLEET_SIZE: usize = 3;
-/// The number of generations of machines, including the initial one.
+/// The number of complete sets of machines, including the initial one.
 const GENERATIONS: usize = 2;
 
 /// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
@@ -33,10 +30,12 @@ fn wait_settled(fleet: &Fleet, members: &[usize]) {
 #[test]
 #[ignore = "needs root"]
 fn writes_succeed_while_all_machines_are_replaced() {
+    // The initial nodes have each other as seeds, and each later node has its three predecessors.
     let seeds_of = |id: &str| -> Vec<_> {
         let number = id.trim_start_matches('n').parse().unwrap_or(1);
         let first = usize::max(number, FLEET_SIZE + 1) - FLEET_SIZE;
         let seeds = first..first + FLEET_SIZE;
+        // The harness gives node N the address 10.77.0.(10 + N).
         seeds
             .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
             .collect()
@@ -75,8 +74,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
             !fleet.node(old).is_agent_running()
         });
         write(next);
-        // Restart all nodes in turn, as an upgrade does. This includes the leader, so that newer nodes also become the
-        // leader.
+        // Restart all nodes in turn, as an upgrade does, so that newer nodes also become the leader.
         if is_long_run() || next == FLEET_SIZE * GENERATIONS {
             for number in members.clone() {
                 fleet.restart_agent(number);

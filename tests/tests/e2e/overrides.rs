@@ -12,12 +12,11 @@ use hafleet_tests::process::Process;
 use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 
-/// Starts a three-node fleet whose backend `app` has four servers. Each server responds with its own name.
+/// Starts three nodes whose backend `app` has the servers `s8101` to `s8104`. Each responds with its own name.
 fn serving() -> (Fleet, Vec<BackendServer>) {
     serving_with(|_| {})
 }
 
-/// Like [`serving`], with agent settings modified by `adjust`.
 fn serving_with(adjust: impl Fn(&mut AgentSettings) + 'static) -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().settings(adjust).start();
     let servers = fleet.start_servers(8101..8105);
@@ -134,6 +133,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     for path in ["app/s8101", "app/s8102"] {
         server_command(&fleet, follower, &["ready", path]);
     }
+    // Without a value, `weight` removes the override.
     server_command(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
     load.stop_expecting_no_errors();
@@ -261,6 +261,7 @@ fn timed_override_expires_even_without_a_quorum() {
     server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
     let initial_revision = overrides(&fleet, 1).revision.unwrap_or_default().revision;
     assert_served_from(&fleet, &servers[1..]);
+    // All servers receive traffic again once the override has expired.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert!(overrides(&fleet, 1).servers.is_empty());
     wait_for(
@@ -307,7 +308,6 @@ fn override_duration_ignores_a_skewed_follower_clock() {
     fleet.wait_formed();
     assert_served_from(&fleet, &servers[1..]);
 
-    // The skew is reported in the status.
     let id = fleet.node(skewed).id();
     wait_for(
         "the clock skew is reported",

@@ -13,15 +13,17 @@ use hafleet_tests::{Fleet, is_long_run, repeat_for, wait_for, wait_until};
 /// rereads the zone, within this time.
 const SHORT_PARTITION: Duration = Duration::from_secs(8);
 
-/// The interval between queries for the holder of the Elastic IP.
 const EC2_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Partition {
     Symmetric,
+    /// Drops only the packets that the leader sends.
     OutgoingOnly,
+    /// Drops only the packets that the leader receives.
     IncomingOnly,
     AfterFollowerRestart,
+    /// Starts shortly before the leader renews its DNS lease.
     BeforeRenewal,
 }
 
@@ -59,7 +61,7 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = settle(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // The renewal then falls between the election of the successor and the old leader's failure detection.
+        // Wait until 4 s before the renewal, so that it falls between the successor's election and failure detection.
         let written = route53.last_applied().unwrap().responded_at;
         repeat_for(
             written,
@@ -118,6 +120,7 @@ fn partition_repeatedly(partition: Partition) {
         } else {
             SHORT_PARTITION
         };
+        // Once the Elastic IP has left the isolated leader, it must never return there.
         let mut holders = Vec::new();
         repeat_for(first_write, duration, || {
             holders.extend(elastic.holder(elastic_ip));
@@ -128,6 +131,7 @@ fn partition_repeatedly(partition: Partition) {
             later.all(|holder| *holder != leader),
             "round {round}: n{leader} in {holders:?}"
         );
+        // After the successor's first write, the old leader writes nothing and the majority stays published.
         let batches = route53.batches().into_iter();
         for batch in batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write) {
             assert_ne!(batch.sender, isolated, "round {round}: {batch:#?}");
@@ -262,6 +266,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     let revision = fleet.apply(1, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3], &revision);
 
+    // Nodes 1, 4 and 5 outnumber nodes 2 and 3, but only node 1 is an established member.
     for (minority, majority) in [1, 4, 5]
         .into_iter()
         .flat_map(|node| [(node, 2), (node, 3)])

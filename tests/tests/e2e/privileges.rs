@@ -15,7 +15,6 @@ const CAPABILITIES: &str = "+net_admin,+net_bind_service";
 /// `CAP_NET_BIND_SERVICE` is bit 10, `CAP_NET_ADMIN` bit 12 (capabilities(7)).
 const CAPABILITY_MASK: u64 = 1 << 10 | 1 << 12;
 
-/// Recursively changes the owner of `path` to [`UID`].
 fn chown_recursively(path: &Path) {
     chown(path, Some(UID), Some(UID)).expect("chown succeeds as root");
     if path.is_dir() {
@@ -69,7 +68,6 @@ fn node_detail(fleet: &Fleet) -> v1::NodeDetail {
     fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Returns the UID and the effective capabilities of a process.
 fn uid_and_capabilities(pid: u32) -> (u32, u64) {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).expect("the process runs");
     let field = |name: &str| {

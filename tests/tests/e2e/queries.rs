@@ -1,13 +1,13 @@
-//! `hafleet check`, `query` and `wait` across all nodes: one strict result, with the exit status and first line that
-//! monitoring systems expect.
+//! `hafleet check`, `query` and `wait` across all nodes. Checks use the exit statuses of monitoring plugins: 0 is OK, 1
+//! WARNING, 2 CRITICAL and 3 UNKNOWN.
 
 use hafleet_tests::backend::BackendServer;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 use serde_json::Value;
 
-/// Returns a spec with two backends. `app` has health checks, and its last server is a backup. `solo` has one server
-/// and no checks.
+/// Returns a spec with `app`, which has health checks and ends with a backup server, and `solo`, with one unchecked
+/// server.
 fn spec(servers: &[BackendServer]) -> String {
     let mut text = String::from(
         "version: 1\nfrontends:\n  - name: web\n    binds:\n      - { address: node, port: 8080 }\n    default_backend: app\n\
@@ -26,7 +26,7 @@ fn spec(servers: &[BackendServer]) -> String {
     text
 }
 
-/// Starts a three-node fleet that serves [`spec`] with five active servers, all up.
+/// Starts a three-node fleet that serves [`spec`] with five active servers and one backup, all up.
 fn serving() -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8107);
@@ -52,7 +52,6 @@ fn check_rolling_restart(fleet: &Fleet, backend: &str, min_up: &str) -> CommandO
     check(fleet, &args)
 }
 
-/// Repeats the check until it exits with `code`.
 #[track_caller]
 fn wait_check(fleet: &Fleet, args: &[&str], code: i32) -> CommandOutput {
     wait_for(
@@ -86,6 +85,7 @@ fn checks_and_queries_aggregate_all_nodes() {
         first_line(&result),
         "ROLLING-RESTART OK - 3 load balancers can tolerate a rolling restart of app (1 at a time, 80% up) | least_up=5;;;0;5"
     );
+    // By default more servers restart at a time, which would leave too few up.
     check(&fleet, &["rolling-restart", "app"]).expect_code(2);
     let result = check_rolling_restart(&fleet, "solo", "0%");
     assert_eq!(result.code, Some(2), "{result}");
@@ -339,7 +339,7 @@ fn queries_require_the_viewer_role() {
 #[ignore = "needs root"]
 fn security_check_reports_problems_with_remedies() {
     let (fleet, _servers) = serving();
-    let ids = |finished: &CommandOutput| {
+    let problem_ids_and_nodes = |finished: &CommandOutput| {
         let json: Value = finished.json();
         let problems = json["problems"].as_array().cloned().unwrap_or_default();
         let id_and_nodes = |problem: &Value| (problem["id"].clone(), problem["nodes"].clone());
@@ -347,7 +347,7 @@ fn security_check_reports_problems_with_remedies() {
     };
     let check_security = || check(&fleet, &["security", "--output", "json"]);
     let key_problem_id = "authority-key-here";
-    let before = ids(&check_security());
+    let before = problem_ids_and_nodes(&check_security());
     assert!(
         before.iter().all(|(id, _)| id != key_problem_id),
         "{before:?}"
@@ -355,7 +355,7 @@ fn security_check_reports_problems_with_remedies() {
     // The check looks only at the file name of the root CA's key.
     let ca_key = fleet.node(3).settings().identity_dir.join("ca-key.pem");
     std::fs::write(&ca_key, "made for this test").unwrap();
-    let after = ids(&check_security());
+    let after = problem_ids_and_nodes(&check_security());
     let key_problem = after.iter().find(|(id, _)| id == key_problem_id);
     let nodes = key_problem.map(|(_, nodes)| nodes.clone());
     assert_eq!(
@@ -380,7 +380,7 @@ fn security_check_reports_problems_with_remedies() {
     fleet.apply(1, spec);
     wait_for("the exposed agent port is reported", FLEET_TIMEOUT, || {
         let result = check_security();
-        let is_reported = ids(&result)
+        let is_reported = problem_ids_and_nodes(&result)
             .iter()
             .any(|(id, _)| id == "clients-reach-agent");
         is_reported.then_some(()).ok_or(result.to_string())

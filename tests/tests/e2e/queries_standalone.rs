@@ -1,5 +1,5 @@
-//! `hafleet check` and `query` against HAProxy without an agent, through its stats page, its stats sockets and saved
-//! CSV files.
+//! `hafleet check` and `query` against HAProxy without an agent, through its stats page, stats sockets and CSV files.
+//! The exit status is 0 for OK, 1 for WARNING, 2 for CRITICAL and 3 for UNKNOWN.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -26,6 +26,7 @@ impl Drop for StandaloneHaproxy {
 }
 
 impl StandaloneHaproxy {
+    /// Starts HAProxy. In its backend `app`, `s1` to `s3` are up and `s4` is down, so `check up app` exits with 1.
     fn start() -> Self {
         let (namespace, scratch) = (Namespace::new("plain"), ScratchDir::new());
         let socket = scratch.path().join("stats.sock");
@@ -261,6 +262,7 @@ fn unreadable_or_stale_statistics_are_unknown() {
     file.set_modified(modified_at)
         .expect("the modification time is set");
     let result = check(&[&stale], &[]).expect_code(3);
+    // The age is 120 s or slightly more, so only its first two digits are matched.
     assert!(
         result.stdout.contains("the data is 12") && result.stdout.contains("--max-age (10 s)"),
         "{result}"

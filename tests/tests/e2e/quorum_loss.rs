@@ -4,7 +4,7 @@ use hafleet_api::v1;
 use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
 use hafleet_tests::{Fleet, wait_for};
 
-/// Applies `spec` through the nodes `numbers`, retrying until they accept it.
+/// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
 fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
@@ -52,13 +52,13 @@ fn minority_rejects_writes_unless_forced() {
     );
     fleet.assert_serves(isolated, "first");
 
-    let majority = apply_with_retry(&fleet, &others, &fleet.spec("majority"));
+    let majority_revision = apply_with_retry(&fleet, &others, &fleet.spec("majority"));
     let forced = client
         .apply(&fleet.spec("forced"), &["--force-without-majority"])
         .expect_code(0);
     let response: v1::WriteSpecResponse = forced.json();
     assert!(!response.committed, "{forced}");
-    let forced = response
+    let forced_revision = response
         .revision
         .map(|info| info.revision)
         .unwrap_or_default();
@@ -96,14 +96,14 @@ fn minority_rejects_writes_unless_forced() {
                 .chain(&history.conflicts)
                 .map(|info| &info.revision);
             let known: Vec<_> = known.collect();
-            let complete = [&first, &majority, &forced]
+            let complete = [&first, &majority_revision, &forced_revision]
                 .iter()
                 .all(|revision| known.contains(revision));
             if complete {
                 Ok(())
             } else {
                 Err(format!(
-                    "node {number}: {history:?}, not {majority} and {forced}"
+                    "node {number}: {history:?}, not {majority_revision} and {forced_revision}"
                 ))
             }
         });

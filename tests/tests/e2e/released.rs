@@ -1,5 +1,4 @@
-//! Backward compatibility with the interfaces and stored data of earlier releases. `docs/contributing/tests.md`
-//! explains what to do when a test here fails.
+//! Compatibility with earlier releases. `docs/contributing/tests.md` explains what to do when a test here fails.
 
 use std::process::Command;
 use std::time::Duration;
@@ -44,27 +43,28 @@ fn spec_schema_is_backward_compatible() {
 
 /// Returns whether an entry of `Capability::SPEC_FIELDS` covers a line of the schema.
 fn covers(field: &str, line: &str) -> bool {
-    let is_below = |path: &str, starts: &[char]| {
+    let is_child_of = |path: &str, separators: &[char]| {
         line.strip_prefix(path)
-            .is_some_and(|rest| rest.starts_with(starts))
+            .is_some_and(|rest| rest.starts_with(separators))
     };
     let object = field.strip_suffix(": object");
     line == field
-        || is_below(field, &['.', '[', ':'])
-        || object.is_some_and(|path| is_below(path, &['.']))
+        || is_child_of(field, &['.', '[', ':'])
+        || object.is_some_and(|path| is_child_of(path, &['.']))
 }
 
 #[test]
 fn every_spec_field_unknown_to_a_release_has_a_capability() {
-    let today = schema::schema_lines(&Spec::json_schema());
+    let current = schema::schema_lines(&Spec::json_schema());
     for release in Release::all() {
         let released = release.lines("spec.txt");
-        // A release lacks a capability if it knows none of its fields. So a new field cannot hide in the list of a released one.
+        // A capability counts as unreleased only if all its fields are, so a new field in a released one fails the
+        // test.
         let is_released = |field: &&str| released.iter().any(|line| covers(field, line));
         let groups = Capability::SPEC_FIELDS.iter().map(|(_, fields)| *fields);
-        let lacking = groups.filter(|fields| !fields.iter().any(is_released));
-        let guarded: Vec<_> = lacking.flatten().collect();
-        let unguarded: Vec<_> = today
+        let unreleased_groups = groups.filter(|fields| !fields.iter().any(is_released));
+        let guarded: Vec<_> = unreleased_groups.flatten().collect();
+        let unguarded: Vec<_> = current
             .difference(&released)
             .filter(|line| !line.ends_with(" is required"))
             .filter(|line| !guarded.iter().any(|field| covers(field, line)))
@@ -80,7 +80,7 @@ fn every_spec_field_unknown_to_a_release_has_a_capability() {
         .flat_map(|(_, fields)| *fields)
     {
         assert!(
-            today.iter().any(|line| covers(field, line)),
+            current.iter().any(|line| covers(field, line)),
             "the spec has no {field}"
         );
     }
@@ -176,6 +176,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
                 },
             );
         };
+        // The nodes of a restored fleet listen on 127.0.0.11 to 127.0.0.13.
         let expect_versions = |versions: [&str; 3]| {
             for (node, version) in (11..).zip(versions) {
                 let url = format!("http://127.0.0.{node}:8080/");
@@ -186,7 +187,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
             let url = format!("https://127.0.0.{node}:8443/");
             expect_response("127.0.0.1", &url, "%{certs}", "Pebble");
             expect_response("127.0.0.1", &url, "%{http_code}", "200");
-            // The first client is in a file of the spec, and the second is blocked.
+            // A file of the spec denies 127.0.0.98, and the blocklist has 127.0.0.99.
             expect_response("127.0.0.98", &url, "%{http_code}", "403");
             expect_response("127.0.0.99", &url, "%{http_code}", "403");
             let config = fleet

@@ -1,5 +1,4 @@
-//! Revoked users and nodes stay locked out, whichever copy of the root CA revoked them. New and returning nodes reject
-//! them too.
+//! Revoked users and nodes stay locked out, on new and returning nodes too, whichever root CA copy revoked them.
 
 use std::path::Path;
 use std::process::Command;
@@ -20,7 +19,6 @@ fn pki(fleet: &Fleet, directory: &Path, args: &[&str]) -> CommandOutput {
     fleet.client().run(&args)
 }
 
-/// Waits until every agent rejects `user` as revoked.
 fn wait_rejected(fleet: &Fleet, user: &str) {
     for number in fleet.node_numbers() {
         wait_until("the node rejects the revoked user", FLEET_TIMEOUT, || {
@@ -37,18 +35,18 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     for user in ["eve", "mallory", "trudy"] {
         fleet.ca().issue_user(user, "operator");
     }
-    let first = fleet.ca().directory();
-    let second = fleet.scratch().directory("copies").join("authority");
+    let original_ca = fleet.ca().directory();
+    let copied_ca = fleet.scratch().directory("copies").join("authority");
     let copied = Command::new("cp")
         .arg("-r")
-        .args([&first, &second])
+        .args([&original_ca, &copied_ca])
         .status();
     assert!(copied.expect("cp runs").success());
 
-    pki(&fleet, &first, &["revoke", "--person", "eve", "--publish"]).expect_code(0);
+    pki(&fleet, &original_ca, &["revoke", "--person", "eve", "--publish"]).expect_code(0);
     let revoked = pki(
         &fleet,
-        &second,
+        &copied_ca,
         &["revoke", "--person", "mallory", "--publish"],
     );
     let revoked = revoked.expect_code(0);
@@ -59,8 +57,8 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     }
 
     // This revocation does not consult the fleet, so its list has an outdated CRL number.
-    pki(&fleet, &first, &["revoke", "--person", "trudy"]).expect_code(0);
-    let list = first.join("revocations.pem");
+    pki(&fleet, &original_ca, &["revoke", "--person", "trudy"]).expect_code(0);
+    let list = original_ca.join("revocations.pem");
     let published = fleet
         .client()
         .run(&["pki", "publish-revocations", path_str(&list)]);
@@ -68,7 +66,6 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
     for user in ["eve", "mallory", "trudy"] {
         wait_rejected(&fleet, user);
     }
-    // Revocations survive a restart.
     fleet.restart_agent(2);
     wait_until("the agent has restarted", FLEET_TIMEOUT, || {
         fleet.status_of(2).is_ok()
@@ -77,16 +74,16 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         wait_rejected(&fleet, user);
     }
 
-    pki(&fleet, &first, &["revoke", "--person", "nobody"])
+    pki(&fleet, &original_ca, &["revoke", "--person", "nobody"])
         .expect_failure(2, &["person nobody", "--force"]);
-    pki(&fleet, &first, &["revoke", "--node", "n9", "--publish"])
+    pki(&fleet, &original_ca, &["revoke", "--node", "n9", "--publish"])
         .expect_failure(2, &["node n9", "the fleet has no record of it"]);
 }
 
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.
 fn store_spec_request(term: u64, body: &str) -> Vec<u8> {
     let digest = Digest::of(body.as_bytes()).to_string();
-    // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
+    // StoreDocumentRequest, Document, Header and Stamp (the wire name of a revision ID) of peer.proto.
     let revision_id = [
         varint_field(1, term),
         varint_field(2, 1),
@@ -124,8 +121,7 @@ fn new_node_accepts_no_document_from_a_revoked_node() {
     .expect_code(0);
     fleet.kill_agent(3);
 
-    // The new node's identity predates the revocation and has no revocation list, and the revoked node is its first
-    // contact.
+    // The new node's identity has no revocation list, and the revoked node is its first contact.
     let new_node = fleet.node(4);
     assert!(
         !new_node

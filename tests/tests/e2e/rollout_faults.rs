@@ -1,5 +1,4 @@
-//! Canaries under agent crashes and network partitions. Each scenario runs once, or twenty times in `make
-//! test-rollouts`.
+//! Canaries under agent crashes and partitions. Each scenario runs once, or twenty times in `make test-rollouts`.
 
 use std::path::Path;
 use std::process::Command;
@@ -25,7 +24,6 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
-/// Returns the marker in the response of node `number`.
 fn served_marker(fleet: &Fleet, number: usize) -> String {
     let response = fleet.http_get(number);
     let response =
@@ -47,14 +45,14 @@ fn start_canary(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str])
     fleet.wait_served_by(&[canary], marker);
 }
 
-/// Forces an election if node `old` is the leader.
-fn ensure_follower(fleet: &Fleet, old: usize) {
-    if fleet.leader() != old {
+/// Forces an election if node `number` is the leader.
+fn ensure_follower(fleet: &Fleet, number: usize) {
+    if fleet.leader() != number {
         return;
     }
-    fleet.kill_agent(old);
-    fleet.leader_among(&fleet.all_except(&[old]));
-    fleet.restart_agent(old);
+    fleet.kill_agent(number);
+    fleet.leader_among(&fleet.all_except(&[number]));
+    fleet.restart_agent(number);
     fleet.wait_formed();
 }
 
@@ -73,7 +71,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     let lacks_canaries = previous
         .as_deref()
         .is_some_and(|program| !supports_canaries(program));
-    let old = 4;
+    let old_version_node = 4;
     let fleet = Fleet::builder().nodes(4).settings(move |settings| {
         if let Some(previous) = previous.as_ref().filter(|_| settings.id == "n4") {
             settings.binary.clone_from(previous);
@@ -82,7 +80,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     let fleet = fleet.start();
     let ensure_capable_leader = || {
         if lacks_canaries {
-            ensure_follower(&fleet, old);
+            ensure_follower(&fleet, old_version_node);
         }
     };
     ensure_capable_leader();
@@ -93,7 +91,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     for round in 0..rounds() {
         let candidate = format!("candidate-{round}");
         let leader = fleet.leader();
-        let canary = fleet.all_except(&[leader, old])[0];
+        let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
         let assert_stable_for = |duration| {
             repeat_for(Instant::now(), duration, || {
@@ -113,6 +111,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         };
         start_canary(&fleet, canary, &candidate, &[]);
 
+        // The canary survives a leader change, and then its own restart during a partition.
         fleet.kill_agent(leader);
         let new_leader = fleet.leader_among(&fleet.all_except(&[leader]));
         assert_stable_for(Duration::from_secs(1));
@@ -139,7 +138,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let applied = applied.expect_code(0);
         // The leader writes this warning, and release 0.3.0 words it differently.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
-            || (fleet.leader() == old && applied.stderr.contains("what ada (admin) tried"));
+            || (fleet.leader() == old_version_node && applied.stderr.contains("what ada (admin) tried"));
         assert!(names_author, "{applied}");
         fleet.wait_served(&next);
         base = next;
@@ -164,6 +163,7 @@ fn two_node_fleet_survives_losing_its_canary() {
         let candidate = format!("candidate-{round}");
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);
+        // Even rounds disconnect the canary node, and odd rounds kill its agent.
         match round % 2 {
             0 => fleet.isolate(canary),
             _ => fleet.kill_agent(canary),

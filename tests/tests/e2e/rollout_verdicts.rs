@@ -10,24 +10,25 @@ use hafleet_tests::{Fleet, wait_for, wait_until};
 const ROLLOUT: &str = "rollout: {waves: [1, 100%], settle: 3s}\n";
 const WAIT: [&str; 2] = ["--wait", "120s"];
 
-/// Returns a spec whose backend forwards to a second frontend, which plays the application.
-fn spec(frontend: &str, backend: &str) -> String {
+/// Returns a spec whose backend forwards to a second frontend, which plays the application. The arguments are extra
+/// YAML fields for the frontend `web` and the backend `app`, or `""` for none.
+fn spec(frontend_fields: &str, backend_fields: &str) -> String {
     format!(
         "version: 1
 global: {{threads: 1}}
 frontends:
-  - {{name: web, binds: [{{address: node, port: 8080}}], default_backend: app, {frontend}}}
+  - {{name: web, binds: [{{address: node, port: 8080}}], default_backend: app, {frontend_fields}}}
   - name: application
     binds: [{{address: 127.0.0.1, port: 8090}}]
     raw: ['http-request return status 503 if {{ req.hdr(x-fail) -m found }}', http-request return status 200]
 backends:
-  - {{name: app, servers: [{{name: s1, address: 127.0.0.1, port: 8090}}], {backend}}}
+  - {{name: app, servers: [{{name: s1, address: 127.0.0.1, port: 8090}}], {backend_fields}}}
 "
     )
 }
 
-fn spec_with_rollout(frontend: &str, backend: &str) -> String {
-    spec(frontend, backend) + ROLLOUT
+fn spec_with_rollout(frontend_fields: &str, backend_fields: &str) -> String {
+    spec(frontend_fields, backend_fields) + ROLLOUT
 }
 
 const DENY: &str = "raw: [http-request deny]";
@@ -39,7 +40,7 @@ fn fleet(nodes: u8, spec: &str) -> Fleet {
     fleet
 }
 
-/// Sends traffic to `nodes`, and waits until they have recorded some of it.
+/// Sends traffic to `nodes`, and waits until they have recorded four seconds of it.
 fn load(fleet: &Fleet, nodes: &[usize]) -> Load {
     let targets = nodes
         .iter()
@@ -160,6 +161,7 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
 fn good_change_passes() {
     let fleet = fleet(2, &spec_with_rollout("", ""));
     let load = load(&fleet, &[1]);
+    // Renames the backend, both where it is defined and where it is used.
     let renamed = spec_with_rollout("", "").replace("app,", "green,");
     let applied = fleet
         .client()
@@ -232,11 +234,12 @@ fn displaced_apply_exits_with_status_1() {
     let slow = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
     let fleet = fleet(2, &slow(""));
     let client = fleet.client();
-    let displace = |spec: &str, last_wave: bool, command: &(dyn Fn() + Sync)| {
+    // Runs `command` while `apply --wait` waits for `spec`, and asserts that the apply fails and names the user.
+    let displace = |spec: &str, in_last_wave: bool, command: &(dyn Fn() + Sync)| {
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| client.apply(spec, &WAIT));
             wait_for_wave(&fleet, 1);
-            if last_wave {
+            if in_last_wave {
                 client.run(&["rollout", "promote", "--all"]).expect_code(0);
             }
             command();
@@ -248,16 +251,16 @@ fn displaced_apply_exits_with_status_1() {
         });
     };
     let run = |args: &[&str]| drop(client.run(args).expect_code(0));
-    let current = || client.run(&["spec", "get"]).expect_code(0).stdout;
-    let urgent = |field| drop(client.apply(&slow(field), &["--now"]).expect_code(0));
+    let current_spec = || client.run(&["spec", "get"]).expect_code(0).stdout;
+    let apply_now = |field| drop(client.apply(&slow(field), &["--now"]).expect_code(0));
 
-    displace(&slow("maxconn: 501"), false, &|| urgent("maxconn: 701"));
-    displace(&slow("maxconn: 502"), true, &|| urgent("maxconn: 702"));
+    displace(&slow("maxconn: 501"), false, &|| apply_now("maxconn: 701"));
+    displace(&slow("maxconn: 502"), true, &|| apply_now("maxconn: 702"));
     displace(&slow("maxconn: 503"), false, &|| {
         run(&["rollback", "--yes", "--wait", "30s"]);
     });
     assert!(
-        current().contains("702"),
+        current_spec().contains("702"),
         "rollback only aborts the rollout"
     );
     let newest = client.status().unwrap().spec.unwrap().revision;
@@ -265,7 +268,7 @@ fn displaced_apply_exits_with_status_1() {
         run(&["rollback", &newest, "--yes"]);
     });
     displace(&slow("maxconn: 504"), true, &|| run(&["rollout", "abort"]));
-    assert!(current().contains("702"));
+    assert!(current_spec().contains("702"));
 }
 
 #[test]

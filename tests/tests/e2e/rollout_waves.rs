@@ -10,15 +10,15 @@ use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
 /// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle` seconds.
-fn with_rollout_policy(spec: &str, settle: u32) -> String {
-    format!("{spec}rollout: {{waves: [1, 100%], settle: {settle}s, patience: {settle}s}}\n")
+fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
+    format!("{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n")
 }
 
 /// Starts a three-node fleet that serves `first` and has a rollout policy.
-fn serving(settle: u32) -> Fleet {
+fn serving(settle_seconds: u32) -> Fleet {
     let (fleet, _) = Fleet::start_serving();
     // Adding the policy does not affect clients, so it starts no rollout.
-    let first = with_rollout_policy(&fleet.spec("first"), settle);
+    let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
     let applied = fleet.client().apply(&first, &["--wait", "30s"]);
     let applied = applied.expect_code(0).json::<v1::WriteSpecResponse>();
     assert_eq!(applied.rollout, None);
@@ -30,7 +30,6 @@ fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
     fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Returns the number of nodes that serve the spec with `marker`.
 fn count_serving(fleet: &Fleet, marker: &str) -> usize {
     let numbers = fleet.node_numbers().into_iter();
     let responses = numbers.filter_map(|number| fleet.http_get(number).ok());
@@ -91,6 +90,7 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
     assert!(applied.stderr.contains("rolled back: "), "{applied}");
     fleet.wait_served("first");
     let outcome = traffic.stop();
+    // At 100 requests per second, this is less than ten seconds of traffic.
     assert!(outcome.failed() < 1_000, "{outcome}");
     let repeated = fleet.client().apply(&bad, &[]).expect_code(3);
     assert!(repeated.stderr.contains("--again"), "{repeated}");
@@ -149,6 +149,7 @@ fn spec_that_later_nodes_reject_is_rolled_back() {
     fleet.client().apply(&second, &[]).expect_code(0);
     std::fs::remove_file(&page).expect("the error page is removed");
     wait_for("the rollout is rolled back", FLEET_TIMEOUT, || {
+        // `taken_back` is the last rollback, and `harmful` means that a regression caused it.
         let last = rollout(&fleet).taken_back;
         match last.filter(|last| last.harmful) {
             Some(_) => Ok(()),

@@ -32,13 +32,13 @@ fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
     Load::start(fleet.outside(), LoadPlan { targets, rate: 100 })
 }
 
-/// Asserts that node `number` serves the spec with `marker` for two seconds.
 fn assert_keeps_serving(fleet: &Fleet, number: usize, marker: &str) {
     repeat_for(Instant::now(), Duration::from_secs(2), || {
         fleet.assert_serves(number, marker);
     });
 }
 
+/// Returns the rollout status, in which `taken_back` is the last rollback and `harmful` marks a regression.
 fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
     let args = ["rollout", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
@@ -224,6 +224,7 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
     // A spec that HAProxy rejects never reaches a canary.
     let broken = fleet.spec("first\n      - nonsense");
     fleet.client().apply(&broken, &["--canary"]).expect_code(2);
+    // The candidate must differ from the current spec, and the canary node must exist.
     fleet.client().apply(&first, &["--canary"]).expect_code(2);
     fleet
         .client()
@@ -280,6 +281,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     fleet.wait_served("third");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
+    // This candidate has no backend `app`, so an edit to `app` cannot apply to it and ends the canary.
     let renamed = marked_spec("fourth", &[servers[0].address()]);
     let renamed = renamed.replace(" app\n", " shop\n");
     fleet.client().apply(&renamed, &nodes).expect_code(0);

@@ -35,7 +35,6 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
-/// Checks `spec` with the local HAProxy.
 fn check(scratch: &ScratchDir, spec: &str) -> CommandOutput {
     let file = scratch.file("spec.yaml", spec);
     run_locally(scratch, &["spec", "check", path_str(&file)])
@@ -127,10 +126,10 @@ fn admin_check_reads_referenced_files() {
 #[test]
 fn template_limits_are_enforced_and_named() {
     let scratch = ScratchDir::new();
-    let doubled = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
-    let deep = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
+    let memory_bomb = "{% set ns = namespace(s='xxxxxxxxxx') %}{% for i in range(40) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}{{ ns.s }}";
+    let deeply_nested = format!("{{{{ 1{} }}}}", "+1".repeat(1_000_000));
     let endless = "{% for a in range(9999) %}{% for b in range(9999) %}{% endfor %}{% endfor %}";
-    for template in [doubled, &deep, endless] {
+    for template in [memory_bomb, &deeply_nested, endless] {
         let template = serde_json::Value::from(template);
         let file = scratch.file("spec.yaml", &format!("version: 1\ntemplate: {template}\n"));
         let finished = run_locally(&scratch, &["render", path_str(&file)]).expect_code(2);
@@ -195,11 +194,11 @@ fn compare_diagnostics() {
     });
 }
 
-/// Serves DNS queries for A records (RFC 1035). Names that end in `gone` get NXDOMAIN, and all others resolve to
-/// 127.0.0.9.
+/// Serves DNS A records (RFC 1035). Names that end in `gone` get NXDOMAIN, and all others resolve to 127.0.0.9.
 fn serve_dns(socket: &UdpSocket) {
     let mut packet = [0; 512];
     while let Ok((length, from)) = socket.recv_from(&mut packet) {
+        // The question follows the 12-byte header: a name, a type (1 is A) and a class.
         let question = &packet[12..length];
         let name_end = question
             .iter()
@@ -207,11 +206,13 @@ fn serve_dns(socket: &UdpSocket) {
             .expect("a terminated DNS name");
         let exists = !question[..name_end].ends_with(b"gone");
         let has_answer = exists && question[name_end + 1..name_end + 3] == [0, 1];
+        // The header: the query's ID, flags with the response code (3 is NXDOMAIN), and four record counts.
         let mut response = packet[..2].to_vec();
         let code = if exists { 0x80 } else { 0x83 };
         response.extend([0x81, code, 0, 1, 0, u8::from(has_answer), 0, 0, 0, 0]);
         response.extend(&question[..name_end + 5]);
         if has_answer {
+            // A pointer to the question's name, type A, class IN, a TTL of 9 s, and the 4-byte address.
             response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 127, 0, 0, 9]);
         }
         let _ = socket.send_to(&response, from);
@@ -256,7 +257,6 @@ fn host_names_resolve_although_the_sandbox_has_no_network() {
     check("app.gone").expect_failure(2, &[expected]);
 }
 
-/// Starts a single-node fleet with the viewer `vic`.
 fn fleet_with_viewer() -> Fleet {
     let fleet = Fleet::builder().nodes(1).start();
     fleet.ca().issue_user("vic", "viewer");
@@ -290,6 +290,7 @@ fn viewer_may_check_only_raw_lines_of_the_current_spec() {
 
     // A viewer may keep the current spec's raw lines, with the files that they reference, and change everything else.
     check("vic", &spec.replace("8080", "8081")).expect_code(0);
+    // HAProxy quotes an invalid line of the list in its error, which only an admin may see.
     fs::write(&list, "a-word-of-ours\n").expect("a file");
     check("ada", &spec).expect_failure(2, &["a-word-of-ours"]);
     let redacted = check("vic", &spec).expect_code(2);
@@ -416,6 +417,7 @@ frontends:
     for options in [&[][..], &["--file", path_str(&changed)]] {
         let (admin_output, viewer_output) =
             (route_output(&ada, options), route_output(&vic, options));
+        // One letter per probe. The viewer's sandbox has only the fifth, the address list.
         assert!(admin_output.contains("yyyyyy"), "{admin_output}");
         assert!(viewer_output.contains("nnnnyn"), "{viewer_output}");
     }

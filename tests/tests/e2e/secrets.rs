@@ -1,5 +1,4 @@
-//! Private keys of TLS certificates: every node serves with them, and they never appear on disk, in logs, in output or
-//! on the network.
+//! TLS private keys: every node serves with them, and they never appear on disk, in logs, in output or on the network.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -57,6 +56,7 @@ fn put_certificate(fleet: &Fleet, number: usize, name: &str) -> String {
     assert!(written.committed, "{written:?}");
     let key = fs::read_to_string(certificate.path("key.pem")).expect("a key");
     let line = key.lines().nth(1).expect("a line of the key");
+    // Skip the start of the line, which encodes the header that such keys have in common.
     line[24..].to_owned()
 }
 
@@ -94,8 +94,7 @@ fn contains(bytes: &[u8], needle: &str) -> bool {
         .any(|window| window == needle.as_bytes())
 }
 
-/// Asserts that `key_fragment` is not on any node's disk, in a log, in the arguments or environment of a process, or in
-/// a response.
+/// Asserts that `key_fragment` is in no file on disk, log, process argument, environment or response.
 fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
     for number in fleet.node_numbers() {
         let node = fleet.node(number);
@@ -126,6 +125,7 @@ fn assert_not_leaked(fleet: &Fleet, key_fragment: &str) {
         let peer = RawPeer::new(node, &node.settings().identity_dir);
         for kind in ["spec", "endpoints", "overrides", "secrets"] {
             let length = u8::try_from(kind.len()).expect("a short name");
+            // A FetchDocumentRequest whose field 1 is the document's name.
             let request = [&[0x0a, length], kind.as_bytes()].concat();
             let path = "/hafleet.v1.Peer/FetchDocument";
             if let Ok(response) = peer.call(node, path, vec![request]) {
@@ -253,8 +253,7 @@ fn assert_leaves_no_core(fleet: &Fleet, number: usize) {
     assert!(!exit_status.core_dumped(), "{exit_status}");
 }
 
-/// Replicates a plaintext secrets document to node `number`, as a leader from before encryption did. Returns a fragment
-/// of the private key.
+/// Sends node `number` plaintext secrets, as a leader from before encryption did. Returns a private key fragment.
 fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let certificate =
         TestCertificate::generate(fleet.scratch().directory(name), name, "ec:prime256v1");
@@ -266,7 +265,7 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let status = fleet.status_of(number).expect("the node responds");
     let term = status.leadership.unwrap_or_default().term + 1;
     let digest = Digest::of(body.as_bytes()).to_string();
-    // StoreDocumentRequest, Document, Header and Stamp of peer.proto.
+    // StoreDocumentRequest, Document, Header and Stamp (the wire name of a revision ID) of peer.proto.
     let revision_id = [
         varint_field(1, term),
         varint_field(2, 1),
@@ -287,6 +286,7 @@ fn store_plaintext_secrets(fleet: &Fleet, number: usize, name: &str) -> String {
     let peer = RawPeer::new(fleet.node(2), &fleet.node(2).settings().identity_dir);
     let path = "/hafleet.v1.Peer/StoreDocument";
     let response = peer.call(fleet.node(number), path, vec![request]);
+    // The response is protobuf for field 1 with the value 1.
     assert_eq!(response.as_deref().ok(), Some(&[8, 1][..]), "{response:?}");
     let key = read("key.pem");
     let line = key.lines().nth(1).expect("a line of the key");
@@ -315,7 +315,6 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
         });
     }
     assert_only_in_memory(&fleet, &key_fragment);
-    // The plaintext does not reappear after a restart.
     for number in fleet.node_numbers() {
         fleet.restart_agent(number);
     }
@@ -377,19 +376,19 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
     wait_until("all nodes have the fleet key", FLEET_TIMEOUT, || {
         key_counts(&fleet).iter().all(|count| *count == 1)
     });
-    let number = fleet.follower();
+    let revoked = fleet.follower();
     let others = fleet
         .node_numbers()
         .into_iter()
-        .filter(|other| *other != number);
+        .filter(|other| *other != revoked);
     let others: Vec<_> = others.collect();
     let revoked_node = RawPeer::new(
-        fleet.node(number),
-        &fleet.node(number).settings().identity_dir,
+        fleet.node(revoked),
+        &fleet.node(revoked).settings().identity_dir,
     );
 
     // The key is rotated immediately after the revocation, as an operator or a script would do it.
-    let revoked_id = format!("n{number}");
+    let revoked_id = format!("n{revoked}");
     let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
     let revoke = [
@@ -417,7 +416,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
         let document = document.expect("the encrypted secrets document");
         for recipient in fleet.node_numbers() {
             let is_recipient = contains(&document, &format!("\"n{recipient}\""));
-            assert_eq!(is_recipient, recipient != number, "n{recipient}");
+            assert_eq!(is_recipient, recipient != revoked, "n{recipient}");
         }
         let path = "/hafleet.v1.Peer/ShareKey";
         let rejected = revoked_node.call(fleet.node(other), path, vec![Vec::new()]);
@@ -427,7 +426,7 @@ fn rotated_key_is_withheld_from_a_just_revoked_node() {
             "{rejected}"
         );
     }
-    assert_eq!(key_counts(&fleet)[number - 1], 1);
+    assert_eq!(key_counts(&fleet)[revoked - 1], 1);
 
     // Until the next rotation, the security check reports that a revoked node has the current key.
     let is_reported = || {

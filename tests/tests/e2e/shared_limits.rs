@@ -34,6 +34,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
         spec.replace("{ name: s", &server)
     };
     fleet.apply_and_wait(1, &spec(30));
+    // The limit of 30 is divided among the live nodes: 10 each for three, and 15 each for two.
     wait_share(&fleet, &fleet.node_numbers(), 10);
 
     // With per-node limits, each node would serve 60 requests.

@@ -39,6 +39,7 @@ impl<'f> SpecDir<'f> {
         path.to_str().expect("a UTF-8 path").to_owned()
     }
 
+    /// Applies the spec with `marker`, waits until all nodes serve it, and returns the revision.
     fn apply(&self, marker: &str) -> String {
         let spec = self.set_marker(marker);
         let applied = self
@@ -199,7 +200,6 @@ fn invalid_files_are_rejected_with_a_remedy() {
     rejected.expect_failure(2, &["its files are a.map"]);
 }
 
-/// Returns whether the hafleet binary `program` has the `file` command.
 fn supports_files(program: &Path) -> bool {
     let output = Command::new(program).args(["file", "--help"]).output();
     output.expect("the binary runs").status.success()

@@ -6,7 +6,6 @@ use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, wait_for};
 
-/// The node that first runs standalone.
 const STANDALONE: usize = 4;
 
 fn revision(info: Option<&v1::RevisionInfo>) -> &str {
@@ -16,6 +15,7 @@ fn revision(info: Option<&v1::RevisionInfo>) -> &str {
 #[test]
 #[ignore = "needs root"]
 fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
+    // The harness gives node N the address 10.77.0.(10 + N).
     let seeds: Vec<_> = (1..STANDALONE)
         .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
         .collect();
@@ -31,7 +31,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     for number in 1..=4 {
         fleet.apply(1, &fleet.spec(&format!("write-{number}")));
     }
-    let newest = fleet.apply(1, &fleet.spec("of-the-fleet"));
+    let fleet_revision = fleet.apply(1, &fleet.spec("of-the-fleet"));
 
     let joining = fleet.node(STANDALONE);
     joining.set_seeds_enabled(false);
@@ -39,6 +39,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     fleet.leader_among(&[STANDALONE]);
     // The standalone node starts with the same text as the fleet's first spec, as is likely when a user experiments.
     fleet.apply(STANDALONE, &fleet.spec("write-1"));
+    // Each restart starts a new term, which raises the node's revisions above the fleet's.
     for _ in 0..2 {
         fleet.restart_agent(STANDALONE);
         fleet.leader_among(&[STANDALONE]);
@@ -46,8 +47,8 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
     let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };
     assert!(
-        term(&standalone_revision) > term(&newest),
-        "{standalone_revision} and {newest}"
+        term(&standalone_revision) > term(&fleet_revision),
+        "{standalone_revision} and {fleet_revision}"
     );
 
     joining.kill_agent();
@@ -59,7 +60,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
             FLEET_TIMEOUT,
             || {
                 let status = fleet.status_of(number)?;
-                let has_converged = revision(status.spec.as_ref()) == newest
+                let has_converged = revision(status.spec.as_ref()) == fleet_revision
                     && status.nodes.len() == STANDALONE
                     && status
                         .conflicts
@@ -70,14 +71,15 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
                     .ok_or(format!("{status:#?}"))
             },
         );
-        let fleet_origin = status.spec.as_ref().map(|spec| spec.origin.clone());
-        let conflict_origins = status.conflicts.iter().map(|conflict| &conflict.origin);
+        // `origin` is the wire name of the fleet ID.
+        let fleet_id = status.spec.as_ref().map(|spec| spec.origin.clone());
+        let conflict_fleet_ids = status.conflicts.iter().map(|conflict| &conflict.origin);
         assert!(
-            conflict_origins
+            conflict_fleet_ids
                 .clone()
-                .all(|origin| Some(origin) != fleet_origin.as_ref() && !origin.is_empty())
+                .all(|origin| Some(origin) != fleet_id.as_ref() && !origin.is_empty())
         );
-        assert_eq!(status.conflicts.len(), conflict_origins.count());
+        assert_eq!(status.conflicts.len(), conflict_fleet_ids.count());
     }
     fleet.wait_served("of-the-fleet");
     joining.wait_logged("the local documents belong to a different fleet");

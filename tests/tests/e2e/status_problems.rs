@@ -202,6 +202,7 @@ fn upgrade(binary: &Path) {
         .expect("the process runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     let version = output.split_whitespace().nth(2).expect("a version");
+    // Change the last character of the version, and patch every occurrence in the binary.
     let mut next_version = version.as_bytes().to_vec();
     let last_byte = next_version.last_mut().expect("a non-empty version");
     *last_byte = if *last_byte == b'9' { b'8' } else { b'9' };
@@ -253,6 +254,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     stopped.signal(Signal::CONT);
     wait_healthy(&fleet);
 
+    // Crash three HAProxy processes in a row.
     let mut last_pid = 0;
     for _ in 0..3 {
         // Wait for the new process to be up; one that is still starting does not count.

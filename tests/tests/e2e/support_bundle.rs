@@ -36,6 +36,7 @@ fn unpack(fleet: &Fleet, path: &Path) -> BTreeMap<String, String> {
 #[ignore = "needs root"]
 fn bundle_is_complete_and_contains_no_secrets() {
     let fleet = Fleet::builder().start();
+    // Every secret contains `geheim`, so that one search finds any leak.
     let secrets = "    raw:\n      - 'http-request set-header Authorization \"Basic geheim-basic\"'\n      \
                    - 'stats auth ada:geheim-stats'\n";
     let spec = fleet.spec("first").replace("    raw:\n", secrets);

@@ -1,6 +1,5 @@
-//! The packaged systemd units under a real systemd. The agent's user, capabilities and sandbox must suffice for all its
-//! work, and it must stop and restart as the unit specifies. Also covers HAProxy's own unit, for nodes where systemd
-//! starts HAProxy.
+//! The packaged units under a real systemd. The agent's user, capabilities and sandbox must suffice for all its work,
+//! and it must stop and restart as specified. Also covers nodes where systemd starts HAProxy.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt as _, chown};
@@ -58,7 +57,6 @@ fn install_files(fleet: &Fleet, directory: &Path) {
         .expect("the agent configuration is written");
 }
 
-/// Returns the agent configuration with the given handover strategy.
 fn agent_config(fleet: &Fleet, handover: &str) -> String {
     let settings = fleet.node(NODE).settings();
     format!(
@@ -68,7 +66,6 @@ fn agent_config(fleet: &Fleet, handover: &str) -> String {
     )
 }
 
-/// Waits until exactly one agent process runs on [`NODE`], and returns it.
 fn wait_agent_process(fleet: &Fleet) -> Process {
     wait_for("systemd runs the agent", FLEET_TIMEOUT, || {
         let processes = fleet.node(NODE).namespace().processes();
@@ -82,7 +79,6 @@ fn wait_agent_process(fleet: &Fleet) -> Process {
     })
 }
 
-/// Returns a field of `/proc/PID/status`.
 fn status_field(process: &Process, name: &str) -> String {
     let status =
         fs::read_to_string(format!("/proc/{}/status", process.pid)).expect("the process runs");
@@ -103,6 +99,7 @@ fn assert_confined(process: &Process) {
         assert_eq!(capabilities & !CAPABILITIES, 0, "{set} of {process:?}");
     }
     assert_eq!(status_field(process, "NoNewPrivs:"), "1", "{process:?}");
+    // Mode 2 is a seccomp filter (proc(5)).
     assert_eq!(status_field(process, "Seccomp:"), "2", "{process:?}");
 }
 
@@ -135,7 +132,6 @@ fn reload(fleet: &Fleet, marker: &str) -> String {
     last.handover.clone()
 }
 
-/// Returns the liveness of [`NODE`] as node 1 sees it.
 fn liveness(fleet: &Fleet) -> Result<Liveness, String> {
     let status = fleet.status_of(1)?;
     let node_status = status
@@ -158,8 +154,7 @@ fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
     );
 }
 
-/// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent runs and holds its
-/// port.
+/// Asserts that `hafleet agent --check` tests file access as the agent's user, even while the agent holds its port.
 fn assert_checks_as_its_user(systemd: &Systemd) {
     let check = || systemd.run("/usr/local/bin/hafleet", &["agent", "--check"]);
     let output = check();
@@ -173,8 +168,7 @@ fn assert_checks_as_its_user(systemd: &Systemd) {
     assert!(stderr.contains("key.pem"), "{stderr}");
 }
 
-/// Asserts that the agent renews its certificate with the intermediate CA, although its configured identity directory
-/// is read-only.
+/// Asserts that the agent renews its certificate, although its configured identity directory is read-only.
 fn assert_renews_certificate(fleet: &Fleet, systemd: &Systemd) {
     let ca_directory = fleet.ca().directory();
     let ca_directory = ca_directory.to_str().expect("a UTF-8 path");
@@ -187,6 +181,7 @@ fn assert_renews_certificate(fleet: &Fleet, systemd: &Systemd) {
     fleet.wait_formed();
 }
 
+/// Installs the agent's files and boots systemd on [`NODE`]. Returns `None` if systemd cannot boot here.
 fn boot(fleet: &Fleet) -> Option<Systemd> {
     let directory = fleet.scratch().directory("machine");
     install_files(fleet, &directory);
@@ -213,9 +208,9 @@ fn unit_runs_confines_and_restarts_the_agent() {
     let haproxy = fleet.node(NODE).haproxy();
     assert_confined(&haproxy);
     assert_spec_checks_are_sandboxed(&fleet);
-    let with_queue = Some("hold-syn").filter(|_| host::supports_nfqueue());
+    let nfqueue_strategy = Some("hold-syn").filter(|_| host::supports_nfqueue());
     let strategies = ["pass-fds", "migrate", "drop-syn"].into_iter();
-    for strategy in strategies.chain(with_queue) {
+    for strategy in strategies.chain(nfqueue_strategy) {
         systemd.write(AGENT_CONFIG, &agent_config(&fleet, strategy));
         let before = fleet.node(NODE).haproxy();
         systemd.systemctl_checked(&["restart", UNIT]);
@@ -304,7 +299,6 @@ fn panicking_agent_is_restarted_until_it_recovers() {
     });
 }
 
-/// Returns the unit that the manual shows.
 fn documented_unit() -> String {
     let page = host::repository_root().join("docs/src/getting-started.md");
     let page = fs::read_to_string(page).expect("the manual page is readable");
@@ -410,8 +404,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
     );
     fleet.wait_formed();
 
-    // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason. Again, the agent
-    // is stopped first.
+    // HAProxy also starts if the agent cannot join the fleet, and the unit's status gives the reason.
     both_units
         .iter()
         .for_each(|unit| systemd.systemctl_checked(&["stop", unit]));
@@ -428,7 +421,7 @@ fn systemd_managed_haproxy_starts_after_a_reboot() {
             false => Err(status),
         }
     });
-    // So does a local `hafleet status`, which reaches no other agent.
+    // A local `hafleet status`, which reaches no other agent, also gives the reason.
     let identity = "/etc/hafleet/ada";
     let args = ["status", "--endpoint", "127.0.0.1", "--identity", identity];
     let status = systemd.run("/usr/local/bin/hafleet", &args);

@@ -76,7 +76,7 @@ fn untrusted_text_is_escaped() {
         assert_ne!(rejected.code, Some(0), "{rejected}");
         assert_no_control_characters(&rejected);
     }
-    for (args, is_shown) in [
+    for (args, shows_untrusted_text) in [
         (&["status"][..], true),
         (&["nodes"], true),
         (&["node", "show"], true),
@@ -96,7 +96,7 @@ fn untrusted_text_is_escaped() {
         let output = client.run(args);
         assert_no_control_characters(&output);
         assert!(
-            !is_shown || output.stdout.contains(ESCAPED_SEQUENCES),
+            !shows_untrusted_text || output.stdout.contains(ESCAPED_SEQUENCES),
             "{output}"
         );
         assert_no_control_characters(&client.run(&[args, &["--output", "json"]].concat()));

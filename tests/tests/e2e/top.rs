@@ -12,7 +12,6 @@ fn start(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
 }
 
-/// Presses `q`, and asserts that the command exits successfully.
 fn quit(mut screen: Terminal) {
     screen.press("q");
     let status = screen.wait_exit();
@@ -51,6 +50,7 @@ fn keys_drain_and_ready_a_server() {
             .then_some(())
             .ok_or(format!("{drained:?}"))
     });
+    // Switch to the node view.
     screen.press("1");
     screen.wait_for_text("leader");
     quit(screen);

@@ -18,7 +18,6 @@ fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
     )
 }
 
-/// Starts a steady stream of requests for `/` to all nodes.
 fn load(fleet: &Fleet) -> Load {
     let targets = fleet.node_numbers().into_iter();
     let targets = targets
@@ -102,6 +101,7 @@ fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
     client.apply(&spec, &["--wait", "30s"]).expect_code(0);
     let load = load(&fleet);
 
+    // On node 3 only, reset 5% of the connections to the server.
     let faulty_namespace = fleet.node(3).namespace();
     let nft = |rule: &str| faulty_namespace.output(Command::new("nft").arg(rule));
     nft("add table ip sick");

@@ -20,13 +20,13 @@ const PORTS: [u16; 2] = [8080, 8081];
 /// Returns a spec with both frontends. `/app` succeeds, `/never` times out, and other paths match no route.
 fn spec(fleet: &Fleet, marker: &str) -> String {
     let server = fleet.outside_address();
-    let [web, plain] = PORTS;
+    let [http_port, tcp_port] = PORTS;
     format!(
         "version: 1\ndefaults: {{timeouts: {{client: 10m, server: 10m, http_keep_alive: 10m}}}}\nfrontends:\n\
-         - name: web\n  binds: [{{address: node, port: {web}}}]\n  routes:\n\
+         - name: web\n  binds: [{{address: node, port: {http_port}}}]\n  routes:\n\
          \x20 - {{path_prefix: /app, backend: app}}\n  - {{path_prefix: /never, backend: never}}\n\
          \x20 raw: [http-response set-header x-marker {marker}]\n\
-         - {{name: plain, mode: tcp, binds: [{{address: node, port: {plain}}}], default_backend: echo}}\n\
+         - {{name: plain, mode: tcp, binds: [{{address: node, port: {tcp_port}}}], default_backend: echo}}\n\
          backends:\n\
          - {{name: app, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
          - {{name: echo, mode: tcp, servers: [{{name: s1, address: {server}, port: 8101}}]}}\n\
@@ -34,7 +34,6 @@ fn spec(fleet: &Fleet, marker: &str) -> String {
     )
 }
 
-/// Requests `path` from node `number` and returns the open connection.
 fn connect_and_request(
     fleet: &Fleet,
     number: usize,
@@ -73,8 +72,7 @@ fn dashboard_row(page: &str, id: &str) -> Option<[f64; 3]> {
     Some([next()?, next()?, next()?])
 }
 
-/// The name of each interface, with the connections, requests and errors that it reports for node 1. Some interfaces
-/// omit some values.
+/// Each interface's name, with the connections, requests and errors that it reports for node 1, if any.
 type Readings = Vec<(&'static str, [Option<f64>; 3])>;
 
 fn read_all_interfaces(fleet: &Fleet, identity: &Path, statsd: &Statsd) -> Readings {
@@ -150,22 +148,22 @@ fn all_interfaces_agree_across_a_reload() {
     );
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "first")));
 
-    let [web, plain] = PORTS;
+    let [http_port, tcp_port] = PORTS;
     let request =
         |number, port, path| connect_and_request(&fleet, number, port, path).expect("a response");
-    let old_connections: Vec<_> = (0..3).map(|_| request(1, plain, "/")).collect();
+    let old_connections: Vec<_> = (0..3).map(|_| request(1, tcp_port, "/")).collect();
     for _ in 0..30 {
-        request(1, web, "/app");
+        request(1, http_port, "/app");
     }
     for _ in 0..10 {
         // No route matches, so HAProxy generates the response.
         assert_eq!(
-            connect_and_request(&fleet, 1, web, "/other").err(),
+            connect_and_request(&fleet, 1, http_port, "/other").err(),
             Some(RequestError::Status(503))
         );
     }
     let start_slow_request = || {
-        let target = SocketAddr::from((fleet.node(1).address(), web));
+        let target = SocketAddr::from((fleet.node(1).address(), http_port));
         let mut stream = fleet
             .outside()
             .run(|| TcpStream::connect(target))
@@ -181,9 +179,9 @@ fn all_interfaces_agree_across_a_reload() {
     let in_flight: Vec<_> = (0..4).map(|_| start_slow_request()).collect();
     fleet.wait_converged(&fleet.apply(1, &spec(&fleet, "second")));
     let new_connections = [
-        request(1, web, "/app"),
-        request(1, web, "/app"),
-        request(2, web, "/app"),
+        request(1, http_port, "/app"),
+        request(1, http_port, "/app"),
+        request(2, http_port, "/app"),
     ];
     // The old HAProxy process responds to these requests.
     for mut stream in in_flight {
@@ -192,6 +190,7 @@ fn all_interfaces_agree_across_a_reload() {
         assert!(response.starts_with("HTTP/1.1 504"), "{response}");
     }
 
+    // Node 1 has 3 + 2 open connections, 3 + 30 + 10 + 4 + 2 requests, and 10 + 4 errors.
     let expected = [5.0, 49.0, 14.0];
     wait_for("all interfaces agree", FLEET_TIMEOUT, || {
         let readings = read_all_interfaces(&fleet, &vic, &statsd);
@@ -249,8 +248,8 @@ fn dashboard_totals_match_its_rows() {
         let Some(rows) = rows else {
             return Err("some nodes have not reported yet");
         };
-        for (name, column) in [("Requests", 1), ("Errors", 2)] {
-            let sum: f64 = rows.iter().map(|row| row[column]).sum();
+        for (name, column_index) in [("Requests", 1), ("Errors", 2)] {
+            let sum: f64 = rows.iter().map(|row| row[column_index]).sum();
             let total = number_after(&page, &format!("{name} <b>")).expect("a total");
             // Values of 10 and above are shown without decimals.
             let tolerance = if sum < 10.0 { 0.051 } else { 0.51 };

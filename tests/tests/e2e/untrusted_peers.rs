@@ -12,7 +12,7 @@ use tonic::Code;
 /// The HTTP/2 client connection preface (RFC 9113 section 3.4), including an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// Returns deterministic pseudo-random bytes.
+/// Returns deterministic pseudo-random bytes from a linear congruential generator.
 fn noise(length: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_u32;
     let next = |_| {
@@ -149,6 +149,7 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     let identity = sender.settings().identity_dir.clone();
     let raw_client = RawPeer::new(sender, &identity);
 
+    // Below gRPC: random bytes, without and with a preface, then an oversized HTTP/2 frame, then no data.
     raw_client.send(target, &noise(20_000));
     raw_client.send(target, &[HTTP2_PREFACE, &noise(20_000)].concat());
     raw_client.send(
@@ -157,15 +158,16 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     );
     raw_client.send(target, b"");
 
+    // Protobuf by hand: 0x0a and 0x12 start fields 1 and 2. A stream opens with the sender's address.
     let address = format!("{}:{PORT}", sender.address()).into_bytes();
-    let inner = [
+    let address_field = [
         &[0x0a, u8::try_from(address.len()).expect("a short address")][..],
         &address,
     ]
     .concat();
-    let opening = [
-        &[0x0a, u8::try_from(inner.len()).expect("a short frame")][..],
-        &inner,
+    let opening_frame = [
+        &[0x0a, u8::try_from(address_field.len()).expect("a short frame")][..],
+        &address_field,
     ]
     .concat();
     let gossip = |body: &[u8]| {
@@ -175,23 +177,24 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
         ]
         .concat()
     };
-    let calls: Vec<Vec<Vec<u8>>> = vec![
+    // Each entry is one stream: three lack a valid opening frame, and the rest send garbage after it.
+    let streams: Vec<Vec<Vec<u8>>> = vec![
         vec![noise(100)],
         vec![vec![]],
         vec![gossip(&noise(100))],
-        vec![opening.clone(), noise(100)],
-        vec![opening.clone(), gossip(&[])],
-        vec![opening.clone(), gossip(&noise(120))],
+        vec![opening_frame.clone(), noise(100)],
+        vec![opening_frame.clone(), gossip(&[])],
+        vec![opening_frame.clone(), gossip(&noise(120))],
         vec![
-            opening.clone(),
+            opening_frame.clone(),
             gossip(&[0; 120]),
             gossip(&[1; 120]),
             gossip(&[2; 120]),
             gossip(&[255; 120]),
         ],
-        vec![opening.clone(), opening, vec![0x12, 0xff, 0xff, 0xff, 0x0f]],
+        vec![opening_frame.clone(), opening_frame, vec![0x12, 0xff, 0xff, 0xff, 0x0f]],
     ];
-    for messages in calls {
+    for messages in streams {
         let response = raw_client.call(target, "/hafleet.v1.Peer/Gossip", messages);
         assert!(
             response.is_err() || response.as_ref().is_ok_and(Vec::is_empty),

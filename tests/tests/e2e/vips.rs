@@ -103,9 +103,11 @@ fn vip_fails_over_to_a_healthy_node() {
         is_named.then_some(()).ok_or(format!("{problems:?}"))
     });
 
+    // keepalived is not running yet, so no node holds the VIPs.
     fleet.apply_and_wait(1, &spec(&fleet));
     wait_for_problem(&fleet, "address-not-served", true);
     wait_for_problem(&fleet, "address-nowhere", true);
+    // With VRRP blocked, every node claims the VIPs.
     fleet.network().set_vrrp_allowed(false);
     for number in fleet.node_numbers() {
         // Simulate a reboot: the stale PID file now names an unrelated process.
@@ -131,21 +133,21 @@ fn vip_fails_over_to_a_healthy_node() {
             .then_some(())
             .ok_or("one node holds both")
     });
-    let first = wait_for_holder(&fleet, ipv4_vip, &all);
+    let first_holder = wait_for_holder(&fleet, ipv4_vip, &all);
     wait_for_problem(&fleet, "address-not-served", false);
     wait_for_problem(&fleet, "address-nowhere", false);
 
     // A drained node holds no VIP, and a single VIP does not fail back automatically.
-    let id = fleet.node(first).id().to_owned();
-    let others = fleet.all_except(&[first]);
+    let id = fleet.node(first_holder).id().to_owned();
+    let others = fleet.all_except(&[first_holder]);
     let drained = fleet.client().run(&["node", "drain", &id]);
     drained.expect_code(0);
     wait_for_holder(&fleet, ipv6_vip, &others);
-    let second = wait_for_holder(&fleet, ipv4_vip, &others);
+    let second_holder = wait_for_holder(&fleet, ipv4_vip, &others);
     wait_for("the status gives the cause", FLEET_TIMEOUT, || {
         let reported = reported_holder(&fleet, 1, ipv4_vip)?;
         let expected = (
-            fleet.node(second).id().to_owned(),
+            fleet.node(second_holder).id().to_owned(),
             format!("{id} is drained"),
         );
         (reported == expected)
@@ -155,21 +157,21 @@ fn vip_fails_over_to_a_healthy_node() {
     fleet.client().run(&["node", "undrain", &id]).expect_code(0);
 
     // Partition the agents but not VRRP. No node may take the VIP from the unreachable holder.
-    fleet.partition(second);
+    fleet.partition(second_holder);
     wait_for(
         "the holder is reported as unreachable",
         FLEET_TIMEOUT,
         || {
-            let problems = fleet.status_of(first)?.problems;
+            let problems = fleet.status_of(first_holder)?.problems;
             let mut causes = problems.iter().map(|problem| &problem.cause);
             let is_reported = causes.any(|cause| cause.contains("may still hold it"));
             is_reported.then_some(()).ok_or(format!("{problems:?}"))
         },
     );
     repeat_for(Instant::now(), Duration::from_secs(2), || {
-        assert_eq!(fleet.holders_of(ipv4_vip), [second]);
+        assert_eq!(fleet.holders_of(ipv4_vip), [second_holder]);
     });
-    fleet.heal(second);
+    fleet.heal(second_holder);
     fleet.wait_formed();
 
     // Failover also works without agents: first HAProxy dies on one node, then a whole machine is lost.
@@ -177,11 +179,11 @@ fn vip_fails_over_to_a_healthy_node() {
         .node_numbers()
         .into_iter()
         .for_each(|number| fleet.kill_agent(number));
-    assert_eq!(fleet.holders_of(ipv4_vip), [second]);
-    fleet.node(second).haproxy().kill();
-    let third = wait_for_holder(&fleet, ipv4_vip, &fleet.all_except(&[second]));
-    fleet.unplug(third);
-    let last = fleet.all_except(&[second, third]);
+    assert_eq!(fleet.holders_of(ipv4_vip), [second_holder]);
+    fleet.node(second_holder).haproxy().kill();
+    let third_holder = wait_for_holder(&fleet, ipv4_vip, &fleet.all_except(&[second_holder]));
+    fleet.unplug(third_holder);
+    let last = fleet.all_except(&[second_holder, third_holder]);
     let started = Instant::now();
     wait_for("another node responds", FLEET_TIMEOUT, || {
         let target = SocketAddr::new(ipv4_vip, 80);
