@@ -52,7 +52,7 @@ struct ValidationReport {
     tests: usize,
     /// The reason that validation by HAProxy was skipped, if it was.
     #[serde(skip)]
-    unasked: Option<&'static str>,
+    skip_reason: Option<&'static str>,
 }
 
 pub(crate) async fn validate(
@@ -70,7 +70,7 @@ pub(crate) async fn validate(
         file.inline_files(&mut loaded)?;
         match validate_locally(file, &loaded).await? {
             // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
-            local if local.unasked == Some(NOT_INSTALLED) => match Client::connect(target).await {
+            local if local.skip_reason == Some(NOT_INSTALLED) => match Client::connect(target).await {
                 Ok(client) => validate_on_fleet(file, &loaded, client).await?,
                 Err(_) => local,
             },
@@ -90,7 +90,7 @@ pub(crate) async fn validate(
             .iter()
             .map(|warning| format!("{} (warning)\n", file.format_diagnostic(warning)));
         let (warnings, name) = (warnings.collect::<String>(), &file.name);
-        match report.unasked {
+        match report.skip_reason {
             None => format!("{warnings}{name}: valid, checked by {}{tests}", report.checked_by),
             Some(reason) => {
                 let message = format!(
@@ -126,7 +126,7 @@ async fn validate_on_fleet(
         checked_by: "the fleet",
         warnings,
         tests: loaded.spec.tests.len(),
-        unasked: None,
+        skip_reason: None,
     })
 }
 
@@ -145,7 +145,7 @@ async fn validate_locally(
             checked_by: "its form alone",
             warnings: with_locations(loaded, warnings),
             tests,
-            unasked: Some(reason),
+            skip_reason: Some(reason),
         })
     };
     let has_certificates = uses_node_certificates(loaded);
@@ -177,7 +177,7 @@ async fn validate_locally(
         checked_by: "HAProxy",
         warnings: with_locations(loaded, warnings),
         tests: loaded.spec.tests.len(),
-        unasked: None,
+        skip_reason: None,
     })
 }
 

@@ -51,7 +51,7 @@ pub(crate) enum DashboardCommand {
 
 /// A dashboard host with one session, granted to the first browser that opens the login link.
 struct SingleUserHost {
-    /// The digest of the login link's key, or `None` once the link has been used.
+    /// The digest of the login link's secret, or `None` once the link has been used.
     secret: Mutex<Option<Digest>>,
     session: Arc<Session>,
     /// Notified when the link has been used.
@@ -118,8 +118,8 @@ pub(crate) async fn run(
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
-    let (key, key_digest) = new_secret();
-    let url = format!("http://{address}{}", login_path(&key));
+    let (secret, digest) = new_secret();
+    let url = format!("http://{address}{}", login_path(&secret));
     printer.print(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
     })?;
@@ -142,11 +142,12 @@ pub(crate) async fn run(
         Arc::default(),
     );
     let host = SingleUserHost {
-        secret: Mutex::new(Some(key_digest)),
+        secret: Mutex::new(Some(digest)),
         session,
         logged_in,
     };
-    let app = router(Arc::new(Authenticator::new(Arc::new(host), false)));
+    let is_tls = false;
+    let app = router(Arc::new(Authenticator::new(Arc::new(host), is_tls)));
     tokio::select! {
         () = hafleet_api::http::serve(connections, app, stop.clone()) => {}
         _ = tokio::signal::ctrl_c() => stop.cancel(),
@@ -154,7 +155,7 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private redirect file, because other users could read its key from the browser's command line.
+/// Opens `url` through a private redirect file, because other users could read its secret from the browser's command line.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut directory = tempfile::Builder::new();
     directory
