@@ -1,4 +1,5 @@
 //! Tests of reading specs and haproxy.cfg files, and of the locations in their errors.
+
 use super::*;
 
 fn write_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
