@@ -40,7 +40,7 @@ impl Service<Request<Body>> for MockService {
             let mut rejections = this.rejections.lock().unwrap();
             if *rejections > 0 {
                 *rejections -= 1;
-                let reason = "another leads".to_owned();
+                let reason = "another node is the leader".to_owned();
                 return Ok(Status::from(Failure::NoLeader { reason }).into_http());
             }
             Ok(Response::new(Body::empty()))
@@ -248,7 +248,7 @@ impl NodeLocator for PartitionedLocator {
 #[tokio::test]
 async fn forwards_through_intermediary_during_partition() {
     let (requests, channel) = start_remote_agent().await;
-    let mut fixture = Fixture::new(&[Err("nobody")], None);
+    let mut fixture = Fixture::new(&[Err("unused")], None);
     fixture.service =
         Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
     assert_eq!(fixture.call("ApplySpec", b"\x0a\x05hello").await, Code::Ok);
@@ -262,7 +262,7 @@ async fn forwards_through_intermediary_during_partition() {
 #[tokio::test(start_paused = true)]
 async fn node_specific_call_never_uses_intermediary() {
     let (requests, channel) = start_remote_agent().await;
-    let mut fixture = Fixture::new(&[Err("nobody")], None);
+    let mut fixture = Fixture::new(&[Err("unused")], None);
     fixture.service =
         Relay::new(Arc::new(PartitionedLocator(channel))).layer(fixture.local.clone());
     let status = fixture

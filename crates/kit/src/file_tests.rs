@@ -102,7 +102,7 @@ fn root_rejects_user_symlinks_to_foreign_files() {
     let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
-    let (dir_link, file_link) = (home.join("led"), home.join("file"));
+    let (dir_link, file_link) = (home.join("directory"), home.join("file"));
     untrusted_symlink(&etc, &dir_link);
     untrusted_symlink(&etc.join("victim"), &file_link);
     let victim_path = dir_link.join("victim");

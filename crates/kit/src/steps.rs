@@ -86,8 +86,8 @@ mod tests {
             ["read", "write"]
         );
         assert!(stopwatch.take().is_empty());
-        stopwatch.record("ask", Duration::from_secs(1));
-        stopwatch.record("ask for ever", Duration::MAX);
+        stopwatch.record("request", Duration::from_secs(1));
+        stopwatch.record("overflow", Duration::MAX);
         assert_eq!(stopwatch.take().len(), 1);
     }
 }
