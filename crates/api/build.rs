@@ -14,7 +14,7 @@ use protox::prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto};
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
-    // Only the access table's tests need these descriptors. The code is generated in the crate that uses the protocol.
+    // The peer descriptors are only for the access table's tests. `hafleet-cluster` generates that protocol's code.
     let peer = protox::compile([root.join("hafleet/v1/peer.proto")], [&root])?;
     let join = protox::compile([root.join("hafleet/v1/join.proto")], [&root])?;
     let protocols = ["admin", "query"].map(|name| root.join(format!("hafleet/v1/{name}.proto")));
@@ -48,6 +48,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         })
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
+        // These messages contain secrets, so they have hand-written `Debug` implementations.
         .skip_debug([
             ".hafleet.v1.PutCertificateRequest",
             ".hafleet.v1.PutIssuerRequest",
@@ -58,6 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .skip_debug([".hafleet.join.v1.JoinRequest"])
         .compile_fds(join)?;
+    // Generate the JSON serialization.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?
         .preserve_proto_field_names()

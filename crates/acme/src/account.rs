@@ -12,9 +12,6 @@ use sha2::{Digest as _, Sha256};
 use crate::error::{AcmeError, AcmeErrorKind};
 
 /// Generates an account key that is not yet registered with any CA.
-///
-/// # Errors
-/// Fails if key generation fails.
 pub fn new_account() -> Result<AcmeAccount, AcmeError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256);
     account_from_key(&key.map_err(|error| AcmeError::new(AcmeErrorKind::Local, error.to_string()))?)

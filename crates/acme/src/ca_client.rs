@@ -71,32 +71,33 @@ pub struct RenewalWindow {
 }
 
 impl CaClient {
-    /// Looks up or registers `account` at the CA with this `directory` URL, and sets its `contact`. Registering accepts
-    /// the CA's terms of service.
+    /// Looks up or registers `account` at the CA, and sets its `contact`. Registering accepts the CA's terms of
+    /// service.
     ///
     /// # Errors
     /// Fails if the CA is unreachable or rejects the account.
     pub async fn connect(
-        directory: &str,
+        directory_url: &str,
         trust: &ExternalTrust,
         account: &AcmeAccount,
         contact: Option<&str>,
     ) -> Result<Self, AcmeError> {
-        let uri: Uri = directory.parse().map_err(|error| {
+        let uri: Uri = directory_url.parse().map_err(|error| {
             AcmeError::new(
                 AcmeErrorKind::Local,
-                format!("{directory:?} is not a valid URL: {error}"),
+                format!("{directory_url:?} is not a valid URL: {error}"),
             )
         })?;
         let transport = Transport::new(&uri, trust);
-        let (_, listing) = transport.get(directory).await?;
+        let (_, listing) = transport.get(directory_url).await?;
         let listing: Directory = serde_json::from_slice(&listing).map_err(|_| {
             AcmeError::new(
                 AcmeErrorKind::Unreachable,
-                format!("{directory} is not an ACME directory"),
+                format!("{directory_url} is not an ACME directory"),
             )
         })?;
-        let registration = account.registrations.get(directory);
+        // A registration that still has a former key needs a key rollover first.
+        let registration = account.registrations.get(directory_url);
         let rollover = registration.and_then(|registration| {
             registration
                 .account
@@ -106,6 +107,7 @@ impl CaClient {
         if let Some(rollover) = rollover {
             match change_key(&transport, &listing, account, rollover).await {
                 Ok(()) => {}
+                // Retry later: registering the new key now would abandon the existing account.
                 Err(error)
                     if error.kind == AcmeErrorKind::Unreachable || error.retry_after.is_some() =>
                 {
@@ -114,7 +116,7 @@ impl CaClient {
                 // Either a previous leader completed the rollover before it crashed, or the CA no longer has the
                 // account, in which case a new one is registered below.
                 Err(error) => {
-                    tracing::info!(directory, %error, "skipping the account key rollover")
+                    tracing::info!(directory = directory_url, %error, "skipping the account key rollover")
                 }
             }
         }
@@ -128,12 +130,12 @@ impl CaClient {
                 let account_url =
                     register_with_binding(&transport, &listing, account, binding).await?;
                 builder
-                    .from_parts(account_url, der, directory.to_owned())
+                    .from_parts(account_url, der, directory_url.to_owned())
                     .await
             }
             None => {
                 let key = Key::from_pkcs8_der(der.clone_key())?;
-                let created = builder.create_from_key((key, der.into()), directory.to_owned());
+                let created = builder.create_from_key((key, der.into()), directory_url.to_owned());
                 created.await.map(|(account, _)| account)
             }
         };

@@ -27,6 +27,7 @@ type Property = (String, String);
 /// Checks that CAA records permit issuance for all `names`, or describes the records that forbid it. Lookup failures
 /// and timeouts count as permission.
 pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<(), String> {
+    // A CA that publishes no CAA identities cannot be matched against the records.
     if context.identities.is_empty() {
         return Ok(());
     }
@@ -35,7 +36,7 @@ pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<
     let Ok(resolver) = resolver else {
         return Ok(());
     };
-    let result = async {
+    let check_all = async {
         let mut cache = BTreeMap::new();
         for name in names.iter().filter(|name| name.parse::<IpAddr>().is_err()) {
             let wildcard_base = name.strip_prefix("*.");
@@ -47,7 +48,7 @@ pub(crate) async fn check(names: &[String], context: &CaaContext<'_>) -> Result<
         }
         Ok(())
     };
-    let result = tokio::time::timeout(CHECK_TIMEOUT, result).await;
+    let result = tokio::time::timeout(CHECK_TIMEOUT, check_all).await;
     result.unwrap_or(Ok(()))
 }
 
@@ -154,16 +155,17 @@ mod tests {
     #[test]
     fn issue_records_restrict_ca_account_and_method() {
         assert!(is_permitted(&[("iodef", "mailto:a@example.com")], false));
+        // An empty issuer forbids all CAs.
         assert!(!is_permitted(&[("issue", ";")], false));
         assert!(!is_permitted(&[("issue", "ca.example")], false));
         assert!(is_permitted(
             &[("issue", "ca.example"), ("issue", "LetsEncrypt.org")],
             false
         ));
-        let own_account = "letsencrypt.org; accounturi=https://issuer.example/account/1";
-        assert!(is_permitted(&[("issue", own_account)], false));
+        let fleet_account = "letsencrypt.org; accounturi=https://issuer.example/account/1";
+        assert!(is_permitted(&[("issue", fleet_account)], false));
         assert!(!is_permitted(
-            &[("issue", &format!("{own_account}2"))],
+            &[("issue", &format!("{fleet_account}2"))],
             false
         ));
         let methods = "letsencrypt.org;validationmethods=dns-01,http-01";

@@ -167,13 +167,14 @@ mod tests {
         assert_eq!(paused.link.as_deref(), Some(link));
         assert_eq!(paused.retry_after, Some(Timestamp::MAX));
         for (kind, link) in [
+            // The wrong problem type, no unpause link, no HTTPS, and shell metacharacters.
             ("unauthorized", link),
             ("rateLimited", "https://issuer.example/docs/rate-limits"),
             ("rateLimited", "http://portal.example/unpause"),
             ("rateLimited", "https://portal.example/unpause?$(reboot)"),
         ] {
-            let other = error_for(kind, link);
-            assert_eq!((other.link, other.retry_after), (None, None), "{link}");
+            let error = error_for(kind, link);
+            assert_eq!((error.link, error.retry_after), (None, None), "{link}");
         }
     }
 }

@@ -75,6 +75,7 @@ impl CaClient {
         hooks: &impl OrderHooks,
     ) -> Result<Confidential, AcmeError> {
         let mut order = self.create_order(params).await?;
+        // An order whose names the CA has validated recently is ready without challenges.
         if order.state().status == OrderStatus::Pending {
             let records = self.challenge_records(&mut order, params.challenge).await?;
             hooks.publish_challenges(&records).await?;
@@ -242,8 +243,9 @@ fn generate_key_and_csr(params: &OrderRequest) -> Result<(Confidential, Vec<u8>)
         CertificateKey::Rsa => KeyPair::generate_for(&PKCS_RSA_SHA256),
     };
     let key = key.map_err(local_error)?;
-    let mut parameters = CertificateParams::new(params.names.clone()).map_err(local_error)?;
-    parameters.distinguished_name = DistinguishedName::new();
-    let csr = parameters.serialize_request(&key).map_err(local_error)?;
+    let mut csr_params = CertificateParams::new(params.names.clone()).map_err(local_error)?;
+    // Clear rcgen's placeholder subject. The names are in the subject alternative names.
+    csr_params.distinguished_name = DistinguishedName::new();
+    let csr = csr_params.serialize_request(&key).map_err(local_error)?;
     Ok((Confidential::new(key.serialize_pem()), csr.der().to_vec()))
 }

@@ -49,12 +49,14 @@ pub async fn check(names: &[String], thumbprint: &str) -> PreflightOutcome {
     outcome
 }
 
-/// Probes every address of `name`. Returns `false` if a connection fails.
+/// Probes every address of `name`. Returns `Ok(false)` if an IPv4 connection fails, and `Err` with the details for
+/// [`PreflightOutcome::Failed`].
 async fn check_name(name: &str, thumbprint: &str) -> Result<bool, String> {
     let lookup = tokio::time::timeout(PROBE_TIMEOUT, tokio::net::lookup_host((name, PORT)));
     let addresses: Vec<SocketAddr> = match lookup.await {
         Ok(Ok(addresses)) => addresses.collect(),
         Ok(Err(error)) => return Err(format!("cannot resolve {name}: {error}")),
+        // A DNS timeout is inconclusive, so the name passes.
         Err(_) => return Ok(true),
     };
     if addresses.is_empty() {
@@ -93,6 +95,7 @@ async fn check_name(name: &str, thumbprint: &str) -> Result<bool, String> {
     Ok(is_open)
 }
 
+/// Requests the dummy token, and reads the response until the connection closes.
 async fn probe(address: SocketAddr, name: &str) -> std::io::Result<String> {
     let path = format!("/.well-known/acme-challenge/{PROBE_TOKEN}");
     hafleet_kit::http::get(TcpStream::connect(address).await?, name, &path, "", |_| {

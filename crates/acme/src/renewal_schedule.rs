@@ -45,6 +45,7 @@ pub fn renewal_time(
         };
         return round_up_to_batch(validity.not_after - remaining);
     };
+    // Map the fingerprint to a pseudorandom fraction between 0 and 1.
     let digest = Sha256::digest(fingerprint);
     let fraction = f64::from(u16::from_be_bytes([digest[0], digest[1]])) / f64::from(u16::MAX);
     // Leave time for rounding and for the order itself.
@@ -108,6 +109,7 @@ mod tests {
             assert!(window.start <= at && at <= window.end);
             *by_hour.entry(at.as_second() / 3_600).or_default() += 1;
         }
+        // An even spread is about 42 renewals per hour.
         let busiest_hour = by_hour.values().max().copied();
         assert!(
             by_hour.len() >= 24 && busiest_hour < Some(80),

@@ -276,7 +276,8 @@ const SPEC_EVALUATING: [&str; 2] = ["CheckSpec", "PlanSpec"];
 const OPTIONAL_SPEC: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether an allowed call is audited if its handler records a subject, which is the caller's spec.
+    /// Returns whether allowed calls are audited only if the caller sent a spec, which the handler records as the
+    /// subject.
     pub fn is_audited_with_subject(self) -> bool {
         OPTIONAL_SPEC.contains(&self.name)
     }

@@ -83,7 +83,7 @@ fn lookup_requires_exact_path() {
 
 #[test]
 fn sample_methods_allow_expected_callers() {
-    let allowed_callers = |path: &str| {
+    let direct_callers = |path: &str| {
         let rule = method(path).unwrap().rule;
         let allowed = all_principals()
             .into_iter()
@@ -95,24 +95,25 @@ fn sample_methods_allow_expected_callers() {
     let [node, viewer, operator, admin] =
         ["node lb1", "ada (viewer)", "ada (operator)", "ada (admin)"];
     assert_eq!(
-        allowed_callers("/hafleet.v1.Admin/GetStatus"),
+        direct_callers("/hafleet.v1.Admin/GetStatus"),
         [viewer, operator, admin]
     );
     assert_eq!(
-        allowed_callers("/hafleet.v1.Admin/DrainNode"),
+        direct_callers("/hafleet.v1.Admin/DrainNode"),
         [operator, admin]
     );
     assert_eq!(
-        allowed_callers("/hafleet.v1.Admin/ListAudit"),
+        direct_callers("/hafleet.v1.Admin/ListAudit"),
         [operator, admin]
     );
-    assert_eq!(allowed_callers("/hafleet.v1.Admin/ApplySpec"), [admin]);
-    assert_eq!(allowed_callers("/hafleet.v1.Admin/PublishFound"), [node]);
-    assert_eq!(allowed_callers("/hafleet.v1.Admin/ShareCounts"), [node]);
-    assert!(allowed_callers("/hafleet.v1.Admin/AcceptLeave").is_empty());
-    assert_eq!(allowed_callers("/hafleet.v1.Peer/StoreDocument"), [node]);
+    assert_eq!(direct_callers("/hafleet.v1.Admin/ApplySpec"), [admin]);
+    assert_eq!(direct_callers("/hafleet.v1.Admin/PublishFound"), [node]);
+    assert_eq!(direct_callers("/hafleet.v1.Admin/ShareCounts"), [node]);
+    // This method is allowed only when a node calls on behalf of a user.
+    assert!(direct_callers("/hafleet.v1.Admin/AcceptLeave").is_empty());
+    assert_eq!(direct_callers("/hafleet.v1.Peer/StoreDocument"), [node]);
     assert_eq!(
-        allowed_callers("/grpc.health.v1.Health/Check"),
+        direct_callers("/grpc.health.v1.Health/Check"),
         [node, viewer, operator, admin]
     );
 }

@@ -49,6 +49,7 @@ impl Outcome {
 pub(crate) struct PendingRecord {
     caller: String,
     address: String,
+    /// The node that forwarded the call. Empty for a direct call.
     via: String,
     method: String,
     /// The local Unix user on whose behalf the call is made. Empty if the caller authenticated with a key.
@@ -95,6 +96,7 @@ impl PendingRecord {
         }
     }
 
+    /// Completes the record, except for `node_id`, which the [`Recorder`] sets.
     pub(crate) fn finish(self, outcome: Outcome) -> v1::AuditRecord {
         let (outcome, message) = match outcome {
             Outcome::Done => (Ended::Done, String::new()),

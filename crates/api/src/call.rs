@@ -55,10 +55,7 @@ pub fn caller<T>(request: &Request<T>) -> Result<&Caller, Status> {
     })
 }
 
-/// Returns the caller's name, for use as the author of a write.
-///
-/// # Errors
-/// See [`caller`].
+/// Returns the authenticated caller's name, for use as the author of a write.
 pub fn author<T>(request: &Request<T>) -> Result<String, Status> {
     Ok(caller(request)?.identity.principal.to_string())
 }
@@ -81,9 +78,6 @@ pub fn audit_context<T>(request: &Request<T>) -> AuditContext {
 }
 
 /// Parses an optional request field. Returns `None` if `text` is empty.
-///
-/// # Errors
-/// Fails if `text` is invalid.
 pub fn optional<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,
@@ -99,10 +93,7 @@ pub fn optional<T: std::str::FromStr<Err: std::fmt::Display>>(
         })
 }
 
-/// Parses a required request field.
-///
-/// # Errors
-/// Fails if `text` is empty or invalid.
+/// Parses a required request field, which must not be empty.
 pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,
@@ -114,10 +105,7 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     optional(field, text)?.ok_or_else(absent)
 }
 
-/// Splits a request for a change into its audit note, its author and its message.
-///
-/// # Errors
-/// As [`caller`].
+/// Splits a write request into its audit context, its authenticated author and its message.
 pub fn received<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
     Ok((
         audit_context(&request),

@@ -1,4 +1,7 @@
 //! Conversions from domain types to protobuf messages, and the reverse where an agent reads a peer's response.
+//!
+//! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID, and `unanswered`
+//! means failed requests.
 
 use std::time::Duration;
 
@@ -24,7 +27,6 @@ impl v1::NodeDetail {
     }
 }
 
-/// Converts a duration to its protobuf type.
 pub fn duration(value: Duration) -> pbjson_types::Duration {
     value.into()
 }
@@ -139,12 +141,12 @@ impl From<Header> for v1::RevisionInfo {
 }
 
 impl From<Diagnostic> for v1::Finding {
-    fn from(finding: Diagnostic) -> Self {
+    fn from(diagnostic: Diagnostic) -> Self {
         Self {
-            path: finding.path,
-            line: finding.line.unwrap_or_default(),
-            column: finding.column.unwrap_or_default(),
-            message: finding.message,
+            path: diagnostic.path,
+            line: diagnostic.line.unwrap_or_default(),
+            column: diagnostic.column.unwrap_or_default(),
+            message: diagnostic.message,
         }
     }
 }
@@ -162,11 +164,11 @@ impl From<v1::Finding> for Diagnostic {
 }
 
 impl From<TrafficFailures> for v1::Answers {
-    fn from(answers: TrafficFailures) -> Self {
-        let watched = answers.watched.map(|revision| revision.to_string());
+    fn from(failures: TrafficFailures) -> Self {
+        let watched = failures.watched.map(|revision| revision.to_string());
         Self {
             watched_revision: watched.unwrap_or_default(),
-            unanswered: answers.unanswered.into_iter().map(Into::into).collect(),
+            unanswered: failures.unanswered.into_iter().map(Into::into).collect(),
         }
     }
 }
@@ -197,14 +199,14 @@ impl From<Promotion> for v1::Promotion {
 }
 
 impl From<ProxyFailures> for v1::UnansweredRequests {
-    fn from(unanswered: ProxyFailures) -> Self {
-        let change = unanswered.change.map(|revision| revision.to_string());
+    fn from(failures: ProxyFailures) -> Self {
+        let change = failures.change.map(|revision| revision.to_string());
         Self {
-            name: unanswered.name,
-            frontend: unanswered.is_frontend,
-            requests: unanswered.requests,
-            unanswered: unanswered.unanswered,
-            since: Some(timestamp(unanswered.since_ms)),
+            name: failures.name,
+            frontend: failures.is_frontend,
+            requests: failures.requests,
+            unanswered: failures.unanswered,
+            since: Some(timestamp(failures.since_ms)),
             began_with: change.unwrap_or_default(),
         }
     }

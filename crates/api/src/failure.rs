@@ -53,7 +53,7 @@ pub enum Failure {
     /// The listed live nodes run a version that does not support the request.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
-    /// The caller's certificate is temporary, and the call would extend their access. The text completes the message.
+    /// The caller's certificate is temporary, and the call would extend their access. The string completes the message.
     #[error(
         "your certificate was issued with --expires-in and {0}: ask an admin for another certificate"
     )]
@@ -362,6 +362,7 @@ pub fn diagnostics(status: &Status) -> Vec<Diagnostic> {
     };
     let parse = |violation: tonic_types::FieldViolation| {
         let mut diagnostic = Diagnostic::new(violation.field, violation.description);
+        // Split off the `LINE:COLUMN:` prefix that `format_with_position` adds.
         let parts: Vec<_> = diagnostic
             .message
             .splitn(3, ':')
@@ -388,6 +389,7 @@ mod tests {
 
     #[test]
     fn diagnostics_round_trip_through_status() {
+        // Both messages contain a colon that must not be mistaken for a position.
         let sent = vec![
             Diagnostic {
                 line: Some(12),

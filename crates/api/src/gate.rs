@@ -91,9 +91,6 @@ impl Gate {
     }
 
     /// Runs `work` on behalf of an already authorized `caller`, and records the outcome if `method` is audited.
-    ///
-    /// # Errors
-    /// Returns the error of `work`.
     pub async fn run_audited<T>(
         &self,
         caller: Caller,
@@ -239,7 +236,7 @@ impl AuditContext {
         }
     }
 
-    /// Records the trace ID of that revision.
+    /// Records the trace ID of the revision that the call created.
     pub fn set_trace_id(&self, trace_id: String) {
         self.0.lock().trace_id = trace_id;
     }
@@ -280,6 +277,7 @@ where
                 "no client certificate was presented; see `hafleet pki issue`",
             ));
         };
+        // Identify and authorize the caller. Every denial is audited.
         let recorder = Arc::clone(&self.gate.recorder);
         let path = request.uri().path().to_owned();
         let new_record = |caller: &Caller| PendingRecord::new(caller, &path);
@@ -317,6 +315,7 @@ where
             if let (true, Ok(response)) = (is_forwarded, &mut response) {
                 audit.write_to_headers(response.headers_mut());
             }
+            // A method that takes an optional spec is audited only if its handler recorded a subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

@@ -105,6 +105,7 @@ impl Fixture {
         }
     }
 
+    /// Returns `principal` as a direct caller from 10.0.0.9:4711, with a valid certificate.
     fn caller(&self, principal: &Principal) -> Caller {
         Caller {
             identity: Identity {
@@ -118,6 +119,7 @@ impl Fixture {
         }
     }
 
+    /// Calls `path` as the TLS peer `caller`. With `on_behalf_of`, forwards for that user, who is at 192.0.2.1:5.
     async fn call(
         &self,
         path: &str,
@@ -277,12 +279,12 @@ async fn forwarded_call_needs_valid_user_certificate() {
         .root_ca
         .issue(&IssueRequest::new(ada.clone()))
         .unwrap();
-    let description = hafleet_identity::certificate::parse_pem(&issued.certificate_pem).unwrap();
-    let list = fixture
+    let parsed = hafleet_identity::certificate::parse_pem(&issued.certificate_pem).unwrap();
+    let crl = fixture
         .root_ca
-        .revoke(None, &vec![description.serial].into(), now)
+        .revoke(None, &vec![parsed.serial].into(), now)
         .unwrap();
-    assert!(fixture.credentials.add_crl(list.as_bytes()).unwrap());
+    assert!(fixture.credentials.add_crl(crl.as_bytes()).unwrap());
     let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
     let invalid = [
         ("another root CA", certificate(&root_ca("shop"), &ada, now)),

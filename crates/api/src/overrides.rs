@@ -1,4 +1,6 @@
 //! Validation of requests that change the overrides document, such as draining a node or setting a server's weight.
+//!
+//! `lasting` is the wire name of an override's duration.
 
 use std::time::Duration;
 
@@ -59,11 +61,8 @@ pub enum OverrideChange {
     },
 }
 
+/// Each constructor validates the request of one RPC.
 impl OverrideWrite {
-    /// Parses a `DrainNode` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn drain(author: String, request: v1::DrainNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Drain {
@@ -74,10 +73,6 @@ impl OverrideWrite {
         })
     }
 
-    /// Parses an `UndrainNode` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn undrain(author: String, request: v1::UndrainNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Undrain {
@@ -87,10 +82,6 @@ impl OverrideWrite {
         })
     }
 
-    /// Parses a `SetServerState` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn state(author: String, request: v1::SetServerStateRequest) -> Result<Self, Failure> {
         let state = match request.state() {
             v1::ServerState::Unspecified => {
@@ -118,10 +109,6 @@ impl OverrideWrite {
         })
     }
 
-    /// Parses a `SetServerWeight` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn weight(author: String, request: v1::SetServerWeightRequest) -> Result<Self, Failure> {
         let out_of_range = |weight| {
             invalid_argument(
@@ -150,10 +137,6 @@ impl OverrideWrite {
 }
 
 impl OverrideWrite {
-    /// Parses a `ForgetNode` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn forget(author: String, request: v1::ForgetNodeRequest) -> Result<Self, Failure> {
         Ok(Self {
             change: OverrideChange::Forget {
@@ -171,14 +154,11 @@ impl OverrideWrite {
         }
     }
 
-    /// Parses a `DismissConflict` request.
-    ///
-    /// # Errors
-    /// Fails if a field is invalid.
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // A dismissal for any other kind would make the whole overrides document unreadable for older agents.
+        // Endpoints have no conflicts, and dismissing a newer kind would make the overrides unreadable for older
+        // agents.
         if kind.is_observed() || !DocumentKind::LEGACY.contains(&kind) {
             return Err(invalid_argument(
                 "document",
@@ -208,10 +188,7 @@ fn server_path(backend: &str, server: &str) -> Result<ServerPath, Failure> {
     required("server", &format!("{backend}/{server}"))
 }
 
-/// Validates the optional duration of an override.
-///
-/// # Errors
-/// Fails if it is shorter than a millisecond or longer than 366 days.
+/// Validates the optional duration of an override, which must be between a millisecond and 366 days.
 pub fn parse_duration(
     duration: Option<pbjson_types::Duration>,
 ) -> Result<Option<Duration>, Failure> {

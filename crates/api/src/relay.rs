@@ -112,11 +112,11 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A node that may call on its own behalf has already chosen this node as the leader. Forwarding its call would
-        // loop if two nodes each considered the other the leader.
+        // A node that calls on its own behalf has already chosen this node as the leader, so treat its call as
+        // forwarded. Forwarding it again would loop if two nodes each considered the other the leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
-        let is_forwarded = caller.is_some_and(|caller| {
+        let is_already_routed = caller.is_some_and(|caller| {
             caller.via.is_some() || (allows_nodes && caller.identity.node_id().is_some())
         });
         let allow_extra_hop = request.headers().contains_key(EXTRA_HOP_HEADER)
@@ -124,7 +124,7 @@ where
         let inner = self.inner.clone();
         let locator = Arc::clone(&self.relay.locator);
         match handled_by {
-            HandledBy::Leader { verify_command } if !is_forwarded || allow_extra_hop => {
+            HandledBy::Leader { verify_command } if !is_already_routed || allow_extra_hop => {
                 Box::pin(async move {
                     match BufferedCall::read(request).await {
                         Ok(call) => call.send_to_leader(&*locator, inner, verify_command).await,
@@ -229,9 +229,9 @@ impl BufferedCall {
                 }
                 Err(failure) => Status::from(failure).into_http(),
             };
-            let has_leader =
+            let is_final =
                 !error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
-            if has_leader || Instant::now() >= deadline {
+            if is_final || Instant::now() >= deadline {
                 return Ok(response);
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
@@ -248,6 +248,7 @@ impl BufferedCall {
         intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
+        // The error if no intermediary is tried.
         let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \

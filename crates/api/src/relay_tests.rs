@@ -13,6 +13,7 @@ use tonic::transport::{Endpoint, Server};
 
 use super::*;
 
+/// The path and framed message of each request.
 type RequestLog = Arc<Mutex<Vec<(String, Bytes)>>>;
 
 /// A service that records its requests, and fails the first `rejections` of them with `NoLeader`.
@@ -48,6 +49,7 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
+/// Starts a server that accepts every call, and reports the non-ASCII audit subject `Größe`.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -88,7 +90,9 @@ async fn start_remote_agent() -> (RequestLog, Channel) {
 
 /// A locator that returns each of `leaders` in turn, and then repeats the last one.
 struct ScriptedLocator {
+    /// Each entry is a channel to a remote leader, `Ok(None)` for this node, or the reason why there is no leader.
     leaders: Mutex<VecDeque<Result<Option<Channel>, &'static str>>>,
+    /// The channel to the remote node lb2. This node is lb1.
     lb2: Option<Channel>,
 }
 
@@ -142,6 +146,7 @@ impl Fixture {
     }
 
     async fn call_for_error(&mut self, method: &str, message: &[u8]) -> Option<Status> {
+        // gRPC framing: a compression flag and a four-byte length.
         let mut framed = vec![0];
         framed.extend(u32::try_from(message.len()).unwrap().to_be_bytes());
         framed.extend(message);
@@ -162,7 +167,7 @@ impl Fixture {
 async fn forwards_message_unchanged_and_copies_audit_details() {
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = Fixture::new(&[Ok(Some(channel))], None);
-    // Field 99, which this version does not know.
+    // Field 1 is "hello". Field 99, which this version does not know, is "new".
     let message = [b"\x0a\x05hello".as_slice(), b"\x9a\x06\x03new"].concat();
     assert_eq!(fixture.call("ApplySpec", &message).await, Code::Ok);
     let (path, sent) = requests.lock().unwrap().pop().unwrap();
@@ -189,6 +194,7 @@ async fn waits_for_leader_until_timeout() {
         &[Err("nobody leads yet"), Err("nobody leads yet"), Ok(None)],
         None,
     );
+    // After this node becomes the leader, its handler still rejects two attempts.
     *fixture.local.rejections.lock().unwrap() = 2;
     assert_eq!(fixture.call("DrainNode", &[]).await, Code::Ok);
     assert_eq!(fixture.local_calls(), 3);
@@ -207,6 +213,7 @@ async fn waits_for_leader_until_timeout() {
 async fn routes_call_to_named_node() {
     let (requests, channel) = start_remote_agent().await;
     let mut fixture = Fixture::new(&[Ok(None)], Some(channel));
+    // In protobuf, 0x0a starts field 1 and 0x12 starts field 2. The next byte is the length.
     assert_eq!(fixture.call("GetNode", b"\x0a\x03lb2").await, Code::Ok);
     assert_eq!(
         fixture.call("RenderSpec", b"\x0a\x01x\x12\x03lb2").await,
@@ -216,6 +223,7 @@ async fn routes_call_to_named_node() {
         (fixture.local_calls(), requests.lock().unwrap().len()),
         (0, 2)
     );
+    // These stay local: no node ID, this node, an invalid ID, and an undecodable message.
     for message in [b"".as_slice(), b"\x0a\x03lb1", b"\x0a\x03l b", b"\xff"] {
         assert_eq!(fixture.call("GetNode", message).await, Code::Ok);
     }

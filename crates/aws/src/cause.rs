@@ -107,7 +107,9 @@ pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     truncate(&text)
 }
 
+/// Returns the likely cause and remedy of a credentials error, whose formatted text is `details`.
 fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
+    // The instance metadata service (IMDS) is the last provider in the default chain.
     let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
     let last = attempts.and_then(|chain| chain.attempts().last());
     let last = last.map(|attempt| format_error_chain(attempt.error()));
@@ -170,17 +172,17 @@ fn is_transient(error: &CredentialsError) -> bool {
     {
         return true;
     }
-    let sts = sts_error(error).is_some_and(|(code, status)| {
+    let is_sts_transient = sts_error(error).is_some_and(|(code, status)| {
         let is_throttled = code.contains("Throttl") || code == "TooManyRequestsException";
         status >= 500
             || status == 429
             || is_throttled
             || TRANSIENT_STS_CODES.contains(&code.as_str())
     });
-    let metadata = find_source::<ImdsError>(error).is_some_and(|error| {
+    let is_imds_transient = find_source::<ImdsError>(error).is_some_and(|error| {
         matches!(error, ImdsError::ErrorResponse(failure) if failure.response().status().is_server_error())
     });
-    sts || metadata
+    is_sts_transient || is_imds_transient
 }
 
 /// Returns the error code and HTTP status of a failed STS call to assume a role.

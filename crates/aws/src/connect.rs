@@ -12,7 +12,7 @@ use aws_credential_types::Credentials;
 
 use crate::settings::StaticKey;
 
-/// Returns a loader for the shared configuration.
+/// Returns a loader for the shared configuration. `timeout` applies to each attempt.
 ///
 /// The behaviour version is the newest one tested. It refreshes credentials minutes before they expire, keeps using the
 /// old ones while the provider is unavailable, and discards credentials that a service reports as expired.
@@ -24,7 +24,7 @@ pub async fn loader(
 ) -> ConfigLoader {
     let timeouts = TimeoutConfig::builder()
         .operation_attempt_timeout(timeout)
-        // This expires before the deadline of a poll, so the error names the call and its region.
+        // Covers all retries. It expires before discovery's own deadline, so the error names the call and its region.
         .operation_timeout(timeout * 5 / 2)
         .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())

@@ -68,7 +68,7 @@ pub trait ElasticIpApi: Debug + Send + Sync {
         instances: &BTreeSet<String>,
     ) -> Result<Vec<PrivateAddress>, SourceError>;
 
-    /// Checks with a dry run that the credentials permit moving `address` to `to`.
+    /// Checks with a dry run that the credentials permit moving `address` to the private address `to`.
     ///
     /// # Errors
     /// Fails if a permission is missing, which the error names, or if the check itself fails.

@@ -60,10 +60,7 @@ impl ImdsClient {
         Self { client }
     }
 
-    /// Returns this machine's region and instance ID (`placement/region`, `instance-id`).
-    ///
-    /// # Errors
-    /// Fails if the service does not respond.
+    /// Returns this machine's region and instance ID, or an error if the service does not respond.
     pub async fn instance(&self) -> Result<(String, String), SourceError> {
         let region = self.get_text("placement/region").await?;
         Ok((region, self.get_text("instance-id").await?))

@@ -137,28 +137,28 @@ impl InstanceQuery {
     }
 }
 
-/// Formats the query for `hafleet sources`.
+/// Formats the query for `hafleet sources`, with a space before each `name=value`.
 impl fmt::Display for InstanceQuery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |items: &BTreeSet<String>| items.iter().cloned().collect::<Vec<_>>().join(",");
-        let mut part = |name: &str, value: String| {
+        let mut write_field = |name: &str, value: String| {
             if value.is_empty() {
                 Ok(())
             } else {
                 write!(f, " {name}={value}")
             }
         };
-        part("group", list(&self.security_groups))?;
+        write_field("group", list(&self.security_groups))?;
         for (tag, value) in &self.tags {
-            part(&format!("tag:{tag}"), value.clone())?;
+            write_field(&format!("tag:{tag}"), value.clone())?;
         }
-        part("asg", list(&self.auto_scaling_groups))?;
-        part("vpc", self.vpc.clone().unwrap_or_default())?;
+        write_field("asg", list(&self.auto_scaling_groups))?;
+        write_field("vpc", self.vpc.clone().unwrap_or_default())?;
         for (filter, values) in &self.filters {
-            part(filter, list(values))?;
+            write_field(filter, list(values))?;
         }
-        part("region", list(&self.regions))?;
-        part("role", list(&self.roles))
+        write_field("region", list(&self.regions))?;
+        write_field("role", list(&self.roles))
     }
 }
 

@@ -46,7 +46,7 @@ impl<T: Clone> Reloadable<T> {
             if now < cached.not_before || !self.is_rejected.load(Ordering::Relaxed) {
                 return cached.value.clone();
             }
-            // A rejection long after the previous one starts a new series.
+            // Continue the backoff, unless the previous rejection was long ago.
             if now < cached.not_before + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }
@@ -80,6 +80,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(1_000)).await;
         assert_eq!(loaded_at().await, 0);
 
+        // Reject every second, and collect the times of the reloads. The delay doubles up to 30 s.
         let mut loads = Vec::new();
         for _ in 0..100 {
             cache.reject();

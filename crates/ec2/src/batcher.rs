@@ -1,5 +1,5 @@
-//! Batches and caches lookups by instance ID. Each emulated load balancer polls its own instances, and the batcher
-//! combines these lookups into one AWS query.
+//! Batches and caches lookups by instance ID. Each load balancer of the ELB emulation polls its own instances, and the
+//! batcher combines these lookups into one AWS query.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -72,6 +72,7 @@ impl InstanceBatcher {
                 result: result.map(by_id),
             });
         }
+        // The cache is always filled at this point.
         let Some(CachedBatch { result, .. }) = &*cache else {
             return Ok(Vec::new());
         };
@@ -88,10 +89,11 @@ impl InstanceBatcher {
         requested.extend(ids.iter().map(|id| (id.clone(), now)));
     }
 
-    /// Returns the recently requested IDs, and evicts the others.
+    /// Returns the IDs requested within four cache lifetimes, which are probably still being polled, and evicts the
+    /// others.
     fn recent_ids(&self, max_age: Duration) -> BTreeSet<String> {
         let mut requested = self.requested.lock();
-        requested.retain(|_, since| since.elapsed() <= max_age * 4);
+        requested.retain(|_, requested_at| requested_at.elapsed() <= max_age * 4);
         requested.keys().cloned().collect()
     }
 }
@@ -148,6 +150,7 @@ mod tests {
         }
     }
 
+    /// Returns 100 lookups of two distinct IDs each.
     fn pairs() -> impl Iterator<Item = BTreeSet<String>> {
         (0..100).map(|number| [format!("i-a{number}"), format!("i-b{number}")].into())
     }

@@ -137,6 +137,7 @@ impl Ec2Client {
         Ok(cache.client(target, &self.settings).await)
     }
 
+    /// Returns a client for each combination of region and role in `query`.
     async fn clients(&self, query: &InstanceQuery) -> Result<Vec<Arc<RegionClient>>, SourceError> {
         let settings = &self.settings;
         let mut cache = self.cache.lock().await;
@@ -167,13 +168,13 @@ impl ClientCache {
         if let Some(client) = self.clients.get(&target) {
             return Arc::clone(client);
         }
-        // Credential providers call STS in the agent's own region, if that is known.
-        let home = match &settings.key {
+        // Credential providers call STS in the agent's own region, if that is known. A static key needs no provider.
+        let home_region = match &settings.key {
             Some(_) => None,
             None => self.default_region(settings).await.ok(),
         };
-        let home = home.unwrap_or_else(|| target.region.clone());
-        let client = Arc::new(RegionClient::new(target.clone(), home, settings.clone()));
+        let home_region = home_region.unwrap_or_else(|| target.region.clone());
+        let client = Arc::new(RegionClient::new(target.clone(), home_region, settings.clone()));
         self.clients.insert(target, Arc::clone(&client));
         client
     }

@@ -8,8 +8,8 @@ use aws_sdk_ec2::types::{
 };
 use hafleet_aws::{Instance, SecurityGroup};
 
-/// Converts an instance. Returns `None` if it has no ID, which never happens, or is not running. EC2 can return such
-/// instances despite the state filter ("Eventual consistency").
+/// Converts an instance. Returns `None` if it has no ID, which never happens, or is not running. EC2 can return
+/// instances that are not running despite the state filter ("Eventual consistency").
 pub(crate) fn instance(described: &Described, region: &str) -> Option<Instance> {
     let state = described.state().and_then(|state| state.name());
     if state.is_some_and(|state| *state != InstanceStateName::Running) {

@@ -98,6 +98,7 @@ impl ElasticIpApi for Ec2Client {
             .allocation_id(&address.id)
             .network_interface_id(&to.interface)
             .private_ip_address(to.address.to_string());
+        // EC2 reports a successful dry run as an error.
         if let Err(error) = Box::pin(request.send()).await
             && error_code(&error) != Some(DRY_RUN_SUCCEEDED)
         {

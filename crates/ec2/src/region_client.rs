@@ -97,7 +97,7 @@ impl RegionClient {
         error
     }
 
-    /// Returns the `MaxResults` value for `DescribeInstances`.
+    /// Returns the `MaxResults` value for `DescribeInstances`, within the range that EC2 accepts.
     pub(crate) fn page_size(&self) -> i32 {
         i32::from(self.settings.page_size.clamp(5, 1000))
     }
@@ -141,6 +141,7 @@ const MAX_CALL_INTERVAL: Duration = Duration::from_secs(3600);
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
     rate: hafleet_kit::RateQuota,
+    /// The time at which the token bucket is full again.
     full_at: Mutex<Option<Instant>>,
 }
 
@@ -175,6 +176,7 @@ mod tests {
         start.elapsed().as_secs_f64()
     }
 
+    /// Returns a limiter that allows a burst of 5 calls, and then one every 0.5 s.
     fn limiter() -> RateLimiter {
         RateLimiter::new(CallRateLimit {
             burst: 5,
@@ -216,6 +218,7 @@ mod tests {
         seconds_for(&limiter, 5).await;
         let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.acquire()).await;
         assert!(cancelled.is_err());
+        // 0.4 s of the interval remain. A consumed token would add 0.5 s.
         let next = seconds_for(&limiter, 1).await;
         assert!(next < 0.45, "{next}");
     }

@@ -44,6 +44,7 @@ pub(crate) async fn mark_interrupted(
     Ok(())
 }
 
+/// Returns the instance ID and status code of each announced interruption.
 async fn interruption_notices(client: &RegionClient) -> Result<Vec<(String, String)>, SourceError> {
     let operation = client.operation_name("EC2 DescribeSpotInstanceRequests");
     let codes = INTERRUPTION_CODES.map(str::to_owned).to_vec();

@@ -110,6 +110,7 @@ async fn reads_all_pages_and_fails_if_any_page_fails() {
     let all: Vec<_> = (0..12).map(|_| cloud.launch_instance(&web, &[])).collect();
     let query = in_groups(&["web"]);
     assert_eq!(ids(&ec2, &query).await, sorted(all));
+    // Twelve instances at five per page.
     assert_eq!(cloud.proxy().call_count("DescribeInstances"), 3);
 
     for fault in [
@@ -138,18 +139,18 @@ async fn five_thousand_instances_take_five_calls() {
     let cloud = MockAws::start();
     cloud.launch_instance(&cloud.add_security_group("web"), &[("port", "81")]);
     let describe = [("Action", "DescribeInstances")];
-    let pattern = cloud.moto().call(REGION, "ec2", &describe);
-    let many = BulkInstanceServer::start(5000, &pattern);
-    let gate = FaultProxy::start(many.address());
+    let response_template = cloud.moto().call(REGION, "ec2", &describe);
+    let bulk_server = BulkInstanceServer::start(5000, &response_template);
+    let proxy = FaultProxy::start(bulk_server.address());
     let ec2 = connect(Ec2Settings {
-        endpoint: Some(gate.endpoint()),
+        endpoint: Some(proxy.endpoint()),
         page_size: 1000,
         ..settings(&cloud)
     });
     let instances = ec2.instances(&in_groups(&["web"])).await.unwrap();
     let ids: BTreeSet<_> = instances.iter().map(|instance| &instance.id).collect();
     assert_eq!((instances.len(), ids.len()), (5000, 5000));
-    assert_eq!(gate.actions(), ["DescribeInstances"; 5]);
+    assert_eq!(proxy.actions(), ["DescribeInstances"; 5]);
 }
 
 #[tokio::test]
@@ -248,7 +249,7 @@ async fn queries_span_regions_and_accounts() {
         assert!(error.to_string().contains(fragment), "{error}");
     }
     cloud.clear_fault();
-    let denied = cloud.proxy().call_count("AssumeRole");
+    let calls_before = cloud.proxy().call_count("AssumeRole");
     // A denial is cached for a few seconds.
     let allowed = async {
         while ec2.instances(&as_role).await.is_err() {
@@ -258,9 +259,9 @@ async fn queries_span_regions_and_accounts() {
     let allowed = tokio::time::timeout(Duration::from_secs(60), allowed).await;
     allowed.expect("AssumeRole is retried");
     assert_eq!(ids(&ec2, &as_role).await, [other_account_instance]);
-    assert_eq!(cloud.proxy().call_count("AssumeRole"), denied + 1);
+    assert_eq!(cloud.proxy().call_count("AssumeRole"), calls_before + 1);
     ids(&ec2, &as_role).await;
-    let assumed = cloud.proxy().call_count("AssumeRole") - denied;
+    let assumed = cloud.proxy().call_count("AssumeRole") - calls_before;
     assert_eq!(assumed, 1, "credentials are cached");
 }
 
@@ -269,6 +270,7 @@ async fn expired_credentials_are_refreshed() {
     let cloud = MockAws::start();
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 1);
+    // This is moto's default account, which owns the group.
     let role = cloud.add_account("123456789012").0;
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
@@ -358,8 +360,8 @@ async fn warm_pool_and_interrupted_spot_are_not_in_service() {
         serving.map(|instance| instance.id).collect::<Vec<_>>()
     };
     assert_eq!(serving(&query).await, sorted(blue[1..].to_vec()));
-    let spot = cloud.proxy().call_count("DescribeSpotInstanceRequests");
-    assert_eq!(spot, 0, "there are no Spot Instances");
+    let spot_calls = cloud.proxy().call_count("DescribeSpotInstanceRequests");
+    assert_eq!(spot_calls, 0, "there are no Spot Instances");
 
     let (surviving, interrupted) = (cloud.launch_spot_instance(), cloud.launch_spot_instance());
     let query = in_groups(&["default"]);

@@ -23,6 +23,7 @@ impl Account {
         let accounts = text.lines().filter_map(|line| {
             let mut fields = line.split(':');
             let name = fields.next()?.to_owned();
+            // Skip the password field.
             let uid = fields.nth(1)?.parse().ok()?;
             let gid = fields.next()?.parse().ok()?;
             Some(Self { name, uid, gid })

@@ -29,7 +29,8 @@ impl Backoff {
         delay
     }
 
-    /// Returns the delay after so many `doublings`, for callers that count their attempts themselves.
+    /// Returns the initial delay doubled `doublings` times, up to the maximum, for callers that count their own
+    /// attempts.
     pub fn delay(&self, doublings: u32) -> Duration {
         let factor = 1 << doublings.min(MAX_DOUBLINGS);
         self.initial.saturating_mul(factor).min(self.max)

@@ -29,9 +29,6 @@ pub struct StagedFile {
 
 impl StagedFile {
     /// Writes `content` to a temporary file in `directory` and syncs it. The umask applies to `mode`.
-    ///
-    /// # Errors
-    /// Returns any I/O error.
     pub fn in_directory(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
         block_in_place(|| {
             let staged = Self::unsynced(directory, content, mode)?;
@@ -41,6 +38,7 @@ impl StagedFile {
     }
 
     fn unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
+        // "new" is a placeholder: `tempfile` chooses the name, and the file is created through the open directory.
         let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
             location.name = path.file_name().unwrap_or_default().to_owned();
@@ -66,9 +64,6 @@ impl StagedFile {
     }
 
     /// Copies the owner, group and permissions from `other`.
-    ///
-    /// # Errors
-    /// Returns any I/O error.
     pub fn copy_owner_and_mode(&self, other: &Metadata) -> io::Result<()> {
         let current = self.file.metadata()?;
         if (current.uid(), current.gid()) != (other.uid(), other.gid()) {
@@ -117,9 +112,6 @@ pub struct UnsyncedFile {
 
 impl UnsyncedFile {
     /// Syncs the file and its directory.
-    ///
-    /// # Errors
-    /// Returns any I/O error.
     pub fn sync(self) -> io::Result<()> {
         block_in_place(|| {
             self.file.sync_all()?;
@@ -140,9 +132,6 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 
 /// Like [`write()`], but without syncing. Until [`UnsyncedFile::sync`], a system crash can leave arbitrary content at
 /// `path`.
-///
-/// # Errors
-/// See [`write()`].
 pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<UnsyncedFile> {
     block_in_place(|| {
         let staged = StagedFile::unsynced(parent_directory(path), content, mode)?;
@@ -153,14 +142,11 @@ pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<Unsy
     })
 }
 
-/// Like [`write()`], but copies the owner, group and permissions from `like`.
-///
-/// # Errors
-/// See [`write()`].
-pub fn write_like(path: &Path, content: &[u8], like: &Metadata) -> io::Result<()> {
+/// Like [`write()`], but copies the owner, group and permissions from `template`.
+pub fn write_like(path: &Path, content: &[u8], template: &Metadata) -> io::Result<()> {
     block_in_place(|| {
         let staged = StagedFile::in_directory(parent_directory(path), content, PRIVATE)?;
-        staged.copy_owner_and_mode(like)?;
+        staged.copy_owner_and_mode(template)?;
         staged.replace(path)
     })
 }
@@ -184,26 +170,17 @@ pub fn resolve(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Opens an existing file for reading and writing.
-///
-/// # Errors
-/// Fails if the file does not exist, or on any other I/O error.
 pub fn open(path: &Path) -> io::Result<File> {
     block_in_place(|| Location::follow(path)?.open(OFlags::RDWR))
 }
 
 /// Opens a file for reading and writing, creating it if necessary.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn open_or_create(path: &Path, mode: u32) -> io::Result<File> {
     block_in_place(|| open_or_create_with_flags(path, OFlags::RDWR, mode))
 }
 
 /// Creates or truncates a file. This is not atomic, so use it only for files that have no concurrent readers and need
 /// not survive a crash.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn create(path: &Path, mode: u32) -> io::Result<File> {
     block_in_place(|| {
         let file = open_or_create(path, mode)?;
@@ -213,9 +190,6 @@ pub fn create(path: &Path, mode: u32) -> io::Result<File> {
 }
 
 /// Opens a file for appending, creating it if necessary.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     block_in_place(|| open_or_create_with_flags(path, OFlags::WRONLY | OFlags::APPEND, mode))
 }
@@ -224,23 +198,18 @@ fn open_or_create_with_flags(path: &Path, flags: OFlags, mode: u32) -> io::Resul
     let location = Location::follow(path)?;
     match location.create_file(mode) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        // The file exists now. Reopen even a new file, so that `flags` apply.
         _ => location.open(flags),
     }
 }
 
 /// Creates a directory and its missing parents. A directory that root creates inside another user's directory belongs
 /// to that user.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn create_dir_all(path: &Path) -> io::Result<()> {
     create_dir_all_with_mode(path, 0o777)
 }
 
 /// Like [`create_dir_all`], with the given `mode` for new directories. The umask applies.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn create_dir_all_with_mode(path: &Path, mode: u32) -> io::Result<()> {
     block_in_place(|| {
         if path.is_dir() {
@@ -255,9 +224,6 @@ pub fn create_dir_all_with_mode(path: &Path, mode: u32) -> io::Result<()> {
 }
 
 /// Like [`create_dir_all`], but restricts the directory to its owner, even if it already exists.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     block_in_place(|| {
         create_dir_all_with_mode(path, 0o700)?;
@@ -267,41 +233,26 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Changes the owner of `path`, and optionally its group. Does not follow a symlink at `path`.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn change_owner(path: &Path, user: u32, group: Option<u32>) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.change_owner(user, group))
 }
 
 /// Creates a symlink to `target` at `path`, which must not exist.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn create_symlink(target: &Path, path: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.create_symlink(target))
 }
 
 /// Creates a hard link to `path` at `destination`, which must not exist.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn hard_link(path: &Path, destination: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.hard_link(&Location::no_follow(destination)?))
 }
 
 /// Renames `path` to `destination`, replacing any existing file.
-///
-/// # Errors
-/// Returns any I/O error.
 pub fn rename(path: &Path, destination: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.rename(&Location::no_follow(destination)?))
 }
 
-/// Removes the file at `path`.
-///
-/// # Errors
-/// Fails if the file does not exist, or on any other I/O error.
+/// Removes the file at `path`, which must exist.
 pub fn remove(path: &Path) -> io::Result<()> {
     block_in_place(|| Location::no_follow(path)?.remove())
 }

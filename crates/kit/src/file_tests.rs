@@ -7,8 +7,8 @@ use std::os::unix::fs::symlink;
 
 const OTHER_UID: u32 = 99;
 
-/// Creates `home` and `home/own`, which belong to another user, and `etc/victim`, which belongs to root. Returns `None`
-/// unless the tests run as root.
+/// Creates `home` and `home/own`, which belong to another user, and `etc/victim`, which belongs to root and contains
+/// `root's`. Returns the temporary directory, `home` and `etc`, or `None` unless the tests run as root.
 fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
     if fs::metadata(root.path()).unwrap().uid() != 0 {
@@ -151,9 +151,11 @@ fn trusted_symlinks_are_followed() {
     let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
+    // Root's own symlink is trusted.
     symlink("../home/own", etc.join("configs")).unwrap();
     write(&etc.join("configs/a"), b"a", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"a");
+    // So is a user's symlink that stays within that user's directories.
     untrusted_symlink(Path::new("own"), &home.join("current"));
     write(&home.join("current/b"), b"b", PUBLIC).unwrap();
     assert_eq!(fs::read(home.join("own/b")).unwrap(), b"b");

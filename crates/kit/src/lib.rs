@@ -5,6 +5,7 @@
 //! - [`rate`]: rate limiting.
 //! - [`steps`]: timing of multi-step operations, and blocking in async code.
 //! - [`file`]: atomic file operations that are safe against symlink attacks.
+//! - [`http`]: minimal HTTP probes.
 //! - [`memory`]: allocator tuning that reduces memory use.
 //! - [`display`]: formatting of text for terminals.
 

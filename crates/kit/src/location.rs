@@ -57,6 +57,7 @@ impl Location {
         let mut links = 0;
         let name = loop {
             let Some(name) = remaining.pop() else {
+                // The path has no file name, as in `/`.
                 return Err(Errno::ISDIR.into());
             };
             let is_last = remaining.is_empty();
@@ -74,6 +75,7 @@ impl Location {
                 directory = entry;
                 continue;
             }
+            // Replace the symlink with the components of its target.
             links += 1;
             if links > MAX_SYMLINKS {
                 return Err(Errno::LOOP.into());
@@ -88,6 +90,7 @@ impl Location {
                 link_owners.push(stat.st_uid);
             }
         };
+        // Every non-root user whose symlink root followed must own the final directory.
         let owner = rustix::fs::fstat(&directory)?.st_uid;
         match link_owners
             .into_iter()

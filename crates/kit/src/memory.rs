@@ -13,6 +13,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 const TUNABLES_VARIABLE: &str = "GLIBC_TUNABLES";
+/// Two arenas, `mmap` for allocations of 8 MiB or more, and trimming once 2 MiB are free at the top of the heap.
 const TUNABLES_VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_threshold=8388608:glibc.malloc.trim_threshold=2097152";
 
 /// Re-executes the current process with a limit of two arenas.

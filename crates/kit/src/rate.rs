@@ -114,6 +114,7 @@ mod tests {
         let start = Instant::now();
         let allowed = |at: u64| {
             let at = start + Duration::from_secs(at);
+            // `would_allow` consumes no token, so repeating it gives the same result.
             assert_eq!(limiter.would_allow(&"a", at), limiter.would_allow(&"a", at));
             let allowed =
                 (0..100).take_while(|_| limiter.would_allow(&"a", at) && limiter.allow("a", at));

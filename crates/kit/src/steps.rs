@@ -17,6 +17,7 @@ pub struct Step {
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     finished: Vec<Step>,
+    /// The current step's name, and its start by the wall clock and by the monotonic clock.
     running: Option<(&'static str, SystemTime, Instant)>,
 }
 
@@ -87,6 +88,7 @@ mod tests {
         );
         assert!(stopwatch.take().is_empty());
         stopwatch.record("request", Duration::from_secs(1));
+        // A step whose start time cannot be represented is dropped.
         stopwatch.record("overflow", Duration::MAX);
         assert_eq!(stopwatch.take().len(), 1);
     }

@@ -116,6 +116,7 @@ pub fn is_untested(check_status: &str) -> bool {
     check_status.trim_start_matches("* ") == "INI"
 }
 
+/// The columns that identify a row, which every page must have.
 const KEY_COLUMNS: [&str; 3] = ["pxname", "svname", "type"];
 
 /// Maps each column name to its index. For a duplicate name, the first occurrence wins.
@@ -133,7 +134,9 @@ pub struct Statistics {
     header: StringRecord,
     /// An index by name, because HAProxy has about 200 columns.
     columns: BTreeMap<Box<str>, usize>,
+    /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],
+    /// The kind of each row.
     kinds: Vec<RowKind>,
     /// All values in row-major order, with `header.len()` values per row.
     cells: Cells,
@@ -195,7 +198,7 @@ impl<'a> Row<'a> {
         self.field("check_status").is_some_and(is_untested)
     }
 
-    /// Returns the name and value of each non-empty column.
+    /// Returns the name and value of each non-empty column, except HAProxy's unnamed last column and its `-` separator.
     pub fn fields(self) -> impl Iterator<Item = (&'a str, &'a str)> {
         let columns = self.page.header.iter().zip(self.values());
         columns.filter(|(name, value)| !name.is_empty() && *name != "-" && !value.is_empty())

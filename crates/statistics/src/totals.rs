@@ -41,6 +41,7 @@ impl TrafficTotals {
     /// Adds the client traffic of one row. `value` looks up a numeric column by name.
     pub fn add_row(&mut self, kind: RowKind, value: impl Fn(&str) -> Option<u64>) {
         let value_or_zero = |column| value(column).unwrap_or_default();
+        // HAProxy leaves the response counters empty in TCP mode.
         let is_http = value("hrsp_5xx").is_some();
         match kind {
             RowKind::Frontend => self.add(Self {
@@ -108,6 +109,7 @@ mod tests {
     #[test]
     fn each_connection_request_and_error_counts_once() {
         let page = Statistics::parse(PAGE).unwrap();
+        // Sums over the frontends `web`, `plain` (TCP) and `stats`. Two of the errors come from the TCP backend.
         let expected = TrafficTotals {
             connections: 4,
             request_rate: 6,

@@ -1,4 +1,4 @@
-//! Validation of `Query` requests, and their conversion to domain types.
+//! Validation of `Query` requests, and their conversion to domain types. `terms` is the wire name of [`QueryOptions`].
 
 use std::time::Duration;
 
@@ -15,10 +15,7 @@ const MAX_DURATION: Duration = Duration::from_secs(100 * 365 * 86_400);
 
 const MAX_SERVERS: usize = 1_000;
 
-/// Parses the options of a query, using defaults for absent fields.
-///
-/// # Errors
-/// Fails if a duration is negative or too long.
+/// Parses the options of a query, using defaults for absent fields. Rejects negative and excessive durations.
 pub fn parse_options(message: Option<v1::QuestionTerms>) -> Result<QueryOptions, Failure> {
     let defaults = QueryOptions::default();
     let Some(message) = message else {
@@ -73,10 +70,7 @@ fn invalid(field: &'static str, problem: impl Into<String>) -> Failure {
     }
 }
 
-/// Validates a check.
-///
-/// # Errors
-/// Fails if a field is missing or out of range.
+/// Validates that the fields of a check are present and in range.
 pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     let check = message.ok_or_else(|| invalid("check", "a value is required"))?;
     let require_name = |field, name: &str| match name {
@@ -127,6 +121,7 @@ fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), 
     }
 }
 
+/// Validates an optional threshold. If present, it must be either a count or a fraction.
 fn validate_threshold(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
     match value.map(|value| value.least) {
         Some(None) => Err(invalid(field, "a value is required")),
@@ -243,13 +238,13 @@ mod tests {
             min_up_millionths: 1_000_001,
         };
         assert!(error_for(Some(Check::RollingRestart(check))).contains("is not a percentage"));
-        let terms = v1::QuestionTerms {
+        let options = v1::QuestionTerms {
             max_age: Some(pbjson_types::Duration {
                 seconds: -1,
                 nanos: 0,
             }),
             ..v1::QuestionTerms::default()
         };
-        assert!(super::parse_options(Some(terms)).is_err());
+        assert!(super::parse_options(Some(options)).is_err());
     }
 }

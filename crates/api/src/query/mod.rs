@@ -1,5 +1,5 @@
 //! The `Query` service, which runs checks and expressions across all nodes. It validates each request and delegates it
-//! to a [`QueryHandler`].
+//! to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
 
 pub mod convert;
 

@@ -79,6 +79,7 @@ async fn stale_client_cannot_steal_reassociated_address() {
             .unwrap()
             .is_some()
     );
+    // The paused leader resumes with its stale state, and cannot take the address.
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(ec2.associate(&associated, &third[1]).await, Ok(None));
     assert_eq!(cloud.associated_instance(&id).as_ref(), Some(&nodes[1]));
