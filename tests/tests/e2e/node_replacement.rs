@@ -5,7 +5,6 @@ use hafleet_tests::agent::PORT;
 use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
-/// The number of nodes that run at a time.
 const FLEET_SIZE: usize = 3;
 /// The number of complete sets of machines, including the initial one.
 const GENERATIONS: usize = 2;

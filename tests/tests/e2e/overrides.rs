@@ -269,9 +269,9 @@ fn timed_override_expires_even_without_a_quorum() {
         FLEET_TIMEOUT,
         || {
             let revision = overrides(&fleet, 2).revision.unwrap_or_default();
-            let is_later =
+            let is_expiry =
                 revision.revision != initial_revision && revision.author.contains("expiry");
-            is_later
+            is_expiry
                 .then_some(())
                 .ok_or_else(|| format!("{revision:?}"))
         },

@@ -14,7 +14,6 @@ const CONTROL_SEQUENCES: &str = "\u{1b}]0;owned\u{7}\u{9b}2J\u{202e}";
 /// [`CONTROL_SEQUENCES`] as the CLI prints them.
 const ESCAPED_SEQUENCES: &str = "\\u001b]0;owned\\u0007\\u009b2J\\u202e";
 
-/// A spec that serves no clients.
 const EMPTY_SPEC: &str = "version: 1\n";
 
 #[track_caller]
@@ -123,7 +122,7 @@ fn untrusted_text_is_escaped() {
     let raw_output = String::from_utf8_lossy(&screen.raw_output()).into_owned();
     let sequences = ["\u{1b}]0;", "\u{9b}", "\u{202e}"];
     assert!(
-        !sequences.iter().any(|command| raw_output.contains(command)),
+        !sequences.iter().any(|code| raw_output.contains(code)),
         "{raw_output:?}"
     );
 }

@@ -6,7 +6,6 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-/// Starts `hafleet top` with a 200 ms refresh interval, connected to the agents of the nodes `numbers`.
 fn start(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
     let client = fleet.client_as("ada", numbers);
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
