@@ -9,7 +9,7 @@ use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
-/// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle` seconds.
+/// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle_seconds`.
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
     format!("{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n")
 }
