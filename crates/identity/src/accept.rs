@@ -114,7 +114,6 @@ pub struct AcceptStream<S> {
     _accept_task: AbortOnDropHandle<()>,
 }
 
-/// A failure to start an [`AcceptStream`].
 #[derive(Debug, thiserror::Error)]
 pub enum IncomingError {
     #[error(transparent)]
@@ -152,8 +151,7 @@ impl<S: Send + 'static> AcceptStream<S> {
                         match handshake.await {
                             Ok(stream) => {
                                 counts.accepted.fetch_add(1, Ordering::Relaxed);
-                                // Sending fails only if the server has stopped, in which case the connection is
-                                // dropped.
+                                // Sending fails only if the server has stopped.
                                 let _ = sender.send(stream).await;
                             }
                             Err(error) => {
@@ -173,7 +171,6 @@ impl<S: Send + 'static> AcceptStream<S> {
         })
     }
 
-    /// Returns the handshake counters, for metrics.
     pub fn counts(&self) -> Arc<HandshakeCounts> {
         Arc::clone(&self.counts)
     }
@@ -196,8 +193,7 @@ impl<S> Stream for AcceptStream<S> {
     }
 }
 
-/// Waits for a connection that is within the limits. Resets connections that exceed them, and retries after `accept`
-/// errors.
+/// Waits for a connection within the limits. Resets those that exceed them, and retries after `accept` errors.
 async fn next_admitted(
     listener: &TcpListener,
     admission: &Arc<Admission>,
@@ -221,7 +217,6 @@ async fn next_admitted(
     }
 }
 
-/// Performs the server side of the TLS handshake, with a timeout.
 pub(crate) async fn accept_tls(
     acceptor: &TlsAcceptor,
     stream: TcpStream,
@@ -324,8 +319,7 @@ pub(crate) struct RejectionLog {
 }
 
 impl RejectionLog {
-    /// Logs a warning unless the same one was logged recently. Rejections that do not concern a presented certificate
-    /// appear only in the metrics.
+    /// Logs a warning unless it was logged recently. Failures without a presented certificate appear only in metrics.
     pub(crate) fn warn(&self, remote: IpAddr, rejection: &TlsRejection) {
         if matches!(
             rejection,

@@ -21,11 +21,9 @@ use hafleet_kit::KeyedRateLimiter;
 /// The maximum number of known addresses. The least recently authenticated address is evicted first.
 const MAX_KNOWN_SOURCES: usize = 4_096;
 
-/// The handshake and connection limits of a listener.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Concurrent handshakes. Addresses from which no node or user has authenticated can use at most three quarters of
-    /// them.
+    /// Concurrent handshakes. Unknown addresses can use at most three quarters of them.
     pub handshakes: usize,
     /// Concurrent handshakes from one address.
     pub handshakes_per_address: usize,
@@ -164,8 +162,8 @@ impl Admission {
         if handshakes >= limits.handshakes_per_address {
             return Err(ConnectionLimitError::AddressHandshakes);
         }
-        let is_full = is_unknown && state.unknown_handshakes >= max_unknown;
-        if is_full || state.handshakes >= limits.handshakes {
+        let is_unknown_share_full = is_unknown && state.unknown_handshakes >= max_unknown;
+        if is_unknown_share_full || state.handshakes >= limits.handshakes {
             return Err(ConnectionLimitError::Handshakes);
         }
         state.handshakes += 1;
@@ -177,7 +175,6 @@ impl Admission {
         Ok(is_unknown)
     }
 
-    /// Returns the total number of connections that exceeded a limit.
     pub(crate) fn rejected_count(&self) -> u64 {
         self.state.lock().rejections.count()
     }
@@ -216,6 +213,7 @@ impl ConnectionPermit {
         let admission = Arc::clone(&self.admission);
         let mut state = admission.state.lock();
         state.end_handshake(self.source, &self.stage);
+        // Set the stage now, so that `drop` does not end the handshake a second time if the limit is exceeded.
         self.stage = Stage::Anonymous;
         state.mark_known(self.source);
         let count = state.by_identity.entry(identity.clone()).or_default();

@@ -14,8 +14,8 @@ fn unlimited_rate() -> ConnectionLimits {
     }
 }
 
-fn address(last: u8) -> IpAddr {
-    IpAddr::from([192, 0, 2, last])
+fn address(last_octet: u8) -> IpAddr {
+    IpAddr::from([192, 0, 2, last_octet])
 }
 
 fn node_identity(name: &str) -> Identity {
@@ -30,7 +30,7 @@ fn handshake_rate_is_limited_per_address() {
     });
     let admitted = (0..1_000).filter(|_| admission.admit(address(1)).is_ok());
     let admitted = admitted.count();
-    // The burst allows ten, plus a few more on a slow machine.
+    // The burst allows twice the rate, plus a few more on a slow machine.
     assert!((10..50).contains(&admitted), "{admitted}");
     assert_eq!(
         admission.admit(address(1)).unwrap_err(),
@@ -47,6 +47,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
         handshakes_per_address: 2,
         ..unlimited_rate()
     });
+    // Authenticating once makes address 1 known.
     let permit = admission.admit(address(1)).unwrap();
     drop(permit.authenticate(&node_identity("lb1")).unwrap());
     let mut permits = Vec::new();

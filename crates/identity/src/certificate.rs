@@ -30,7 +30,6 @@ impl Serial {
         Self(significant.unwrap_or(&[0]).to_vec())
     }
 
-    /// Returns the big-endian bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -59,7 +58,6 @@ impl std::str::FromStr for Serial {
     }
 }
 
-/// The parsed contents of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateDetails {
     /// The holder. `None` for a CA, which names its fleet only in its common name.
@@ -70,7 +68,6 @@ pub struct CertificateDetails {
     pub not_after: Timestamp,
     /// The subject alternative names (SANs), such as `DNS:lb1`, `IP:10.0.0.1` and `URI:spiffe://…`.
     pub sans: Vec<String>,
-    /// The IP address SANs.
     pub addresses: Vec<IpAddr>,
     pub is_ca: bool,
     pub serial: Serial,
@@ -201,6 +198,7 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
     })
 }
 
+/// Returns the identity and the IP addresses in a certificate.
 pub(crate) fn parse_identity(
     der: &CertificateDer<'_>,
 ) -> Result<(Identity, Vec<IpAddr>), CertificateError> {
@@ -209,10 +207,7 @@ pub(crate) fn parse_identity(
     Ok((names.identity()?, names.addresses))
 }
 
-/// Returns the revocation key of each certificate in `chain`.
-///
-/// # Errors
-/// Fails if a certificate is malformed.
+/// Returns the revocation key of each certificate in `chain`. Fails if one is malformed.
 pub(crate) fn revocation_keys<'a>(
     chain: impl IntoIterator<Item = &'a CertificateDer<'a>>,
 ) -> Result<Vec<RevocationKey>, CertificateError> {

@@ -38,7 +38,6 @@ pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
 /// interval plus this timeout. That alone does not mark a node as dead; the client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
-/// A failure to connect to a node.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error("{target:?} is not an address; expected HOST:PORT")]
@@ -82,8 +81,7 @@ impl ConnectError {
         matches!(self, Self::Refused { .. })
     }
 
-    /// Finds a `ConnectError` in the source chain of `error`, such as a transport error or the `tonic::Status` of a
-    /// lazy channel.
+    /// Finds a `ConnectError` in the source chain of `error`, such as the `tonic::Status` of a lazy channel.
     pub fn find_in<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a Self> {
         let mut current = Some(error);
         while let Some(error) = current {

@@ -32,6 +32,7 @@ pub(crate) const HTTP_2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1 (RFC 7301 section 6).
 const HTTP_1: &[u8] = b"http/1.1";
 
+/// The lifetime of the substitute for a token owner's expired certificate (see [`Credentials::verify_token_owner`]).
 const SUBSTITUTE_VALIDITY: Duration = Duration::from_secs(24 * 3600);
 
 /// The number of hexadecimal digits in a CA fingerprint. This distinguishes two fleets with the same name, but is not
@@ -208,7 +209,6 @@ impl Credentials {
         self.live.set_removed_nodes(removed);
     }
 
-    /// Returns the revocations currently in force.
     pub fn revocations(&self) -> Arc<Revocations> {
         self.live.revocations()
     }
@@ -287,12 +287,12 @@ impl Credentials {
         let material = self.live.material();
         // Finding the local certificate's CA requires signature checks, so skip it in the usual case of a single CA.
         let has_several = material.root_cas.len() > 1;
-        let own_digest = has_several.then(|| self.root_ca_digest()).flatten();
+        let local_ca_digest = has_several.then(|| self.root_ca_digest()).flatten();
         let cas = material.root_cas.iter().zip(&material.roots.roots);
         let fingerprints = cas.map(|(certificate, root)| {
-            let is_own = Some(Digest::of(certificate.as_ref())) == own_digest;
+            let is_local_ca = Some(Digest::of(certificate.as_ref())) == local_ca_digest;
             let key = Digest::of(&root.subject_public_key_info).to_string();
-            (!is_own, key.chars().take(FINGERPRINT_LEN).collect())
+            (!is_local_ca, key.chars().take(FINGERPRINT_LEN).collect())
         });
         let mut fingerprints: Vec<(bool, String)> = fingerprints.collect();
         fingerprints.sort_by_key(|(is_other, _)| *is_other);
@@ -342,8 +342,7 @@ impl Credentials {
         verified.map_err(|rejection| format!("{rejection}; {}", rejection.remedy()))
     }
 
-    /// Issues a one-day substitute for an expired certificate that passes verification as of the start of its validity
-    /// period.
+    /// Issues a substitute for an expired certificate that passes verification as of its `not_before` time.
     fn substitute_for_expired(
         &self,
         expired: &CertificateDer<'_>,
@@ -360,8 +359,7 @@ impl Credentials {
             held_since: Some(details.held_since),
             ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };
-        // The private key is discarded: the substitute only identifies the user in requests that a node makes on their
-        // behalf.
+        // The private key is discarded: the substitute only identifies the user in requests that a node forwards.
         let key = SigningRequest::generate().ok()?;
         let intermediate = intermediate.as_ref()?;
         let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());

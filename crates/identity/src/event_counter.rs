@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 /// The minimum interval between log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The total number of events, and when they were last logged.
 #[derive(Debug, Clone, Default)]
 pub struct EventCounter {
     count: u64,

@@ -90,6 +90,7 @@ pub(crate) fn add(
         reader.read_sequence(|parts| {
             let fields = elements(&parts.next().read_der()?)?;
             let algorithm = parts.next().read_der()?;
+            // Skip the old signature.
             parts.next().read_der()?;
             Ok((fields, algorithm))
         })

@@ -15,7 +15,6 @@ use tokio_rustls::client::TlsStream;
 use crate::credentials::provider;
 use crate::verify::signature_checks;
 
-/// A failure to load CAs for, or connect to, an external server.
 #[derive(Debug, thiserror::Error)]
 pub enum ExternalTlsError {
     #[error("{}: {reason}", path.display())]

@@ -21,6 +21,7 @@ use crate::verify::{ExpectedPeer, TlsRejection};
 
 const YEAR: Duration = Duration::from_secs(366 * 24 * 3600);
 
+/// Creates a root CA with a new key, so two calls with the same fleet name return unrelated CAs.
 pub(crate) fn root_ca(fleet: &str) -> RootCa {
     RootCa::create(FleetName::new(fleet).unwrap()).unwrap()
 }
@@ -234,7 +235,7 @@ async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     assert_eq!(accepted, 0);
 }
 
-/// Connects without verifying the server, to observe how the server rejects the client.
+/// Connects without verifying the server, and returns the server's rejection and its count of accepted handshakes.
 async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (TlsRejection, u64) {
     let test_server = serve(server).await;
     let mut config = (*client.client_config(ExpectedPeer::AnyNode).unwrap()).clone();
@@ -442,6 +443,7 @@ async fn slow_http2_preface_times_out() {
         closed.await.is_ok(),
         "the server never closed the connection"
     );
+    // The server must have waited for most of `PREFACE_TIMEOUT` (5 s).
     assert!(start.elapsed() >= Duration::from_secs(4));
     slow_writer.abort();
     let client = issue(&shop, ada());

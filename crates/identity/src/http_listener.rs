@@ -31,7 +31,6 @@ pub struct HttpPeer {
 /// A function that returns the UID of the process at the other end of a loopback connection, if known. It may block.
 pub type UidLookup = Arc<dyn Fn(&TcpStream) -> Option<u32> + Send + Sync>;
 
-/// A plain or TLS connection from an HTTP client.
 pub type HttpStream = PeerStream<Either<TcpStream, Box<TlsStream<TcpStream>>>, HttpPeer>;
 
 pub type HttpIncoming = AcceptStream<HttpStream>;

@@ -38,7 +38,7 @@ fn config_without_certificate(credentials: &Credentials) -> ClientConfig {
         .with_no_client_auth()
 }
 
-/// Sends one byte and returns the server's one-byte response.
+/// Sends the byte 1 and returns the server's response, which is 2 if [`respond`] served the connection.
 async fn call(address: SocketAddr, config: ClientConfig) -> io::Result<u8> {
     let stream = TcpStream::connect(address).await?;
     let name = ServerName::IpAddress(address.ip().into());

@@ -79,7 +79,6 @@ fn read_error_message(path: &Path, source: &io::Error) -> String {
     }
 }
 
-/// A failure to load or use credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     #[error("{}", read_error_message(path, source))]

@@ -1,9 +1,9 @@
 //! Intermediate CAs, which let an agent issue certificates without the root CA's key.
 //!
-//! The root CA signs an intermediate CA with a path length of 0, so it cannot sign further CAs. The subject
-//! distinguishes two kinds. A *fleet-wide* intermediate CA certifies nodes and users, like the root CA (see
-//! [`crate::write_trusted_proxy_rules`]). A *per-node* intermediate CA certifies only nodes: every handshake rejects a user certificate
-//! that it signed.
+//! The root CA signs an intermediate CA with a path length of 0, so it cannot sign further CAs. A *fleet-wide*
+//! intermediate CA certifies nodes and users, like the root CA (see `crate::trust`). A *per-node* one certifies only
+//! nodes: every handshake rejects a user certificate that it signed. The subject distinguishes the two kinds. In
+//! subjects and file names, `issuer` is the released name of an intermediate CA.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -36,8 +36,7 @@ use crate::root_ca::{
 pub const NODE_CA_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 pub const INTERMEDIATE_CA_FILE: &str = "issuer.pem";
 pub const INTERMEDIATE_CA_KEY_FILE: &str = "issuer-key.pem";
-/// The lifetime of a fleet-wide intermediate CA. It is long enough never to need renewal, even if the root CA expires
-/// first.
+/// The lifetime of a fleet-wide intermediate CA. It outlasts the root CA, so it never needs renewal.
 const FLEET_CA_VALIDITY: Duration = ROOT_CA_VALIDITY;
 /// The separator between the fleet name and the CA's own name in its subject.
 const SUBJECT_SEPARATOR: &str = " issuer ";

@@ -149,6 +149,7 @@ fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
     let chain = intermediate.sign_csr(key.csr(), &long_lived, now).unwrap();
     let details = certificate::parse_pem(&chain).unwrap();
     assert!(details.not_after <= intermediate.details().not_after);
+    // A user certificate, a request after the CA's 90 days, and two malformed CSRs.
     for (csr, request, at) in [
         (key.csr(), IssueRequest::new(ada()), now),
         (key.csr(), lb9_request(), now + 100 * DAY),
@@ -179,12 +180,14 @@ fn loading_checks_the_fleet_and_the_kind_of_ca() {
         "existing files must not be overwritten"
     );
     assert!(load(shop.fleet(), directory.path()).is_ok());
+    // A prefix of the fleet name must not match.
     let result = load(&FleetName::new("sho").unwrap(), directory.path());
     assert!(
         matches!(result, Err(CaError::NotAnIntermediateCa { .. })),
         "{result:?}"
     );
 
+    // A root CA does not load as an intermediate CA, nor the reverse.
     let root_dir = tempfile::tempdir().unwrap();
     shop.save(root_dir.path()).unwrap();
     let (certificate, key) = (

@@ -65,6 +65,7 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
+                    // The byte count is never reached, so the deadline applies to the whole connection.
                     .with_read_deadline(CONNECTION_TIMEOUT, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }

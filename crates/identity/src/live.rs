@@ -160,7 +160,6 @@ impl LiveCredentials {
         guard
     }
 
-    /// Fully verifies a client certificate and returns its identity.
     pub(crate) fn verify_client(
         &self,
         leaf: &CertificateDer<'_>,

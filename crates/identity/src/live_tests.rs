@@ -180,6 +180,7 @@ fn crl_is_installed_only_if_signed_and_newer() {
     );
     assert!(revocations.is_revoked(&lb3.certificate_details().revocation_key()));
     assert!(!revocations.is_revoked(&local.certificate_details().revocation_key()));
+    // The newest installed CRL has the number 2.
     assert_eq!(revocations.numbers().into_values().collect::<Vec<_>>(), [2]);
 }
 
@@ -239,6 +240,7 @@ fn serial_numbers_parse_with_colons_and_mixed_case() {
 async fn stream_of_a_user_closes_when_the_certificate_expires() {
     let shop = root_ca("shop");
     let test_server = serve_with(&issue(&shop, node("lb1")), Ok).await;
+    // Backdate both certificates, so that they expire in 4 s.
     let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
     let target = test_server.address.to_string();
     let mut streams = Vec::new();
@@ -267,7 +269,7 @@ fn temporary_certificate_is_never_renewed() {
     };
     let issued = root_ca("shop").issue(&request).unwrap();
     let details = crate::certificate::parse_pem(&issued.certificate_pem).unwrap();
-    // Released agents accept only `node` and `person` here.
+    // Released agents accept only `node` or `person` as the first path segment, so they reject this certificate.
     assert_eq!(details.sans, ["URI:spiffe://shop/temporary/admin/ada"]);
     assert_eq!(details.identity.as_ref().unwrap().principal, ada());
     assert!(IssueRequest::renewal_of(&details, CERTIFICATE_VALIDITY).is_err());

@@ -28,7 +28,6 @@ pub enum Role {
 }
 
 impl Role {
-    /// All roles, from least to most privileged.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
     /// Returns the name used in certificates and status output.
@@ -129,7 +128,6 @@ pub struct Identity {
     pub principal: Principal,
 }
 
-/// An invalid SPIFFE ID, role or name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdentityError {
     #[error(
@@ -184,6 +182,7 @@ impl Identity {
 
     /// Returns whether `uri`, a valid SPIFFE ID, is that of a temporary certificate.
     pub(crate) fn is_temporary_uri(uri: &str) -> bool {
+        // The segments are `spiffe:`, an empty one, the fleet and the kind of holder.
         uri.split('/').nth(3) == Some(TEMPORARY)
     }
 

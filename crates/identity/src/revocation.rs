@@ -89,7 +89,6 @@ pub enum RevocationError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokedCertificate {
     pub serial: Serial,
-    /// The revocation time.
     pub at: Timestamp,
 }
 
@@ -178,10 +177,10 @@ impl RevocationList {
 
     /// Returns whether this CRL revokes everything that `other` revokes.
     pub fn covers(&self, other: &Self) -> bool {
-        let own_serials: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
+        let covered_serials: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
         let mut serials = other.revoked.iter().map(|revoked| &revoked.serial);
         let mut holders = other.holders.iter();
-        serials.all(|serial| own_serials.contains(serial))
+        serials.all(|serial| covered_serials.contains(serial))
             && holders.all(|(holder, cutoff)| self.holders.get(holder) >= Some(cutoff))
     }
 
@@ -194,7 +193,6 @@ impl RevocationList {
         &self.der
     }
 
-    /// Returns the CRL as PEM (RFC 7468).
     pub fn to_pem(&self) -> String {
         to_pem(PEM_LABEL, &self.der)
     }

@@ -35,6 +35,7 @@ pub const ROOT_CA_FILE: &str = "ca.pem";
 pub const ROOT_CA_KEY_FILE: &str = "ca-key.pem";
 /// The tolerated clock skew. Certificates are backdated by this amount.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
+/// The start of every CA's common name, which the fleet name follows.
 pub(crate) const NAME_PREFIX: &str = "hafleet ";
 
 /// A failure to create, store, load or use a root or intermediate CA.
@@ -464,6 +465,7 @@ pub(crate) fn with_held_since(
 pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
     let mut bytes = [0; 20];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| CaError::NoRandomness)?;
+    // Clear the sign bit and set the next one.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }

@@ -143,6 +143,7 @@ fn renewal_window_opens_shortly_before_agents_renew() {
             !state.is_expiring(renewable_from.as_millisecond()),
             "{lifetime_secs} s"
         );
+        // The window is the last third of the lifetime, plus the tolerated clock skew.
         let lifetime = not_after.duration_since(not_before);
         let earliest = not_after - lifetime / 3 - jiff::SignedDuration::from_mins(5);
         assert_eq!(renewable_from, earliest, "{lifetime_secs} s");

@@ -59,7 +59,6 @@ impl<S, P> PeerStream<S, P> {
         Self { limit, ..self }
     }
 
-    /// Holds `permit` for as long as the connection is open.
     pub(crate) fn with_permit(self, permit: ConnectionPermit) -> Self {
         Self {
             _permit: Some(permit),

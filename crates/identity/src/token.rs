@@ -46,6 +46,7 @@ pub struct JoinToken {
     pub expires_at: Timestamp,
 }
 
+/// The released JSON format, in which `authority` is the root CA digest and `issuer` the join address.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TokenPayload {
@@ -70,6 +71,7 @@ impl JoinToken {
             aws_lc_rs::rand::fill(&mut bytes).map_err(|_| TokenError::NoRandomness)?;
             Ok(URL_SAFE_NO_PAD.encode(bytes))
         };
+        // Keep the ID alphanumeric.
         let id = random(6)?.replace(['-', '_'], "x");
         Ok((id, Confidential::new(random(SECRET_LEN)?)))
     }

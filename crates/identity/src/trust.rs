@@ -25,7 +25,6 @@ struct KnownIntermediate {
     revocation_key: RevocationKey,
 }
 
-/// The root CAs and the known fleet-wide intermediate CAs.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
     /// The intermediate CAs that are not revoked.
@@ -68,6 +67,7 @@ impl TrustStore {
         let (added, _) = roots.add_parsable_certificates(unrevoked.iter().cloned());
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
+        // Without a usable intermediate CA, keep the verifier that trusts only the root CAs.
         if let (true, Ok(verifier)) = (added > 0, verifier.build()) {
             (trust.trusted_intermediates, trust.roots, trust.verifier) =
                 (unrevoked, roots, verifier);

@@ -76,8 +76,7 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
             .await
             .unwrap();
         let mut open = HealthClient::new(open.channel);
-        // The test server rejects users' requests with `PermissionDenied`, which still proves that the connection is
-        // open.
+        // The test server rejects users' requests with `PermissionDenied`, which still proves an open connection.
         let is_open = async |client: &mut HealthClient<_>| {
             let response = client.check(HealthCheckRequest::default()).await;
             response.map_or_else(
@@ -145,6 +144,7 @@ fn user_leaf_verifies_without_its_chain() {
         other.verify_user_certificate(&leaf).unwrap().principal,
         ada()
     );
+    // Trusting an intermediate CA does not change the root CA fingerprints.
     assert_eq!(
         local.root_ca_fingerprints(),
         issue(&shop, node("lb3")).root_ca_fingerprints()

@@ -174,7 +174,6 @@ macro_rules! signature_checks {
 }
 pub(crate) use signature_checks;
 
-/// Verifies client certificates.
 #[derive(Debug)]
 pub(crate) struct ClientVerifier {
     live: Arc<LiveCredentials>,
@@ -223,7 +222,6 @@ impl ClientCertVerifier for ClientVerifier {
     signature_checks!();
 }
 
-/// Verifies server certificates.
 #[derive(Debug)]
 pub(crate) struct ServerVerifier {
     live: Arc<LiveCredentials>,

@@ -58,6 +58,7 @@ fn pkcs12_to_pem(bytes: &[u8], password: Option<&str>) -> Result<String, BinaryF
 }
 
 fn detect_format(bytes: &[u8]) -> Option<Format> {
+    // In ASN.1, `0x02, 0x01, N` is the integer N, and `0x30` starts a sequence.
     match sequence_content(bytes)? {
         [0x02, 0x01, 0x03, ..] => Some(Format::Pkcs12),
         [0x02, 0x01, 0x00 | 0x01, ..] => Some(Format::Key),
@@ -73,6 +74,7 @@ fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
     };
     match length {
         0..=0x80 => Some(rest),
+        // In the long form, the low seven bits give the number of length bytes that follow.
         _ => rest.get(usize::from(length & 0x7f)..),
     }
 }

@@ -26,6 +26,7 @@ fn params(name: &str, days: (i64, i64)) -> CertificateParams {
     params
 }
 
+/// Generates a certificate valid between two day offsets from now. It is self-signed if there is no `signer`.
 fn generate(name: &str, days: (i64, i64), signer: Option<&TestCertificate>) -> TestCertificate {
     let mut params = params(name, days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -72,6 +73,7 @@ proptest! {
         prop_assert_eq!(&bundle.leaf().subject, "CN=www");
         let chain: Vec<_> = bundle.chain().iter().map(|signer| signer.subject.as_str()).collect();
         prop_assert_eq!(chain, ["CN=middle", "CN=root"]);
+        // Leaf, intermediate CA, root CA, key.
         let expected: String = [1, 2, 3, 0].iter().map(|index| parts[*index].as_str()).collect();
         prop_assert_eq!(bundle.pem().expose(), expected.replace('\r', ""));
         // Reading an already ordered bundle changes nothing.
@@ -335,6 +337,7 @@ fn pkcs12_and_der_files_are_converted() {
 }
 
 proptest! {
+    // Each non-empty `head` is the start of a PKCS #12 archive or a DER key.
     #[test]
     fn arbitrary_bytes_never_panic(head in prop::sample::select(vec![vec![], vec![0x30, 0x82, 0, 9, 2, 1, 3], vec![0x30, 0x80, 2, 1, 3], vec![0x30, 0x20, 2, 1, 0]]), rest in any::<Vec<u8>>()) {
         let bytes = [head, rest].concat();

@@ -36,6 +36,7 @@ pub(super) fn order<'c>(
     let (leaf, mut links) = remaining.remove(index);
     let mut chain = Vec::new();
     let mut cas = Vec::new();
+    // Follow the issuers upwards. Prefer the latest expiry, then the earliest in the input.
     loop {
         let signers = (0..remaining.len()).filter(|index| {
             let signer = &remaining[*index].1;
@@ -51,6 +52,7 @@ pub(super) fn order<'c>(
         cas.push(signer_links.clone());
         links = signer_links;
     }
+    // Set aside other certificates of the chain's CAs, and their issuers. Anything left after that is unrelated.
     let mut redundant = Vec::new();
     while let Some(index) = remaining.iter().position(|(_, other)| {
         let mut chain_cas = cas.iter();

@@ -31,7 +31,6 @@ pub struct BundleCertificate {
     /// The key type and size, such as `RSA 2048` or `ECDSA 256`.
     pub key: String,
     pub is_ca: bool,
-    /// Whether the subject and the issuer are the same.
     pub is_self_issued: bool,
 }
 

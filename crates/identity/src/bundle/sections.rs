@@ -15,13 +15,11 @@ pub(super) struct Sections {
     pub(super) parameters: Vec<String>,
 }
 
-/// A certificate in both encodings.
 pub(super) struct Certificate {
     pub(super) pem: String,
     pub(super) der: CertificateDer<'static>,
 }
 
-/// A private key in both encodings.
 pub(super) struct Key {
     pub(super) pem: String,
     pub(super) der: PrivateKeyDer<'static>,
@@ -127,6 +125,7 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
                 (Some(section), None, None) if !line.is_empty() => {
                     section.lines.push(line.to_owned());
                 }
+                // Skip empty lines in a section, and any text between sections.
                 (Some(_), None, None) | (None, None, None) => {}
                 _ => return Err(BundleError::Truncated),
             }

@@ -25,8 +25,7 @@ impl From<&Principal> for Holder {
     }
 }
 
-/// Formats as `node lb3`, `the issuer of lb3` or `person eve`. These forms appear in the JSON output of `hafleet pki
-/// revoke`.
+/// Formats as `node lb3`, `the issuer of lb3` or `person eve`: the released forms in `hafleet pki revoke`'s JSON.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

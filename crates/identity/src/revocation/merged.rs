@@ -44,7 +44,6 @@ impl Revocations {
         self.holders.get(holder).max(removed_at).copied()
     }
 
-    /// Replaces the set of removed nodes.
     pub(crate) fn with_removed_nodes(self, removed_nodes: BTreeMap<NodeId, Timestamp>) -> Self {
         Self {
             removed_nodes,

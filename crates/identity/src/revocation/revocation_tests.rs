@@ -50,7 +50,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
             "{age:?}"
         );
     }
-    // The issuing CA's clock is ahead, or it has not received the CRL yet.
+    // A CA without the CRL issues later. Certificates are backdated by 5 minutes, so the cutoff still covers 4.
     assert!(is_revoked(&issue_details(
         &shop,
         &request,
@@ -69,8 +69,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         ..request.clone()
     };
     assert!(!is_revoked(&issue_details(&shop, &reissued, now)));
-    // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it is revoked however
-    // late it is.
+    // A CA without the CRL may renew the old certificate. The renewal inherits `held_since`, so it stays revoked.
     let old = issue_details(&shop, &request, now - MINUTE);
     let renewed = IssueRequest {
         held_since: Some(old.held_since),
@@ -134,8 +133,8 @@ fn per_node_ca_is_revoked_by_node_id() {
 fn crls_accumulate_in_any_order() {
     let shop = root_ca("shop");
     let local = issue(&shop, node("lb1"));
-    let serials = [1, 2].map(|number| Serial::new(&[number]));
-    let revoke_serial = |number: usize| vec![serials[number].clone()].into();
+    let serials = [1, 2].map(|index| Serial::new(&[index]));
+    let revoke_serial = |index: usize| vec![serials[index].clone()].into();
     let sign = |previous: &[RevocationList], request: &RevokeRequest| {
         let crl = shop.revoke(previous, request, SystemTime::now()).unwrap();
         shop.verify_crl(crl.as_bytes()).unwrap()
@@ -169,7 +168,7 @@ fn crls_accumulate_in_any_order() {
 }
 
 #[test]
-fn future_cutoff_prevents_issuing() {
+fn cutoff_beyond_the_tolerated_clock_skew_prevents_issuing() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
     let cutoff_in = |offset: Duration| IssueRequest {

@@ -15,7 +15,6 @@ use crate::root_ca::{CaError, ROOT_CA_VALIDITY, since_epoch};
 /// The entries to add to the next CRL.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RevokeRequest {
-    /// Individual certificates to revoke.
     pub serials: Vec<Serial>,
     /// Holders whose existing certificates are all revoked.
     pub holders: Vec<Holder>,

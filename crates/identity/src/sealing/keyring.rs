@@ -35,7 +35,6 @@ struct KeyringFile {
 }
 
 impl Keyring {
-    /// The version of the file format.
     const VERSION: u32 = 1;
 
     /// Loads the keyring from `path`, or starts an empty one if the file does not exist. Skips keys that `node_key`

@@ -30,7 +30,6 @@ struct RecipientKey {
     sealed: SealedKey,
 }
 
-/// The top-level JSON object.
 #[derive(Serialize, Deserialize)]
 struct Envelope<S> {
     version: u32,
@@ -91,7 +90,6 @@ impl SealedText {
         Ok(envelope.sealed)
     }
 
-    /// Serialises the JSON envelope.
     pub fn to_json(&self) -> String {
         let envelope = Envelope {
             version: Self::VERSION,

@@ -61,6 +61,7 @@ fn tampering_is_detected() {
         SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
     let body = sealed.to_json();
     let mut opened = 0;
+    // Flip one bit of each byte. Each `continue` is a change that was rejected.
     for index in 0..body.len() {
         let mut bytes = body.clone().into_bytes();
         bytes[index] ^= 1;
@@ -170,6 +171,7 @@ fn debug_output_omits_keys() {
     let key = FleetKey::generate().unwrap();
     let output = format!("{node_key:?} {key:?}");
     assert!(output.contains(&key.id().to_string()), "{output}");
+    // The output is too short to contain the key bytes.
     assert!(output.len() < 250, "{output}");
 }
 
