@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::convert::timestamp;
 use crate::v1;
-use crate::v1::audit_record::Outcome as Ended;
+use crate::v1::audit_record::Outcome as WireOutcome;
 
 /// The sink for audit records, implemented by the agent.
 pub trait Recorder: Send + Sync + 'static {
@@ -74,7 +74,7 @@ impl PendingRecord {
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             // The caller controls the path, so limit its length.
-            method: method.chars().take(120).collect(),
+            method: method.chars().take(MAX_METHOD_LEN).collect(),
             user: String::new(),
             subject: String::new(),
             revision: String::new(),
@@ -88,7 +88,7 @@ impl PendingRecord {
             caller: "nobody known".to_owned(),
             address: remote.to_string(),
             via: String::new(),
-            method: path.chars().take(120).collect(),
+            method: path.chars().take(MAX_METHOD_LEN).collect(),
             user: String::new(),
             subject: String::new(),
             revision: String::new(),
@@ -99,9 +99,9 @@ impl PendingRecord {
     /// Completes the record, except for `node_id`, which the [`Recorder`] sets.
     pub(crate) fn finish(self, outcome: Outcome) -> v1::AuditRecord {
         let (outcome, message) = match outcome {
-            Outcome::Done => (Ended::Done, String::new()),
-            Outcome::Denied(reason) => (Ended::Denied, reason),
-            Outcome::Failed(reason) => (Ended::Failed, reason),
+            Outcome::Done => (WireOutcome::Done, String::new()),
+            Outcome::Denied(reason) => (WireOutcome::Denied, reason),
+            Outcome::Failed(reason) => (WireOutcome::Failed, reason),
         };
         v1::AuditRecord {
             at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),
@@ -123,3 +123,4 @@ impl PendingRecord {
 
 pub(crate) const MAX_SUBJECT_LEN: usize = 200;
 const MAX_MESSAGE_LEN: usize = 400;
+const MAX_METHOD_LEN: usize = 120;

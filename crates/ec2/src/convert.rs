@@ -4,13 +4,13 @@ use std::net::Ipv6Addr;
 use std::str::FromStr;
 
 use aws_sdk_ec2::types::{
-    GroupIdentifier, Instance as Described, InstanceNetworkInterfaceAttachment, InstanceStateName,
+    GroupIdentifier, Instance as SdkInstance, InstanceNetworkInterfaceAttachment, InstanceStateName,
 };
 use hafleet_aws::{Instance, SecurityGroup};
 
 /// Converts an instance. Returns `None` if it has no ID, which never happens, or is not running. EC2 can return
 /// instances that are not running despite the state filter ("Eventual consistency").
-pub(crate) fn instance(described: &Described, region: &str) -> Option<Instance> {
+pub(crate) fn instance(described: &SdkInstance, region: &str) -> Option<Instance> {
     let state = described.state().and_then(|state| state.name());
     if state.is_some_and(|state| *state != InstanceStateName::Running) {
         return None;
@@ -46,7 +46,7 @@ fn parse_address<T: FromStr>(text: Option<&str>) -> Option<T> {
 
 /// Returns all IPv6 addresses, sorted by the interface's device index and with each primary address first. EC2 returns
 /// them in arbitrary order.
-fn ipv6_addresses(described: &Described) -> Vec<Ipv6Addr> {
+fn ipv6_addresses(described: &SdkInstance) -> Vec<Ipv6Addr> {
     let mut interfaces: Vec<_> = described.network_interfaces().iter().collect();
     interfaces.sort_by_key(|interface| {
         let attachment = interface.attachment();

@@ -28,7 +28,7 @@ fn group(id: &str, name: &str) -> GroupIdentifier {
 
 #[test]
 fn converts_all_fields_in_stable_order() {
-    let described = Described::builder()
+    let described = SdkInstance::builder()
         .instance_id("i-1")
         .private_ip_address("10.0.0.7")
         .public_ip_address("192.0.2.7")
@@ -68,7 +68,7 @@ fn converts_all_fields_in_stable_order() {
 fn instances_that_are_not_running_are_skipped() {
     let is_included = |state: InstanceStateName| {
         let state = InstanceState::builder().name(state).build();
-        let described = Described::builder().instance_id("i-1").state(state);
+        let described = SdkInstance::builder().instance_id("i-1").state(state);
         instance(&described.build(), "eu-west-1").is_some()
     };
     assert!(is_included(InstanceStateName::Running));

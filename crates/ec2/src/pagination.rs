@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use aws_sdk_ec2::types::{Filter, Instance as Described, InstanceLifecycleType};
+use aws_sdk_ec2::types::{Filter, Instance as SdkInstance, InstanceLifecycleType};
 use hafleet_aws::{Filters, Instance, SourceError};
 
 use crate::convert;
@@ -22,7 +22,7 @@ pub(crate) async fn instances(
     filters: &Filters,
     results: &mut Instances,
 ) -> Result<(), SourceError> {
-    let visit = |id: &str, instance: &Described| {
+    let visit = |id: &str, instance: &SdkInstance| {
         let converted = convert::instance(instance, &client.target.region);
         results
             .all
@@ -40,7 +40,7 @@ pub(crate) async fn states(
     filters: &Filters,
 ) -> Result<BTreeMap<String, String>, SourceError> {
     let mut states = BTreeMap::new();
-    let visit = |id: &str, instance: &Described| {
+    let visit = |id: &str, instance: &SdkInstance| {
         let state = instance.state().and_then(|state| state.name());
         states.extend(state.map(|state| (id.to_owned(), state.as_str().to_owned())));
     };
@@ -52,7 +52,7 @@ pub(crate) async fn states(
 async fn for_each_instance(
     client: &RegionClient,
     filters: &Filters,
-    mut visit: impl FnMut(&str, &Described),
+    mut visit: impl FnMut(&str, &SdkInstance),
 ) -> Result<(), SourceError> {
     let operation = client.operation_name("EC2 DescribeInstances");
     let filters = filters.iter().map(|(name, values)| {

@@ -62,8 +62,8 @@ fn truncation_never_yields_a_partial_row() {
                 assert!(
                     pairs
                         .take(rows)
-                        .all(|(one, other)| one.service() == other.service()
-                            && one.kind() == other.kind()),
+                        .all(|(full, truncated)| full.service() == truncated.service()
+                            && full.kind() == truncated.kind()),
                     "{end}"
                 );
             }
@@ -121,8 +121,8 @@ proptest! {
         }
         let text = String::from_utf8(writer.into_inner().unwrap()).unwrap();
         let page = Statistics::parse(&text).unwrap();
-        let again = Statistics::parse(&page.to_csv()).unwrap();
-        let read: Vec<_> = again.rows().map(Row::service).collect();
+        let reparsed = Statistics::parse(&page.to_csv()).unwrap();
+        let read: Vec<_> = reparsed.rows().map(Row::service).collect();
         prop_assert_eq!(read, names);
     }
 }
