@@ -23,7 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .extern_path(".google.protobuf", "::pbjson_types")
         .compile_well_known_types(true)
-        // Keep the released JSON field names and values.
+        // Keep the released JSON field names and values. `standing` is the wire name of a check's status.
         .message_attribute("CheckAnswer", "#[derive(serde::Serialize)]")
         .field_attribute("CheckAnswer.standing", STANDING_ATTRIBUTE)
         .field_attribute("CheckAnswer.problems", PROBLEMS_ATTRIBUTE)

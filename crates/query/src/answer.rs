@@ -1,6 +1,6 @@
 //! Check results in the format of monitoring plugins: a status, a summary line with performance data, and details.
 //!
-//! An [`Answer`] is the result of a check. It has an overall status ([`Standing`]), per-node results ([`Verdict`]), the
+//! A result ([`Answer`]) has a status ([`Standing`]), per-node results ([`Verdict`], whose `words` is its message), the
 //! nodes that did not respond ([`Missing`]) and performance data ([`Datum`]).
 
 use std::fmt;
@@ -36,7 +36,6 @@ impl Standing {
         }
     }
 
-    /// Returns whether the status is anything other than UNKNOWN.
     pub fn is_known(self) -> bool {
         !matches!(self, Self::Unknown | Self::Unspecified)
     }
@@ -92,6 +91,7 @@ impl Datum {
 
 impl fmt::Display for Datum {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The plugin format is `label=value;warn;crit;min;max`, without trailing empty fields.
         let parts = [Some(self.value), self.warn, self.crit, self.min, self.max];
         let fields: Vec<_> = parts
             .iter()

@@ -1,7 +1,6 @@
 //! The names, types and descriptions of the statistics columns of HAProxy 2.6 to 3.4 (Management Guide, section 9.1).
 //! The types are those of `show stat typed`.
 
-/// A column of HAProxy's statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Column {
     pub name: &'static str,

@@ -110,7 +110,6 @@ pub fn is_number(name: &str) -> Option<bool> {
     entry.map(|(_, is_number)| *is_number)
 }
 
-/// Returns the names of all known fields.
 pub fn names() -> impl Iterator<Item = &'static str> {
     FIELDS.iter().map(|(name, _)| *name)
 }
@@ -134,7 +133,6 @@ impl ProcessInfo {
             .collect()
     }
 
-    /// Returns the value of a numeric field.
     pub fn number(&self, name: &str) -> Option<u64> {
         self.0.get(name)?.parse().ok()
     }

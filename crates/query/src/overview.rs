@@ -6,7 +6,6 @@ use serde_json::Value;
 use crate::statistics::{self, RowKind, TrafficTotals};
 use crate::{Evaluation, Expression, ExpressionError, Missing, ServerState};
 
-/// A snapshot of the fleet.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Overview {
     /// The nodes that responded, sorted by ID.
@@ -14,7 +13,6 @@ pub struct Overview {
     pub missing: Vec<Missing>,
 }
 
-/// The state that one node reports.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct NodeView {
     pub id: String,
@@ -34,7 +32,6 @@ pub struct NodeView {
     pub servers: Vec<ServerView>,
 }
 
-/// A backend as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct BackendView {
     pub name: String,
@@ -43,7 +40,6 @@ pub struct BackendView {
     pub traffic: Traffic,
 }
 
-/// A server as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct ServerView {
     pub backend: String,
@@ -130,6 +126,7 @@ impl Overview {
         Self::query_with(&counters.join(", "))
     }
 
+    /// Builds a query that yields rows of strings per node, each starting with its kind. `''` means absent or false.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -300,6 +297,7 @@ mod tests {
     /// Returns a query result for one load balancer with the given node totals.
     fn lb_result(counters: [&str; 3]) -> Value {
         let [connections, rate, errors] = counters;
+        // The cells are in the order of `query_with`. All rows but the first end with `COLUMNS`.
         json!([[
             [
                 "node",
@@ -360,6 +358,7 @@ mod tests {
     #[test]
     fn totals_of_older_agents_are_summed_from_rows() {
         let traffic = parse(lb_result(["", "", ""])).unwrap().nodes[0].traffic;
+        // Sessions: 5 + 1 in the frontends and 2 on old processes.
         assert_eq!((traffic.sessions, traffic.rate, traffic.errors), (8, 33, 3));
     }
 }

@@ -55,7 +55,6 @@ impl PartRequest {
         kinds
     }
 
-    /// Returns whether any `show info` field is needed.
     pub fn needs_info(&self) -> bool {
         self.info != Columns::default()
     }
@@ -173,6 +172,7 @@ impl Part {
         Some(serving.saturating_add(self.message.old_connections))
     }
 
+    /// Converts a status and its message to this node's verdict.
     pub(crate) fn verdict(&self, (standing, message): (Standing, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),

@@ -13,7 +13,6 @@ use crate::wire::timestamp;
 /// The maximum number of node IDs listed for one problem.
 const MAX_LISTED_NODES: usize = 4;
 
-/// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
@@ -50,7 +49,6 @@ impl fmt::Display for Level {
     }
 }
 
-/// A problem on one or more nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct Problem {
     /// The stable ID that alerts and runbooks use, such as `haproxy-as-root`.

@@ -4,7 +4,6 @@ use std::fmt;
 
 use crate::statistics::Row;
 
-/// The state of a server on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ServerState {
     /// `UP`: passes its health checks and receives traffic.

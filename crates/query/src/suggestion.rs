@@ -11,6 +11,7 @@ pub(crate) fn suggestion(input: &str, candidates: &[&str], fallback: &str) -> St
         .filter(|name| name.len().abs_diff(input.len()) <= 8);
     let nearest = similar_length.min_by_key(distance);
     match nearest {
+        // Allow up to two typos, and fewer in a short name.
         Some(name) if distance(&name) <= (input.len() / 2).min(2) => {
             format!("did you mean {name}?")
         }

@@ -10,6 +10,7 @@ use crate::v1::ServerStatus;
 /// The maximum number of servers that a tally lists as not up.
 const MAX_LISTED_SERVERS: usize = 5;
 
+/// Returns the number of servers in `state`, given counts by [`ServerState::key`].
 pub fn count(servers: &HashMap<String, u32>, state: ServerState) -> u32 {
     servers.get(state.key()).copied().unwrap_or_default()
 }
@@ -73,8 +74,7 @@ impl Tally {
         total(&self.active)
     }
 
-    /// Lists the servers that are not up, as a message suffix that starts with "; ". Returns an empty string if all are
-    /// up.
+    /// Lists the servers that are not up, as a message suffix that starts with "; ", or is empty if all are up.
     pub fn not_up_suffix(&self) -> String {
         let not_up =
             self.total() + total(&self.backup) - self.up() - count(&self.backup, ServerState::Up);

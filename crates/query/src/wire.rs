@@ -26,7 +26,6 @@ pub fn timestamp(ms: i64) -> pbjson_types::Timestamp {
     }
 }
 
-/// Converts a protobuf timestamp, or returns `None` if it is absent or out of range.
 pub(crate) fn parse_timestamp(message: Option<pbjson_types::Timestamp>) -> Option<Timestamp> {
     let pbjson_types::Timestamp { seconds, nanos } = message?;
     Timestamp::new(seconds, nanos).ok()
@@ -104,6 +103,7 @@ impl TryFrom<v1::NodePart> for Part {
 }
 
 impl From<Evaluation> for v1::EvaluateAnswer {
+    // On the wire, an empty `value_json` means that there is no value, and `unknown` gives the reason.
     fn from(evaluation: Evaluation) -> Self {
         let (value_json, unknown) = match evaluation.outcome {
             Ok(value) => (value.to_string(), String::new()),

@@ -25,6 +25,7 @@ impl CertificatesCheck {
 
 pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Answer {
     let (thresholds, scale_by_lifetime, now) = (check.thresholds(), check.by_life, gathered.at);
+    // Nodes send only the certificates that are unreadable or expire within a threshold.
     let verdicts: Vec<_> = gathered
         .parts
         .iter()
@@ -74,7 +75,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
         .flat_map(|part| &part.message.certificates);
     let days = certificates
         .filter_map(|certificate| parse_timestamp(certificate.not_after))
-        .map(|end| days_until(end, now))
+        .map(|not_after| days_until(not_after, now))
         .min();
     let mut performance = vec![Datum::count("certificates", total)];
     performance.extend(days.map(|days| Datum {
@@ -84,11 +85,11 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
     from_verdicts(verdicts, summary, performance)
 }
 
-fn days_until(end: Timestamp, now: Timestamp) -> i64 {
-    (end.as_second() - now.as_second()).div_euclid(DAY_SECONDS)
+fn days_until(not_after: Timestamp, now: Timestamp) -> i64 {
+    (not_after.as_second() - now.as_second()).div_euclid(DAY_SECONDS)
 }
 
-/// Evaluates one certificate. With `scale_by_lifetime`, the thresholds shrink for short-lived certificates.
+/// Evaluates one certificate. `scale_by_lifetime` caps `warn` at a quarter of its lifetime, and `crit` at a twelfth.
 fn evaluate(
     certificate: &CertificateEnd,
     [warn, crit]: [Duration; 2],

@@ -29,6 +29,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answ
             0 => total,
             old => format!("{total}, including {old} on old processes"),
         };
+        // The thresholds apply only to the sum, so each node's own status is OK.
         part.verdict((Standing::Ok, message))
     });
     let limit = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));

@@ -36,6 +36,7 @@ fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing,
     if !node.apply_error.is_empty() {
         return (Standing::Critical, node.apply_error.clone());
     }
+    // `tries` is the wire name for running a rollout's candidate spec.
     if node.tries {
         let message = "running a canary spec; see `hafleet rollout`";
         return (Standing::Warning, message.to_owned());

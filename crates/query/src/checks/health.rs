@@ -6,8 +6,7 @@ use crate::part::GatheredParts;
 use crate::problem::{Level, Problem};
 
 impl Answer {
-    /// Turns a `health` result into a result named `check`, which covers only the problems whose IDs start with
-    /// `prefix`.
+    /// Turns a `health` result into one named `check`, with only the problems whose IDs start with `prefix`.
     pub fn filter_problems(self, check: &str, prefix: &str) -> Self {
         let is_known = self.standing().is_known();
         let problems = self.problems.into_iter().map(Problem::from);

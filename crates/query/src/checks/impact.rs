@@ -61,8 +61,8 @@ fn verdicts(part: &Part) -> Vec<Verdict> {
     tallies.map(|tally| part.verdict(evaluate(tally))).collect()
 }
 
-/// Compares a backend before and after the restart. A backend that is already down is CRITICAL too, even though the
-/// restart does not make it worse.
+/// Returns a backend's status after the restart, with a message. A backend that is already down is CRITICAL too, even
+/// though the restart does not make it worse.
 pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     use ServerState::{GoingDown, Unchecked, Up};
     let Tally {

@@ -25,7 +25,6 @@ use crate::v1::least_servers::Least;
 use crate::v1::{LeastServers, RollingRestartCheck, UpCheck};
 
 impl Check {
-    /// Returns the check's name on the command line.
     pub fn name(&self) -> &'static str {
         match self {
             Self::RollingRestart(_) => "rolling-restart",
@@ -70,6 +69,7 @@ impl Check {
             Self::Security(_) => security::answer(gathered),
             Self::Health(_) => health::answer(gathered),
         };
+        // The individual checks leave the name empty.
         answer.check = self.name().to_owned();
         answer.missing.clone_from(&gathered.missing);
         if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
@@ -151,7 +151,6 @@ fn count_standing(verdicts: &[Verdict], standing: Standing) -> usize {
         .count()
 }
 
-/// Formats a count with its noun: "1 server", "2 servers".
 fn pluralize(count: impl Into<u64>, noun: &str) -> String {
     let count = count.into();
     if count == 1 {
@@ -234,6 +233,7 @@ impl FromStr for Percentage {
 
 impl fmt::Display for Percentage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // One percent is 10,000 millionths.
         write!(f, "{}%", f64::from(self.0) / 10_000.0)
     }
 }

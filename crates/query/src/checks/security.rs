@@ -1,5 +1,4 @@
-//! The `security` check: missing protections. Each node audits itself, and a node that cannot is UNKNOWN rather than
-//! OK.
+//! The `security` check: missing protections. Each node audits itself; a node that cannot is UNKNOWN.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};

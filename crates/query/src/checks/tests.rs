@@ -1,3 +1,4 @@
+//! Tests of the built-in checks. Servers are given as (state, count) pairs; `standing` is a check's status.
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -45,9 +46,9 @@ fn part(id: &str, tallies: Vec<Tally>) -> Part {
     }
 }
 
-fn missing(lb: &str) -> Missing {
+fn missing(id: &str) -> Missing {
     Missing {
-        node_id: lb.into(),
+        node_id: id.into(),
         reason: "it is dead".into(),
     }
 }
@@ -158,6 +159,7 @@ fn restart_impact_depends_on_the_remaining_servers() {
     }
 }
 
+/// Checks whether 80% of the backend `app` stay up while one server restarts.
 fn check_rolling_restart(
     parts: Vec<Part>,
     missing_nodes: Vec<Missing>,
@@ -350,6 +352,7 @@ fn certificates_warn_before_they_expire() {
         let short_lived = run_with(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
+    // An unreadable certificate, then no certificate at all.
     assert_eq!(run(&[None]).standing(), Standing::Unknown);
     assert_eq!(run(&[]).standing(), Standing::Unknown);
 }
@@ -403,6 +406,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
         run_check(vec![converged()], vec![missing("lb2")]),
         Standing::Unknown
     );
+    // There is no spec yet: `newest_revision` is empty.
     assert_eq!(
         Check::Converged(ConvergedCheck {})
             .answer(&gathered_parts(vec![converged()], vec![]), 0)
@@ -491,16 +495,16 @@ fn security_is_unknown_for_agents_without_the_check() {
 #[test]
 fn up_check_applies_explicit_thresholds() {
     use Standing::{Critical, Ok, Warning};
-    let (two, most) = ("2".parse().ok(), "80%".parse().ok());
+    let (two, eighty_percent) = ("2".parse().ok(), "80%".parse().ok());
     for (up, warn_below, crit_below, expected) in [
         (9, None, None, Warning),
-        (9, most, two, Ok),
-        (8, most, two, Ok),
-        (7, most, two, Warning),
-        (2, most, two, Warning),
-        (1, most, two, Critical),
-        (0, most, None, Critical),
-        (7, None, most, Critical),
+        (9, eighty_percent, two, Ok),
+        (8, eighty_percent, two, Ok),
+        (7, eighty_percent, two, Warning),
+        (2, eighty_percent, two, Warning),
+        (1, eighty_percent, two, Critical),
+        (0, eighty_percent, None, Critical),
+        (7, None, eighty_percent, Critical),
     ] {
         let app = tally(&[(S::Up, up), (S::Down, 10 - up)], &[]);
         let check = Check::Up(UpCheck {

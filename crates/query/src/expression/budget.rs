@@ -89,6 +89,7 @@ impl Budget {
                     .into(),
             )
         })?;
+        // Read the clock whenever the step count crosses a multiple of `STEPS_PER_CLOCK_CHECK`.
         let should_check_clock =
             remaining / STEPS_PER_CLOCK_CHECK != self.steps / STEPS_PER_CLOCK_CHECK;
         self.steps = remaining;

@@ -42,6 +42,7 @@ impl Dependencies {
                 "servers" => self.add_list(RowKind::Server),
                 "listeners" => self.add_list(RowKind::Listener),
                 "connections" | "request_rate" | "errors" => self.counters = true,
+                // Nodes always send the remaining fields.
                 _ => {}
             },
             Type::Info => {
@@ -113,12 +114,12 @@ impl Dependencies {
         }
     }
 
-    /// Builds the request for these dependencies.
     pub(super) fn part_request(&self) -> PartRequest {
         let mut kinds = self.kinds.clone();
         if self.all_servers || !self.backends.is_empty() {
             kinds.extend([RowKind::Backend, RowKind::Server]);
         }
+        // If only function calls with literal names need rows, the other backends can be omitted.
         let only_functions = self.kinds.is_empty() && !self.all_servers;
         let table = Selection {
             kinds,

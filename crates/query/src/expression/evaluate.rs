@@ -119,8 +119,7 @@ impl<'a> Evaluator<'a> {
         let bound_name = scope.find(|(bound_name, _)| *bound_name == name);
         let (_, value) =
             bound_name.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
-        // A loop's accumulator is read once per iteration. Move it out, because sharing it would force a copy in each
-        // iteration.
+        // Move a loop's accumulator (`@…`) out: it is read once per iteration, and sharing it would force a copy.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
             false => value.clone(),
@@ -132,6 +131,7 @@ impl<'a> Evaluator<'a> {
             return Err(EvalError::failed(TYPE_MISMATCH));
         };
         let field = map.get(&KeyRef::String(&select.field));
+        // `test` is set for `has(x.field)`.
         match (field, select.test) {
             (field, true) => Ok(Value::Bool(field.is_some())),
             (Some(value), false) => Ok(value.clone()),
@@ -163,6 +163,7 @@ impl<'a> Evaluator<'a> {
     }
 
     fn call(&mut self, call: &'a CallExpr) -> EvalResult {
+        // Only these operators can skip an operand or absorb its error. `NOT_STRICTLY_FALSE` is a loop's condition.
         match (call.func_name.as_str(), call.args.as_slice()) {
             (op::CONDITIONAL, [condition, if_true, if_false]) => {
                 let chosen = if self.eval_bool(condition)? {
@@ -247,6 +248,7 @@ impl<'a> Evaluator<'a> {
         let mut pending_error = None;
         for element in elements {
             self.budget.step(1)?;
+            // Save the accumulator, because evaluating the condition moves it out of the scope.
             let accumulator = self.scope[slot].1.clone();
             let should_continue = self.eval_bool(&comprehension.loop_cond)?;
             let previous_bool = matches!(accumulator, Value::Bool(_)).then(|| accumulator.clone());

@@ -41,6 +41,7 @@ pub(super) fn call(
                 Value::Float(fraction) => *fraction,
                 Value::Int(0) => 0.0,
                 Value::Int(1) => 1.0,
+                // `Percentage::new` rejects NaN.
                 _ => f64::NAN,
             };
             let min_up =
@@ -128,6 +129,7 @@ fn run_check(
     let answer = check.answer(&gathered, u32::MAX);
     match answer.standing() {
         Standing::Ok => Ok(Value::Bool(true)),
+        // A degraded backend still passes, but a node with an outdated revision has not converged.
         Standing::Warning => Ok(Value::Bool(!matches!(check, Check::Converged(_)))),
         Standing::Critical => Ok(Value::Bool(false)),
         Standing::Unknown | Standing::Unspecified => Err(EvalError::failed(answer.summary)),

@@ -2,7 +2,6 @@
 
 use super::types::Type;
 
-/// A function that hafleet adds to CEL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Function {
     Sum,

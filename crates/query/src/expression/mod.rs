@@ -78,7 +78,6 @@ impl fmt::Display for ExpressionError {
     }
 }
 
-/// A parsed and type-checked expression.
 #[derive(Debug, Clone)]
 pub struct Expression {
     source: Arc<str>,
@@ -143,7 +142,6 @@ impl Expression {
     }
 }
 
-/// The result of an expression.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evaluation {
     /// The value, or the reason why it is unknown.
@@ -200,7 +198,7 @@ fn offset(positions: &SourceInfo, id: u64) -> usize {
     span.map_or(0, |(start, _)| usize::try_from(start).unwrap_or_default())
 }
 
-/// Runs `work` on a thread with a stack of [`STACK_BYTES`], and waits for it.
+/// Runs `work` on a thread with a stack of [`STACK_BYTES`]. Fails if the thread cannot start or panics.
 fn with_large_stack<T: Send>(work: impl FnOnce() -> T + Send) -> Result<T, String> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new()

@@ -9,7 +9,6 @@ use cel::{Env, ExecutionError, ResolveResult, Value};
 
 use super::budget::{Budget, EvalError};
 
-/// The error message for operands of unsupported types.
 pub(super) const TYPE_MISMATCH: &str = "the values have incompatible types";
 
 /// An upper bound on the size of a number converted to a string.

@@ -156,8 +156,8 @@ fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<It
     [(key(name), value)].into_iter().chain(alias)
 }
 
-/// Parses a value from HAProxy. It becomes an integer if the field is numeric, or if the field is unknown and the value
-/// looks numeric.
+/// Parses a value from HAProxy. Digits become an integer, saturating in numeric fields, unless the field is known to be
+/// text. `is_number` is `None` for an unknown field.
 fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

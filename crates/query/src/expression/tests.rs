@@ -9,6 +9,7 @@ use crate::statistics::{Columns, RowKind, Statistics};
 use crate::v1::NodePart;
 use crate::{Missing, ProcessInfo, columns};
 
+/// Backend `app` has `s1` and `s2` up, `s3` down and the backup `b1`. Backend `solo` has one unchecked server.
 const STATS_CSV: &str = "# pxname,svname,scur,slim,status,weight,act,bck,type,qcur,\n\
     web,FRONTEND,7,100,OPEN,,,,0,,\n\
     app,s1,4,,UP,1,1,0,2,0,\napp,s2,2,,UP,1,1,0,2,1,\napp,s3,0,,DOWN,1,1,0,2,0,\napp,b1,0,,UP,1,0,1,2,0,\n\
@@ -42,6 +43,7 @@ fn gather(expression: &Expression, ids: &[&str]) -> GatheredParts {
     }
 }
 
+/// Evaluates `source` over two load balancers that both report [`STATS_CSV`].
 fn eval(source: &str) -> Result<Value, String> {
     let expression = Expression::compile(source).map_err(|error| error.to_string())?;
     expression
@@ -404,6 +406,7 @@ fn longest_and_deepest_expressions_terminate() {
     assert_eq!(eval(&ands), Ok(json!(true)));
     assert!(eval(&selects).is_err());
     assert!(eval(&brackets).is_err());
+    // These two only have to terminate without a stack overflow.
     let _ = eval(&lists);
     let _ = eval(&minus);
     assert!(

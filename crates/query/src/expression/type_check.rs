@@ -11,13 +11,11 @@ use super::functions::Function;
 use super::types::{self, Type};
 use super::{ExpressionError, offset};
 
-/// The type and data dependencies of an expression.
 pub(super) struct Checked {
     pub(super) ty: Type,
     pub(super) dependencies: Dependencies,
 }
 
-/// Type-checks a complete expression.
 pub(super) fn check(
     source: &str,
     root: &IdedExpr,
@@ -81,6 +79,7 @@ impl<'a> Checker<'a> {
                 for item in &list.elements {
                     let ty = self.type_of(item)?;
                     element = element.join(&ty).unwrap_or(Type::Dyn);
+                    // Field accesses on a `dyn` value are not tracked, so request all fields.
                     if element == Type::Dyn {
                         self.dependencies.add_all_fields(&ty);
                     }
@@ -128,6 +127,7 @@ impl<'a> Checker<'a> {
             return Ok(variable_type);
         }
         let locals = self.scope.iter().map(|(bound_name, _)| *bound_name);
+        // Names that start with `@` are the parser's loop accumulators.
         let locals = locals.filter(|bound_name| !bound_name.starts_with('@'));
         let candidates: Vec<_> = types::VARIABLES.into_iter().chain(locals).collect();
         Err(self.error(
@@ -514,7 +514,6 @@ fn article(ty: &Type) -> &'static str {
     }
 }
 
-/// Returns a hint for an unknown name.
 fn suggestion(name: &str, candidates: &[&str]) -> String {
     crate::suggestion::suggestion(name, candidates, "see the full list (docs: Columns)")
 }

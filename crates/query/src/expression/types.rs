@@ -79,7 +79,6 @@ impl Type {
         self.is_dynamic() || matches!(self, Self::Bool | Self::Int | Self::Uint | Self::String)
     }
 
-    /// Returns whether the type is unknown at compile time.
     pub(super) fn is_dynamic(&self) -> bool {
         matches!(self, Self::Dyn | Self::Never)
     }
