@@ -1,11 +1,11 @@
 //! Checks and queries across all load balancers, such as whether a backend can tolerate a rolling restart.
 //!
-//! A query is either a built-in [`Validator`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
+//! A query is either a built-in [`Check`] or a Common Expression Language (CEL) [`Expression`]. Both run as a
 //! map-reduce:
 //!
 //! 1. The query describes the data that it needs from each load balancer as a [`PartRequest`].
 //! 2. *Map*: each node reduces its local [`NodeReading`] to a small [`Part`] with [`PartRequest::extract`].
-//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Validator::answer`] or
+//! 3. *Reduce*: the querying node collects the parts in [`GatheredParts`] and calls [`Check::answer`] or
 //!    [`Expression::answer`].
 //!
 //! A check produces an [`Answer`] in the format of a Nagios plugin, with a [`Standing`] of OK, WARNING, CRITICAL or
