@@ -21,8 +21,8 @@ use jiff::Timestamp;
 struct NoopHooks;
 
 impl OrderHooks for NoopHooks {
-    async fn publish_challenges(&self, proofs: &[ChallengeRecord]) -> Result<(), AcmeError> {
-        assert_eq!(proofs, []);
+    async fn publish_challenges(&self, records: &[ChallengeRecord]) -> Result<(), AcmeError> {
+        assert_eq!(records, []);
         Ok(())
     }
 
@@ -40,6 +40,7 @@ fn serve_http_challenges(listener: &TcpListener, thumbprint: &str) {
         lines
             .take_while(|line| line.as_ref().is_ok_and(|line| !line.is_empty()))
             .count();
+        // The request line is `GET /.well-known/acme-challenge/TOKEN HTTP/1.1`.
         let token = request_line.split(['/', ' ']).nth(4).unwrap_or_default();
         let key_authorization = format!("{token}.{thumbprint}");
         let head = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length";
@@ -76,8 +77,8 @@ fn bound_account_orders_and_rolls_its_key_despite_rejected_nonces() {
     let scenario = async {
         let trust = ExternalTrust::from_pem(pebble.ca_pem(), "pebble.pem").unwrap();
         let directory = pebble.directory_url();
-        let unbound = CaClient::connect(&directory, &trust, &account, None).await;
-        let error = unbound.err().unwrap();
+        let without_binding = CaClient::connect(&directory, &trust, &account, None).await;
+        let error = without_binding.err().unwrap();
         assert!(error.message.contains("externalAccountBinding"), "{error}");
 
         let registration = account.registrations.entry(directory.clone()).or_default();
@@ -134,9 +135,9 @@ fn ca_failures_are_classified_with_their_retry_time() {
     let namespace = Namespace::new("issuer");
     let failing_ca = FailingAcmeCa::start(&namespace, Ipv4Addr::LOCALHOST);
     let account = new_account().unwrap();
-    let order_error = async |kind: &str| {
+    let order_error = async |failure_mode: &str| {
         let trust = ExternalTrust::from_pem(failing_ca.ca_pem(), "refusing.pem").unwrap();
-        let directory = failing_ca.directory_url(kind);
+        let directory = failing_ca.directory_url(failure_mode);
         match CaClient::connect(&directory, &trust, &account, None).await {
             Ok(ca) => ca
                 .obtain(&order_for("127.0.0.1"), &NoopHooks)
@@ -146,6 +147,7 @@ fn ca_failures_are_classified_with_their_retry_time() {
         }
     };
     let scenario = async {
+        // (the CA's failure mode, error kind, part of the message, whether the error has a retry time)
         let cases = [
             ("busy", AcmeErrorKind::Unreachable, "503", true),
             (
@@ -156,9 +158,9 @@ fn ca_failures_are_classified_with_their_retry_time() {
             ),
             ("limited", AcmeErrorKind::Rejected, RATE_LIMIT_DETAIL, true),
         ];
-        for (directory, kind, message, has_retry_after) in cases {
+        for (directory, failure_mode, message, has_retry_after) in cases {
             let error = order_error(directory).await;
-            assert_eq!(error.kind, kind, "{directory}: {error}");
+            assert_eq!(error.kind, failure_mode, "{directory}: {error}");
             assert!(error.message.contains(message), "{directory}: {error}");
             let remaining = error
                 .retry_after

@@ -14,8 +14,7 @@ use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const TLS_PORT: u16 = 8443;
 
-/// Returns a spec that listens on port 80 for HTTP-01 challenges, and serves TLS with a certificate for all node
-/// addresses.
+/// Returns a spec with port 80 for HTTP-01 challenges, and a TLS bind with a certificate for all node addresses.
 fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
     let binds = format!(
         "    binds:\n      - {{address: node, port: 80}}\n      - {{address: node, port: {TLS_PORT}, tls: {{certificates: [shop]}}}}\n"
@@ -38,7 +37,7 @@ fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
     fleet.client().run(&args).expect_code(0).json()
 }
 
-/// Waits until all nodes present the same certificate from the ACME CA, other than `previous`, and returns it.
+/// Waits until all nodes present the same ACME certificate, other than `previous` (`""` if none), and returns it.
 fn wait_until_issued(fleet: &Fleet, previous: &str) -> String {
     wait_for(
         "all nodes present the new certificate",
@@ -216,6 +215,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     let resolvers = fleet
         .scratch()
         .file("resolv.conf", &format!("nameserver {outside}\n"));
+    // Run each agent in a mount namespace in which Knot is the system resolver.
     for number in fleet.node_numbers() {
         let script = format!(
             "mount --bind {} /etc/resolv.conf && exec \"$0\" \"$@\"",
@@ -234,7 +234,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
         fleet.scratch(),
         &[],
     );
-    let _other = BackendServer::start(fleet.outside(), (outside, 80).into(), "another site");
+    let _other_site = BackendServer::start(fleet.outside(), (outside, 80).into(), "another site");
     knot.set_records("www", &[&format!("A {outside}")]);
 
     let limited = format!(
@@ -268,7 +268,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
         let args = ["certificate", "renew", "www.example.com"];
         fleet.client().run(&args).expect_code(0);
     };
-    let orders = || ["limited", "staging"].map(|kind| rejecting_ca.order_count(kind));
+    let order_counts = || ["limited", "staging"].map(|kind| rejecting_ca.order_count(kind));
 
     let file = fleet.scratch().file("spec.yaml", &spec(&[&limited]));
     let planned = fleet.client().run(&["plan", file.to_str().unwrap()]).stdout;
@@ -289,15 +289,15 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     knot.set_records("@", &["CAA 0 issue \"other.test\""]);
     renew();
     wait_for_problem("the CAA records of example.com do not permit this CA");
-    assert_eq!(orders(), [0, 0], "no order should have been placed yet");
+    assert_eq!(order_counts(), [0, 0], "no order should have been placed yet");
 
     knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
     renew();
     wait_for_problem(RATE_LIMIT_DETAIL);
-    assert_eq!(orders(), [1, 0]);
+    assert_eq!(order_counts(), [1, 0]);
     renew();
     wait_for("staging is tried after a failure", FLEET_TIMEOUT, || {
-        let orders = orders();
+        let orders = order_counts();
         (orders == [1, 1])
             .then_some(())
             .ok_or_else(|| format!("{orders:?}"))
@@ -322,7 +322,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
         },
     );
     assert_eq!(
-        orders(),
+        order_counts(),
         [1, 1],
         "the rate-limited CA must get no further orders"
     );
@@ -331,11 +331,8 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
 /// The stage of an order at which the leader is killed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The leader has placed the order.
     Ordered,
-    /// The DNS-01 challenge records are published.
     ChallengePublished,
-    /// The ACME CA has issued the certificate.
     Issued,
     /// The certificate is stored, and its predecessor still has to be revoked.
     Stored,
@@ -395,7 +392,8 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
             log.matches(message).count()
         };
         let messages = ["ordering a certificate", "stored a new certificate"];
-        let [ordered, stored] = messages.map(count_logged);
+        let [ordered_before, stored_before] = messages.map(count_logged);
+        // The first round orders the certificate, and later rounds renew it.
         match previous_sha256.is_empty() {
             true => drop(fleet.apply(1, &spec)),
             false => {
@@ -407,10 +405,10 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
             "the order reaches the stage",
             FLEET_TIMEOUT,
             || match stage {
-                Stage::Ordered => count_logged(messages[0]) > ordered,
+                Stage::Ordered => count_logged(messages[0]) > ordered_before,
                 Stage::ChallengePublished => !knot.txt_records().is_empty(),
                 Stage::Issued => pebble.count_log_lines("Issued certificate") > issued_before,
-                Stage::Stored => count_logged(messages[1]) > stored,
+                Stage::Stored => count_logged(messages[1]) > stored_before,
             },
         );
         fleet.kill_agent(leader);

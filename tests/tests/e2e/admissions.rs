@@ -57,6 +57,7 @@ fn join(fleet: &Fleet, token: &str, node: &str) -> CommandOutput {
 fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let fleet = Fleet::builder().start();
     add_intermediate(&fleet);
+    // `ada` is the harness's default admin.
     let (ada, bob) = (fleet.client_for(1), fleet.client_as("bob", &[2]));
     issue(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
     issue(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
@@ -64,7 +65,7 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     let token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &token(&bob), "n8").expect_code(0);
-    let (unused, on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
+    let (unused_token, token_on_stopped_node) = (token(&fleet.client_as("bob", &[1])), token(&bob));
     let ada_token = token(&ada);
 
     // Node 1 receives the record in the background and keeps it across a restart.
@@ -90,14 +91,14 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
         assert!(revoked.stdout.contains(expected), "{revoked}");
     }
     revoked.expect_stderr(&["cannot list everything", "n2: unreachable"]);
-    join(&fleet, &unused, "n9").expect_failure(3, &["cancelled"]);
+    join(&fleet, &unused_token, "n9").expect_failure(3, &["cancelled"]);
     join(&fleet, &ada_token, "n10").expect_code(0);
 
     fleet.restart_agent(2);
     wait_until("node 2 has the revocation list", FLEET_TIMEOUT, || {
         bob.run(&["nodes"]).stderr.contains("has been revoked")
     });
-    join(&fleet, &on_stopped_node, "n9").expect_failure(3, &["cancelled"]);
+    join(&fleet, &token_on_stopped_node, "n9").expect_failure(3, &["cancelled"]);
     let list = ada.run(&["pki", "list", "--output", "json"]).expect_code(0);
     let list: v1::ListAdmissionsResponse = list.json();
     let revoked = list.admissions.iter().filter(|admission| admission.revoked);
@@ -229,6 +230,7 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
         .expect_code(0);
     assert_ne!(fleet.client_as("guest", &[3]).run(&["nodes"]).code, Some(0));
 
+    // The previous release accepts fewer YAML aliases than this.
     let aliases = ["*a"; 120].join(", ");
     let spec = format!("{}vars: {{a: &a x, b: [{aliases}]}}\n", fleet.spec("first"));
     assert_ne!(fleet.leader(), 3, "the lowest ID leads a new fleet");

@@ -1,5 +1,4 @@
-//! `hafleet adopt`: taking over a running HAProxy under load and undoing that, on Debian, on Red Hat and in a
-//! container.
+//! `hafleet adopt` and `adopt --undo` under load: on Debian, on Red Hat and in a container.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -58,7 +57,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     init_fleet(&machine);
     machine.run("sh", &["-c", issue]).expect_code(0);
 
-    // Adoption would activate changes to the file that HAProxy has not loaded yet.
+    // Adoption would activate edits that HAProxy has not loaded yet. 50000 is the fixture's timeout.
     machine
         .systemd
         .write(CONFIG, &text.replace("50000", "40000"));
@@ -114,7 +113,7 @@ fn debian_haproxy_is_adopted_and_restored_under_load() {
     assert_eq!(machine.read(&format!("{CONFIG}.before-hafleet")), text);
     assert!(machine.read(CONFIG).contains("haproxy-1.sock"));
 
-    // The agent needs no reload when it starts, and the server in maintenance keeps its state.
+    // The agent starts without a reload. In the status, "up 2." is HAProxy's state and the start of its version.
     let process = machine.haproxy_pid(SOCKET);
     wait_for("the fleet reports HAProxy as up", TIMEOUT, || {
         let status = machine.hafleet(&["status"]);
@@ -274,6 +273,7 @@ fn assert_upgrade_grants_capabilities(machine: &SiteMachine, spec: &str) {
         let text = fs::read_to_string(packaging.join(file)).expect("a packaging file");
         machine.systemd.write(destination, &text);
     }
+    // The second run must not add the capabilities again.
     for _ in 0..2 {
         let args = ["/root/postinst", "configure", "0.2.0"];
         machine.run("sh", &args).expect_code(0);

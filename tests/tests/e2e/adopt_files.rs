@@ -102,7 +102,7 @@ fn referenced_files_are_adopted_with_the_config() {
         "-f /etc/haproxy/secret.lst",
     ]);
 
-    // Settling the difference distributes one node's version to all nodes.
+    // `--settle 1=lb3` resolves difference 1 by distributing lb3's version to all nodes.
     let repeated = lb1.hafleet(&["adopt", "--settle", "1=lb1", "--settle", "1=lb3"]);
     let repeated = repeated.expect_code(2);
     assert!(

@@ -1,6 +1,5 @@
-//! `hafleet adopt` on setups that differ from the distributions' defaults. Each HAProxy is either adopted, or the
-//! command explains the obstacle and its remedy before it changes anything. The agent runs under the packaged systemd
-//! unit.
+//! `hafleet adopt` on unusual setups. It either adopts HAProxy, or explains the obstacle and its remedy before it
+//! changes anything. The agent runs under the packaged systemd unit.
 
 use std::fs;
 use std::path::Path;
@@ -17,12 +16,11 @@ const BIND_WITH_RELATIVE_PATH: &str =
     "\tbind :80\n\tacl blocked src -f lists/blocked.lst\n\thttp-request deny if blocked\n";
 const MASTER_SOCKET: &str = "/run/haproxy-master.sock";
 
-/// Returns the state of the server `site2`, as HAProxy reports it on hafleet's runtime socket.
 fn site2_state(machine: &SiteMachine) -> String {
     machine.server_state(&machine.hafleet_socket(CONFIG), "site2")
 }
 
-/// Waits until `hafleet status` reports the node's HAProxy as up.
+/// Waits until `hafleet status` reports the node's HAProxy as up, with a version that starts with "2.".
 fn wait_up(machine: &SiteMachine) {
     wait_for("status reports HAProxy as up", WAIT_TIMEOUT, || {
         let status = machine.hafleet(&["status"]);
@@ -33,7 +31,7 @@ fn wait_up(machine: &SiteMachine) {
     });
 }
 
-/// Merges the adopted configuration into a spec and applies a change, so that the agent rewrites haproxy.cfg.
+/// Merges the adopted configuration into a spec and changes its timeouts, so that the agent rewrites haproxy.cfg.
 fn merge_and_change_spec(machine: &SiteMachine) {
     machine
         .hafleet(&["adopt", "--merge", "--yes"])
@@ -86,6 +84,7 @@ fn adoption_preserves_maintenance_via_any_admin_interface() {
         "{stat}"
     );
 
+    // Red Hat's unit has no master socket, so the state must come from the TCP socket or the stats page.
     machine.run("mkdir", &["-p", "/etc/haproxy/conf.d"]);
     machine.systemd.write(UNIT, &Distribution::RedHat.unit());
     machine.systemd.systemctl_checked(&["daemon-reload"]);
@@ -206,15 +205,16 @@ fn adopts_haproxy_started_by_an_init_script_under_load() {
 fn symlinked_config_with_relative_paths_stays_a_symlink() {
     const LINK_TARGET: &str = "/home/ada/lb/haproxy.cfg";
     let site = Site::new();
-    let serving = Site::haproxy_config();
+    let standard_config = Site::haproxy_config();
     let Some(machine) = site.boot_with_haproxy_and_agent_unit(
         1,
         Distribution::Debian,
-        &[("haproxy/haproxy.cfg", &serving)],
+        &[("haproxy/haproxy.cfg", &standard_config)],
     ) else {
         return;
     };
-    let original = serving.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
+    let original = standard_config.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
+    // The second comment line is Latin-1, which is not valid UTF-8.
     let head =
         b"# This file is managed by Puppet.\n# Gr\xf6\xdfe\nglobal\n\tdefault-path config\n\n";
     let original = [head.as_slice(), original.as_bytes()].concat();
@@ -289,8 +289,8 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nUser=haproxy\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                 WorkingDirectory=/etc/haproxy\nExecStart=/usr/sbin/haproxy -Ws -f conf.d\nExecReload=/bin/kill -USR2 $MAINPID\nKillMode=mixed\n\
                 SuccessExitStatus=143\n";
-    let serving = Site::haproxy_config();
-    let (defaults, sections) = serving.split_at(serving.find("frontend").expect("a frontend"));
+    let standard_config = Site::haproxy_config();
+    let (defaults, sections) = standard_config.split_at(standard_config.find("frontend").expect("a frontend"));
     // The path is relative to HAProxy's working directory.
     let sections = sections.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
     let files = [

@@ -1,5 +1,4 @@
-//! The adoption walkthrough: three load balancers that already serve traffic become a fleet, under load. The test
-//! prints the transcript that the manual shows.
+//! Three serving load balancers become a fleet under load. The test prints the transcript that the manual shows.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -13,7 +12,6 @@ use hafleet_tests::{host, wait_for};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 const GLOBAL: &str = "global\n\tlog /dev/log\tlocal0\n\tchroot /var/lib/haproxy\n\t\
                       stats socket /run/haproxy/admin.sock mode 660 level admin\n\tuser haproxy\n\tgroup haproxy\n\tdaemon\n\n";
-/// The page of the manual that contains the transcript.
 const MANUAL_PAGE: &str = "docs/src/existing.md";
 
 /// The commands that the test ran, with their machines and their output.
@@ -60,7 +58,6 @@ impl Transcript {
     }
 }
 
-/// Removes the progress lines from a command's output.
 fn without_progress(text: &str) -> String {
     const PROGRESS_MARKERS: [&str; 2] = ["waiting for", "watching the health"];
     let lines = text.split(['\r', '\n']);
@@ -175,6 +172,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     let outcome = load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
+    // No server listens on the new ports, so `apply` fails and suggests a rollback.
     transcript.run(lb1, "sed 's/port: 800/port: 900/' shop.yaml > bad.yaml", 0);
     let bad = transcript.run(lb1, "hafleet apply bad.yaml --wait 30s", 1);
     let rollback_command = bad
@@ -217,6 +215,7 @@ fn three_serving_load_balancers_become_a_fleet() {
     if let Some(file) = std::env::var_os("HAFLEET_TRANSCRIPT") {
         fs::write(file, &transcript.text).expect("the transcript");
     }
+    // The manual must show the same commands in the same order.
     let page = fs::read_to_string(host::repository_root().join(MANUAL_PAGE))
         .expect("the manual page is readable");
     let mut rest = page.as_str();

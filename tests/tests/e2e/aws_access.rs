@@ -1,5 +1,4 @@
-//! AWS credentials and permissions: rejected credentials are reloaded, and a denial changes the leader only if another
-//! node has access.
+//! Rejected AWS credentials are reloaded, and a denial changes the leader only if another node has access.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +47,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
         "AWS_SHARED_CREDENTIALS_FILE".to_owned(),
         file.display().to_string(),
     );
-    let write_session = |key: &str| {
+    let write_credentials = |key: &str| {
         let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = x\n");
         std::fs::write(&file, profile).unwrap();
     };
@@ -70,7 +69,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
 
     fleet.apply(1, &spec("web", DNS_NAME));
     fleet.wait_sources(1, "the file is missing", has_error("no credentials"));
-    write_session("OLDSESSION");
+    write_credentials("OLDSESSION");
     wait_working(DNS_NAME);
 
     cloud.proxy().set_fault(AwsFault::OldSessionExpired);
@@ -81,7 +80,7 @@ fn rotated_credentials_file_is_read_without_a_restart() {
         "the cause is named",
         has_error("the session has expired"),
     );
-    write_session("NEWSESSION");
+    write_credentials("NEWSESSION");
     wait_working(&new_name);
 }
 
@@ -103,6 +102,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
         "the source is denied",
         has_error("UnauthorizedOperation"),
     );
+    // Give the leader time to step down. It must not, because no other node has access either.
     repeat_for(Instant::now(), Duration::from_secs(7), || {});
     assert_eq!((term(), unfit_nodes(fleet)), (first_term, Vec::new()));
 

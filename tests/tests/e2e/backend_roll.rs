@@ -1,5 +1,4 @@
-//! Rolling deployments with `hafleet backend roll`: a server gets no traffic while its command runs, a failure stops
-//! the roll, and `--resume` continues it.
+//! `hafleet backend roll` withdraws each server while its command runs, stops at a failure, and can be resumed.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -16,7 +15,7 @@ use hafleet_tests::server_list::ServerListFile;
 use hafleet_tests::{CommandOutput, Fleet, wait_for, wait_until};
 use serde_json::Value;
 
-/// A three-node fleet whose backend `app` has four health-checked servers. Each server responds with its own name.
+/// A three-node fleet whose backend `app` has the health-checked servers s8101 to s8104. Each responds with its name.
 struct RollFixture {
     fleet: Fleet,
     servers: Vec<BackendServer>,
@@ -56,11 +55,11 @@ impl RollFixture {
             backend_yaml(&fleet, &servers)
         );
         fleet.apply_and_wait(1, &spec);
-        let state = fleet.scratch().directory("state");
+        let state_dir = fleet.scratch().directory("state");
         let fixture = Self {
             fleet,
             servers,
-            state_dir: state,
+            state_dir: state_dir,
         };
         wait_for("all servers are up", FLEET_TIMEOUT, || {
             let finished = fixture.fleet.client().run(&["check", "up", "app"]);
@@ -77,8 +76,7 @@ impl RollFixture {
         self.run(&[&["app"], &TIMING_ARGS[..], args].concat())
     }
 
-    /// Runs `hafleet roll`. The connection options precede `args`, because everything after `--` belongs to the
-    /// deployment command.
+    /// Runs `hafleet roll`. The connection options come first, because `args` may end with `-- COMMAND`.
     fn run(&self, args: &[&str]) -> CommandOutput {
         let client = self.fleet.client();
         let mut command = Command::new(hafleet_binary());
@@ -111,7 +109,6 @@ impl RollFixture {
         list.json::<v1::ListOverridesResponse>().servers
     }
 
-    /// Opens a client connection to the first node.
     fn connect(&self) -> TcpStream {
         let address = self.fleet.node(1).traffic_address();
         let outside = self.fleet.outside();
@@ -127,7 +124,6 @@ impl RollFixture {
         request_with_cookie(&mut self.connect(), server)
     }
 
-    /// Restarts the server on `port` after it was dropped.
     fn restart_server(&self, port: u16) -> BackendServer {
         let address = (self.fleet.outside_address(), port).into();
         BackendServer::start(self.fleet.outside(), address, &format!("s{port}"))
@@ -160,6 +156,7 @@ fn request_with_cookie(stream: &mut TcpStream, server: &str) -> String {
         let length = stream.read(&mut buffer).expect("the node responds");
         assert!(length > 0, "the connection closed early: {response}");
         response += &String::from_utf8_lossy(&buffer[..length]);
+        // All server names have the same length, so this detects a complete body from any server.
         if let Some((_, body)) = response.split_once("\r\n\r\n")
             && body.len() == server.len()
         {
@@ -375,11 +372,11 @@ fn server_that_stays_down_is_left_out_of_service() {
     let mut fixture = RollFixture::serving();
     // The test stops the server while its command runs, as if the command had broken it.
     let server = fixture.servers.remove(0);
-    let stop = fixture.state_dir.join("stop");
+    let running_marker = fixture.state_dir.join("stop");
     let script = format!(
         "echo stopping; touch {}; while test -e {}; do sleep 0.05; done",
-        stop.display(),
-        stop.display()
+        running_marker.display(),
+        running_marker.display()
     );
     let args = [
         "--at-a-time",
@@ -397,10 +394,10 @@ fn server_that_stays_down_is_left_out_of_service() {
     let finished = std::thread::scope(|scope| {
         let roll = scope.spawn(|| fixture.run(&args));
         wait_for("the command runs", FLEET_TIMEOUT, || {
-            stop.exists().then_some(()).ok_or("not started yet")
+            running_marker.exists().then_some(()).ok_or("not started yet")
         });
         drop(server);
-        fs::remove_file(&stop).expect("the command created the file");
+        fs::remove_file(&running_marker).expect("the command created the file");
         roll.join().expect("the roll thread finishes")
     });
     let finished = finished.expect_code(1);
@@ -417,6 +414,7 @@ fn server_that_stays_down_is_left_out_of_service() {
 #[ignore = "needs root"]
 fn interrupt_finishes_the_current_server() {
     let fixture = RollFixture::serving();
+    // `$PPID` is the `hafleet roll` process.
     let once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
     let options = ["--at-a-time", "1", "--min-up", "50%"];
     let finished = fixture.roll(&[&options[..], &["--", "sh", "-c", &once]].concat());
@@ -494,8 +492,8 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
 #[ignore = "needs root"]
 fn down_servers_are_rolled_first_even_if_all_are_down() {
     let mut fixture = RollFixture::serving();
-    let stop = fixture.state_dir.join("stop");
-    let path = stop.display();
+    let running_marker = fixture.state_dir.join("stop");
+    let path = running_marker.display();
     let script = fixture.script(
         "ran",
         &format!("touch {path}; while test -e {path}; do sleep 0.05; done"),
@@ -529,9 +527,9 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
             wait_until(
                 "the command starts or the roll exits",
                 FLEET_TIMEOUT,
-                || stop.exists() || roll.is_finished(),
+                || running_marker.exists() || roll.is_finished(),
             );
-            if !stop.exists() {
+            if !running_marker.exists() {
                 panic!(
                     "no command ran: {}",
                     roll.join().expect("the roll thread finishes")
@@ -543,7 +541,7 @@ fn down_servers_are_rolled_first_even_if_all_are_down() {
                 .collect();
             // Healthy servers need no repair, so their commands are released immediately.
             while !roll.is_finished() {
-                let _ = fs::remove_file(&stop);
+                let _ = fs::remove_file(&running_marker);
                 std::thread::yield_now();
             }
             roll.join()

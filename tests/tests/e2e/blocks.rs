@@ -1,5 +1,4 @@
-//! Blocklists and deny lists. A block takes effect on every node without a reload, and lasts until it expires or is
-//! removed.
+//! Blocks and deny lists take effect on every node without a reload, and last until they expire or are removed.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,7 +12,7 @@ use hafleet_tests::namespace::Namespace;
 use hafleet_tests::request::{RequestError, http_get_from};
 use hafleet_tests::{CliClient, Fleet, wait_for};
 
-/// The address of [`Fleet::add_external_host`] 1.
+/// The address of the host that `Fleet::add_external_host(1)` creates. Host 2 is 10.77.0.202.
 const ATTACKER: &str = "10.77.0.201";
 
 fn send_request(client: &Namespace, target: SocketAddr) -> Result<(), RequestError> {
@@ -89,6 +88,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     let list = list_blocks(&fleet);
     let entry = &list.networks[0];
     assert_eq!(entry.network, ATTACKER);
+    // `refused` counts rejected requests: two, and then three, in the `assert_blocked` calls above.
     assert!(entry.refused >= 5, "{list:#?}");
     let provenance = entry.provenance.clone().unwrap_or_default();
     assert_eq!(
@@ -131,7 +131,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
         .run(&["block", ATTACKER, "--for", "2s"])
         .expect_code(0);
     wait_for("the block expires", FLEET_TIMEOUT, || {
-        send_request(&attacker, fleet.node(1).traffic_address()).map_err(|fault| fault.to_string())
+        send_request(&attacker, fleet.node(1).traffic_address()).map_err(|error| error.to_string())
     });
 }
 
@@ -286,6 +286,7 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     force_leader(false);
     fleet.apply_and_wait(2, &fleet.spec("first"));
     let block = |network: &str| fleet.client_for(2).run(&["block", network]);
+    // The exit status is 1 if a node cannot enforce the block.
     let blocked = block(ATTACKER).expect_code(i32::from(lacks_blocks));
     let warning = "not applied on n1: the agent is too old to enforce the blocklist";
     assert_eq!(blocked.stderr.contains(warning), lacks_blocks, "{blocked}");

@@ -54,7 +54,6 @@ fn list(fleet: &Fleet, number: usize) -> Vec<v1::CertificateInfo> {
     finished.json::<v1::ListCertificatesResponse>().certificates
 }
 
-/// Returns the path of `www.pem` on node `number`.
 fn certificate_path(fleet: &Fleet, number: usize) -> PathBuf {
     let home = &fleet.node(number).settings().home;
     home.join("data/haproxy/certificates/www.pem")
@@ -68,8 +67,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let first = generate(&fleet, "one", "one.example.com", "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| first.path(name));
     upload(&fleet, follower, &files);
-    // The certificate is usable immediately, even though it was uploaded to a follower and the leader validates the
-    // spec.
+    // The leader can validate the spec immediately, although the certificate was uploaded to a follower.
     fleet.apply_and_wait(follower, &spec(&fleet, "first", "www.pem"));
     wait_until_presented(&fleet, "one.example.com");
     let before: Vec<_> = fleet
@@ -87,6 +85,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
         "www.pem",
         &bundle.display().to_string(),
     ];
+    // Both commands prompt on a terminal, and exit with status 3 if the user declines.
     let prompt = "www.pem will no longer cover one.example.com, but is used by web";
     assert_eq!(
         Terminal::run_with_confirmation(&client, &args, prompt, "n\n"),

@@ -344,6 +344,7 @@ fn no_colour_in_pipes_or_with_no_color() {
         script.args(["-qec", &command, "/dev/null"]);
         client.run_command(script)
     };
+    // The escape sequences for foreground colours start with `ESC [ 3`.
     assert!(
         !on_terminal("NO_COLOR=1").stdout.contains("\x1b[3"),
         "{}",

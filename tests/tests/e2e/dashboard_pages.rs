@@ -9,7 +9,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::{Fleet, wait_until};
 
-/// Runs `scenario` of `test_pages.py` against the dashboard of `fleet`. The script receives `path` in `FILE`.
+/// Runs `scenario` of `test_pages.py` against the dashboard. The script receives `path`, empty if unused, in `FILE`.
 fn run_browser_scenario(fleet: &Fleet, scenario: &str, path: &Path) {
     let Some(python) = python() else { return };
     let user = |name: &str, role: &str| fleet.ca().issue_user(name, role);

@@ -1,5 +1,4 @@
-//! The data plane: HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running
-//! configuration intact.
+//! HAProxy outlives its agent, reloads are hitless, and a rejected spec leaves the running configuration intact.
 
 use std::fs;
 use std::net::TcpListener;
@@ -136,8 +135,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
             .expect("a connection");
     connection.get("/").expect("a response");
-    // SIGHUP must not stop the agent. It can come from a closed terminal, or from an operator who expects it to reload
-    // a daemon.
+    // SIGHUP, from a closed terminal or an operator who expects a reload, must not stop the agent.
     fleet.node(1).agent_process().signal(Signal::HUP);
     let ids: Vec<_> = fleet
         .node_numbers()
@@ -174,6 +172,7 @@ fn killing_the_agent_during_a_reload_loses_no_requests() {
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
         fleet.apply(leader, &fleet.spec(&marker));
+        // Each round kills the agent at a later point of the reload.
         let (started, delay) = (Instant::now(), Duration::from_millis(25) * round);
         wait_until("the delay into the reload elapses", FLEET_TIMEOUT, || {
             started.elapsed() >= delay

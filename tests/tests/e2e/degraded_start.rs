@@ -17,7 +17,7 @@ use hafleet_tests::{Fleet, clock, wait_for, wait_until};
 
 /// The longest time from the agent's start until clients are served.
 const MAX_TIME_TO_SERVE: Duration = Duration::from_secs(2);
-/// The node that boots.
+/// The node that loses power and boots again.
 const NODE: usize = 2;
 
 /// Simulates a power loss on [`NODE`]: kills its processes and deletes its in-memory directories.
@@ -43,8 +43,7 @@ fn boot(fleet: &Fleet, marker: &str) {
     assert!(time_to_serve < MAX_TIME_TO_SERVE, "{time_to_serve:?}");
 }
 
-/// Waits until the agent of [`NODE`] logs that it cannot join the fleet, and writes `reason` to `apart.json` for local
-/// commands.
+/// Waits until the agent of [`NODE`] logs that it cannot join, and records `reason` in its status file `apart.json`.
 fn wait_degraded(fleet: &Fleet, reason: &str) {
     let node = fleet.node(NODE);
     let path = node.settings().data_dir().join("apart.json");
@@ -96,6 +95,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     fleet.wait_formed();
 
     power_off(&fleet);
+    // 3,000 days from now, the node's certificate has expired.
     clock::set_offset(settings, 3_000 * 86_400);
     boot(&fleet, "first");
     wait_degraded(&fleet, "expired");
@@ -255,8 +255,7 @@ fn certificates_in_memory_are_restored_before_haproxy_starts() {
     boot(&fleet, "first");
     assert_eq!(presented_name().as_deref(), Some("www"));
 
-    // If the store is also damaged, the certificates return when the node rejoins. Until then HAProxy serves everything
-    // else.
+    // If the store is damaged too, HAProxy serves without the certificates until the node rejoins.
     power_off(&fleet);
     let store = settings.data_dir().join("state.redb");
     fs::write(&store, "?").expect("a store");
@@ -317,11 +316,11 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
     let full = File::options().write(true).open("/dev/full");
     let (closed_reader, writer) = std::io::pipe().expect("a pipe");
     drop(closed_reader);
-    let (mut unread, stuck) = std::io::pipe().expect("a pipe");
+    let (mut idle_reader, blocked_writer) = std::io::pipe().expect("a pipe");
     let sinks = [
         ("full", Stdio::from(full.expect("/dev/full exists"))),
         ("gone", Stdio::from(writer)),
-        ("stuck", Stdio::from(stuck)),
+        ("stuck", Stdio::from(blocked_writer)),
     ];
     for (marker, sink) in sinks {
         let mut agent = start_logging_to(&fleet, namespace, sink);
@@ -348,10 +347,10 @@ fn unwritable_log_neither_kills_nor_blocks_the_agent() {
                 .is_some()
         });
     }
-    // The test is only meaningful if the log filled the pipe.
+    // The test is only meaningful if the log filled the pipe, which holds 64 KiB.
     let mut buffer = vec![0; 1 << 20];
     let mut length = 0;
-    while let Ok(read @ 1..) = unread.read(&mut buffer[length..]) {
+    while let Ok(read @ 1..) = idle_reader.read(&mut buffer[length..]) {
         length += read;
     }
     assert!(length >= 60_000, "{length} bytes");

@@ -1,4 +1,6 @@
 //! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up.
+//!
+//! Its nodes listen on 127.0.0.11 and up, and `Demo::assert_serves` takes the last octet.
 
 use std::fs;
 use std::process::Command;
@@ -107,8 +109,7 @@ fn demo_reports_why_it_cannot_start() {
     second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // A directory in use is also rejected when the addresses are free, as they would be on another machine that shares
-    // it.
+    // A directory in use is rejected even if the addresses are free, as on another machine that shares it.
     let other_namespace = Namespace::new("elsewhere");
     let other_client = CliClient {
         namespace: Some(&other_namespace),

@@ -50,6 +50,7 @@ struct Terminal<'a> {
 
 impl Terminal<'_> {
     fn run(&self, commands: &str) -> String {
+        // `$0` is the state file: load it, run the commands, and save the variables and functions again.
         let script = format!(
             ". \"$0\"\n{commands}\n{{ declare -p PATH ${{!HAFLEET_*}} ${{id+id}}; declare -f; }} > \"$0\""
         );
@@ -123,6 +124,7 @@ fn printed_commands_work_and_reach_only_the_emulator() {
 
     let launched = terminal.act(launch);
     let id = launched.lines().next().unwrap();
+    // The step sends two requests to each of the three nodes.
     terminal.observe(launch, |output| {
         let responses: Vec<_> = output.lines().collect();
         let mut per_node = responses.chunks(2);

@@ -16,10 +16,8 @@ use hafleet_tests::{Fleet, Namespace, short_or_full};
 
 /// The HTTP/2 client connection preface, including an empty SETTINGS frame (RFC 9113 section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// The limit on an agent's resident memory.
 const MAX_MEMORY_KB: u64 = 400_000;
 
-/// A seeded pseudorandom generator.
 struct Rng(u64);
 
 impl Rng {
@@ -40,7 +38,6 @@ impl Rng {
     }
 }
 
-/// State shared by the attacking threads.
 struct Attack<'a> {
     target: SocketAddr,
     stop: &'a AtomicBool,
@@ -123,8 +120,7 @@ fn send_as_peer(client: &RawPeer<'_>, fleet: &Fleet, seed: u64, attack: &Attack<
     }
 }
 
-/// Conditions that must hold throughout an attack: all nodes are live, the leader is unchanged and memory use is
-/// bounded.
+/// Conditions that hold throughout an attack: all nodes are live, the leader is unchanged and memory is bounded.
 struct Invariants {
     leader: usize,
     agent_pids: Vec<u32>,
@@ -178,7 +174,7 @@ fn agent_address(fleet: &Fleet, number: usize) -> SocketAddr {
 #[ignore = "needs root"]
 fn random_bytes_do_not_disrupt_the_fleet() {
     let (fleet, revision) = Fleet::start_serving();
-    let bystanders: Vec<_> = (0..3)
+    let attackers: Vec<_> = (0..3)
         .map(|number| fleet.add_external_host(number))
         .collect();
     let foreign_ca =
@@ -192,9 +188,9 @@ fn random_bytes_do_not_disrupt_the_fleet() {
         attempts: &attempts,
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| bystanders[0].run(|| attack.send_raw_bytes(1)));
-        scope.spawn(|| bystanders[1].run(|| attack.hold_slow_connections()));
-        scope.spawn(|| send_with_foreign_certificate(&fleet, &bystanders[2], &mallory, &attack));
+        scope.spawn(|| attackers[0].run(|| attack.send_raw_bytes(1)));
+        scope.spawn(|| attackers[1].run(|| attack.hold_slow_connections()));
+        scope.spawn(|| send_with_foreign_certificate(&fleet, &attackers[2], &mallory, &attack));
         scope.spawn(|| {
             let node = fleet.node(3);
             let client = RawPeer::new(node, &node.settings().identity_dir);
@@ -202,6 +198,7 @@ fn random_bytes_do_not_disrupt_the_fleet() {
         });
         let started = Instant::now();
         let duration = short_or_full(Duration::from_secs(8), Duration::from_secs(60));
+        // Stop the attacking threads even if a check panics, or the scope would never end.
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             while started.elapsed() < duration {
                 invariants.check(&fleet);
@@ -238,8 +235,8 @@ fn send_with_foreign_certificate(
 fn apply_stays_fast_during_a_connection_flood() {
     let (fleet, _) = Fleet::start_serving();
     let invariants = Invariants::new(&fleet);
-    let bystander = fleet.add_external_host(0);
-    let flood = Flood::start(&bystander, agent_address(&fleet, invariants.leader), 1_000);
+    let attacker = fleet.add_external_host(0);
+    let flood = Flood::start(&attacker, agent_address(&fleet, invariants.leader), 1_000);
     hafleet_tests::wait_until("the flood is under way", Duration::from_secs(20), || {
         flood.connections() > 1_000
     });
@@ -268,10 +265,10 @@ fn configured_limits_are_enforced() {
             settings.extra_sections.push(limits.to_owned());
         })
         .start();
-    let bystander = fleet.add_external_host(0);
+    let attacker = fleet.add_external_host(0);
     let target = agent_address(&fleet, 1);
     // Of ten idle connections, five stay open until the handshake timeout and five are closed immediately.
-    let closed = bystander.run(|| {
+    let closed = attacker.run(|| {
         let connect = |_| TcpStream::connect(target).expect("the port is open");
         let streams: Vec<_> = (0..10).map(connect).collect();
         let is_closed = |mut stream: TcpStream| {

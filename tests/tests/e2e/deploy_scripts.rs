@@ -1,5 +1,4 @@
-//! The systemd units and scripts in `deploy/`, run with stubs for the programs that they call, and the package
-//! installation script.
+//! The systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs they call.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -88,7 +87,7 @@ const HOOK_ENV: Environment<'_> = &[
 ];
 
 /// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` has the `case` arms that map
-/// the number of a poll to the lifecycle state.
+/// the number of a poll to the lifecycle state. `exit 22` is how curl reports an HTTP error.
 fn metadata_stub(states: &str) -> String {
     format!(
         r#"
@@ -247,6 +246,7 @@ fn hook_completes_after_a_failed_drain_and_retries_completion() {
 fn scripts_report_missing_variables() {
     let stubs = Stubs::new();
     let empty: Environment<'_> = &[];
+    // (script, the missing variable, an environment without that variable)
     let cases = [
         ("aws/lifecycle-hook", "HAFLEET_NODE", &HOOK_ENV[1..]),
         (
@@ -350,7 +350,6 @@ fn script_units_are_valid() {
     }
 }
 
-/// The agent's unit uses only known directives and is hardened as far as possible.
 #[test]
 fn agent_unit_is_valid_and_hardened() {
     let scratch = ScratchDir::new();

@@ -13,8 +13,7 @@ fn addresses(servers: &[BackendServer]) -> impl Iterator<Item = std::net::Socket
     servers.iter().map(BackendServer::address)
 }
 
-/// Starts a three-node fleet that discovers four servers from a file. `discovery_settings` are extra lines for the
-/// spec.
+/// Starts three nodes that discover four servers from a file. `discovery_settings` are extra lines for the spec.
 fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8105);
@@ -226,6 +225,7 @@ fn mass_removal_is_held_until_approved() {
         app_backend(sources).held.is_some()
     });
     let held = app_backend(&sources).held.expect("the removal is held");
+    // `going` is the wire name of the servers that would be removed.
     assert_eq!(held.going, ["s8102", "s8103", "s8104"], "{held:?}");
     assert!(held.reason.contains("3 of 4"), "{held:?}");
     for number in fleet.node_numbers() {

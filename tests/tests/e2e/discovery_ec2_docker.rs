@@ -1,5 +1,4 @@
-//! Discovery of EC2 instances and Docker containers in a complete fleet. The `discovery` crate tests each source in
-//! isolation.
+//! Discovery of EC2 instances and Docker containers in a fleet. The `discovery` crate tests each source in isolation.
 
 use std::net::SocketAddr;
 use std::process::Command;

@@ -184,7 +184,7 @@ fn service_certificate_is_stored_in_the_fleet() {
         wait_for("the fleet has the certificate", FLEET_TIMEOUT, || {
             let info = show_certificate()?;
             let subject_names = info.certificate.clone().unwrap_or_default().names;
-            let is_used = info.used_by.iter().any(|user| user == "web");
+            let is_used = info.used_by.iter().any(|frontend| frontend == "web");
             match subject_names == [name] && is_used {
                 true => Ok(()),
                 false => Err(format!("{info:?}")),

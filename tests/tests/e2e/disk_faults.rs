@@ -31,12 +31,12 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
     }
     let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
     let fleet = runner.fleet();
-    let data = |number: usize| fleet.node(number).settings().data_dir();
+    let data_dir = |number: usize| fleet.node(number).settings().data_dir();
     let verdict = runner.run_scenario("all disks fail", [], || {
         fleet
             .node_numbers()
             .into_iter()
-            .for_each(|number| disk::abort_file_system(&data(number)));
+            .for_each(|number| disk::abort_file_system(&data_dir(number)));
         for number in fleet.node_numbers() {
             let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
             let rejected = fleet.client_for(number).run(&drain);
@@ -47,7 +47,7 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
         fleet
             .node_numbers()
             .into_iter()
-            .for_each(|number| disk::repair(&data(number)));
+            .for_each(|number| disk::repair(&data_dir(number)));
     });
     eprintln!("{verdict}");
     verdict.assert_no_violations();
@@ -63,9 +63,9 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let fleet = Fleet::builder().nodes(1).breakable_disks().start();
     let revision = fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
-    let data = fleet.node(1).settings().data_dir();
-    let path = data.display().to_string();
-    disk::abort_file_system(&data);
+    let data_dir = fleet.node(1).settings().data_dir();
+    let path = data_dir.display().to_string();
+    disk::abort_file_system(&data_dir);
 
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
@@ -89,7 +89,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
         .count();
     assert!(error_count <= 6, "{error_count} errors were logged:\n{log}");
 
-    disk::repair(&data);
+    disk::repair(&data_dir);
     let revision = wait_for("writes succeed again", FLEET_TIMEOUT, || {
         let finished = fleet.client().apply(&fleet.spec("third"), &[]);
         match finished.code {
@@ -114,12 +114,12 @@ fn first_start_on_a_full_disk_completes_once_space_is_freed() {
     }
     let fleet = Fleet::builder().breakable_disks().start();
     let follower = fleet.follower();
-    let data = fleet.node(follower).settings().data_dir();
+    let data_dir = fleet.node(follower).settings().data_dir();
     fleet.kill_agent(follower);
-    std::fs::remove_file(data.join("state.redb")).expect("the stopped agent's store");
-    disk::fill(&data);
+    std::fs::remove_file(data_dir.join("state.redb")).expect("the stopped agent's store");
+    disk::fill(&data_dir);
     fleet.node(follower).start_agent();
     fleet.node(follower).wait_logged("No space left on device");
-    disk::free_space(&data);
+    disk::free_space(&data_dir);
     fleet.apply_and_wait(fleet.leader(), &fleet.spec("room"));
 }

@@ -17,8 +17,8 @@ use serde_json::Value;
 #[test]
 #[ignore = "needs root"]
 fn publishes_addresses_from_instance_metadata() {
-    let mut published = DnsFleet::prepare("shop", 2, Route53Fixture::start());
-    let fleet = &mut published.fleet;
+    let mut dns_fleet = DnsFleet::prepare("shop", 2, Route53Fixture::start());
+    let fleet = &mut dns_fleet.fleet;
     let outside = fleet.outside_address().into();
     let listener = fleet.outside().run(|| InstanceMetadata::bind(outside));
     let metadata = InstanceMetadata::serve(listener);
@@ -42,35 +42,35 @@ fn publishes_addresses_from_instance_metadata() {
     fleet.wait_formed();
     let address_kinds = "addresses: [public, ipv6]";
     let private_name = "inside.example.com";
-    published.apply_records(&format!(
+    dns_fleet.apply_records(&format!(
         "[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s, {address_kinds}}}, {{zone: {ZONE}, name: {private_name}, addresses: [private]}}]"
     ));
-    wait_values(&published, "A", &["198.51.100.1", "198.51.100.2"]);
-    wait_values(&published, "AAAA", &["2001:db8::1"]);
-    let (dns, zone) = (&published.service.route53, &published.service.zone_id);
+    wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.2"]);
+    wait_values(&dns_fleet, "AAAA", &["2001:db8::1"]);
+    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
     assert_eq!(dns.addresses(zone, private_name), ["10.9.9.1", "10.9.9.2"]);
 
     // A public address can change. The agent polls for it every minute.
     if is_long_run() {
         metadata.set_value(
-            published.fleet.node(2).address(),
+            dns_fleet.fleet.node(2).address(),
             "public-ipv4",
             "198.51.100.77",
         );
         let started = std::time::Instant::now();
         hafleet_tests::repeat_for(started, Duration::from_secs(60), || {});
-        wait_values(&published, "A", &["198.51.100.1", "198.51.100.77"]);
+        wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.77"]);
     }
 }
 
 /// Waits until the name's records of `record_type` have exactly the `expected` values.
 #[track_caller]
-fn wait_values(published: &DnsFleet, record_type: &str, expected: &[&str]) {
+fn wait_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
     wait_for(
         "DNS has the addresses from instance metadata",
         DNS_TIMEOUT,
         || {
-            let sets = published.record_sets();
+            let sets = dns_fleet.record_sets();
             let matching = sets.iter().filter(|set| set.record_type == record_type);
             let mut values: Vec<_> = matching.flat_map(|set| set.values.clone()).collect();
             values.sort();
@@ -169,24 +169,24 @@ impl Rfc2136Fleet {
 fn dynamic_updates_track_the_nodes_in_service() {
     let fixture = Rfc2136Fleet::start(DNS_NAME, |_| {});
     let fleet = &fixture.fleet;
-    let first = fixture.wait_published(DNS_NAME, &[1, 2, 3]);
+    let initial_ownership = fixture.wait_published(DNS_NAME, &[1, 2, 3]);
     let (leader, follower) = (fleet.leader(), fleet.follower());
-    assert_eq!(first.leader.as_str(), fleet.node(leader).id());
+    assert_eq!(initial_ownership.leader.as_str(), fleet.node(leader).id());
 
     let id = fleet.node(follower).id().to_owned();
     fleet.client().run(&["node", "drain", &id]).expect_code(0);
     let mut others = fleet.all_except(&[follower]);
-    let second = fixture.wait_published(DNS_NAME, &others);
-    assert!(second.sequence > first.sequence, "{second} after {first}");
+    let ownership_after_drain = fixture.wait_published(DNS_NAME, &others);
+    assert!(ownership_after_drain.sequence > initial_ownership.sequence, "{ownership_after_drain} after {initial_ownership}");
 
     fleet.kill_agent(leader);
     for process in fleet.node(leader).haproxy_processes() {
         process.signal(rustix::process::Signal::KILL);
     }
     others.retain(|number| *number != leader);
-    let last = fixture.wait_published(DNS_NAME, &others);
-    assert!(last.term > second.term, "{last} after {second}");
-    assert_ne!(last.leader, second.leader);
+    let ownership_after_failover = fixture.wait_published(DNS_NAME, &others);
+    assert!(ownership_after_failover.term > ownership_after_drain.term, "{ownership_after_failover} after {ownership_after_drain}");
+    assert_ne!(ownership_after_failover.leader, ownership_after_drain.leader);
     let table = fleet.client_for(follower).run(&["dns"]).expect_code(0);
     assert!(table.stdout.contains("up to date"), "{table}");
 }

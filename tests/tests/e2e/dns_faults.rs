@@ -13,147 +13,148 @@ const MINUTE: Duration = Duration::from_secs(60);
 #[test]
 #[ignore = "needs root"]
 fn write_of_a_paused_leader_is_fenced() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
-    let (term, _) = published.owner();
-    let others = published.others(leader);
+    let (term, _) = dns_fleet.owner();
+    let others = dns_fleet.others(leader);
 
-    published.set_mode(leader, ForwardingMode::HoldBatches);
-    published.run_node_command("drain", follower, &others);
-    published.wait_batch_held(leader);
-    let stopped_at = Instant::now();
+    dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
+    dns_fleet.run_node_command("drain", follower, &others);
+    dns_fleet.wait_batch_held(leader);
+    let suspended_at = Instant::now();
     fleet.suspend_agent(leader);
-    published.wait_owner(&others, term);
-    published.run_node_command("undrain", follower, &others);
-    published.wait_published(&fleet.node_numbers());
-    repeat_for(stopped_at, short_or_full(Duration::ZERO, MINUTE), || {});
+    dns_fleet.wait_owner(&others, term);
+    dns_fleet.run_node_command("undrain", follower, &others);
+    dns_fleet.wait_published(&fleet.node_numbers());
+    // A long run keeps the leader suspended for a full minute.
+    repeat_for(suspended_at, short_or_full(Duration::ZERO, MINUTE), || {});
 
     // The held write reaches Route53 when the old leader resumes, followed by whatever that leader sends next.
-    published.set_mode(leader, ForwardingMode::Forward);
+    dns_fleet.set_mode(leader, ForwardingMode::Forward);
     fleet.resume_agent(leader);
-    published.wait_batch_rejected(leader);
+    dns_fleet.wait_batch_rejected(leader);
     fleet.wait_formed();
-    published.run_node_command("drain", follower, &others);
+    dns_fleet.run_node_command("drain", follower, &others);
     let remaining = fleet.all_except(&[follower]);
-    published.wait_published(&remaining);
-    published.recorder().assert_fenced();
+    dns_fleet.wait_published(&remaining);
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn majority_publishes_when_both_sides_reach_route53() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let leader = fleet.leader();
-    let (term, _) = published.owner();
-    let others = published.others(leader);
+    let (term, _) = dns_fleet.owner();
+    let others = dns_fleet.others(leader);
 
     fleet.partition(leader);
-    published.wait_owner(&others, term);
-    published.wait_published(&others);
-    published.wait_held_back(leader, "in term");
+    dns_fleet.wait_owner(&others, term);
+    dns_fleet.wait_published(&others);
+    dns_fleet.wait_held_back(leader, "in term");
 
     fleet.heal(leader);
     fleet.wait_formed();
-    published.wait_published(&fleet.node_numbers());
-    published.recorder().assert_fenced();
+    dns_fleet.wait_published(&fleet.node_numbers());
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
         let (leader, follower) = (fleet.leader(), fleet.follower());
-        let (term, holder) = published.owner();
-        let others = published.others(leader);
+        let (term, holder) = dns_fleet.owner();
+        let others = dns_fleet.others(leader);
 
         // The old leader must read a newer term while it still counts its peers as live. A real successor wins that race only
         // sometimes, so the test writes the term itself, and then releases a write of the old leader, which is rejected.
-        published.set_mode(leader, ForwardingMode::HoldBatches);
-        published.run_node_command("drain", follower, &others);
-        published.wait_batch_held(leader);
+        dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
+        dns_fleet.run_node_command("drain", follower, &others);
+        dns_fleet.wait_batch_held(leader);
         fleet.partition(leader);
         let Route53Fixture {
             route53: dns,
             zone_id: zone,
             ..
-        } = &*published.service;
+        } = &*dns_fleet.service;
         dns.rewrite_ownership(zone, DNS_NAME, |record| {
             let record = record.replace(&format!("term={term},"), &format!("term={},", term + 1));
             record.replace(&format!("leader={holder},"), "leader=n9,")
         });
-        let batches_before = published.recorder().batches().len();
-        published.set_mode(leader, ForwardingMode::Forward);
+        let batches_before = dns_fleet.recorder().batches().len();
+        dns_fleet.set_mode(leader, ForwardingMode::Forward);
 
         let isolated = fleet.node(leader).address();
         repeat_for(
             Instant::now(),
             short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL),
             || {
-                let batches = published.recorder().batches();
+                let batches = dns_fleet.recorder().batches();
                 let mut later = batches.iter().skip(batches_before);
                 let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
                 assert!(takeover.is_none(), "{takeover:#?}");
             },
         );
-        published.wait_owner(&others, term);
-        published.run_node_command("undrain", follower, &others);
-        published.wait_published(&others);
+        dns_fleet.wait_owner(&others, term);
+        dns_fleet.run_node_command("undrain", follower, &others);
+        dns_fleet.wait_published(&others);
 
         fleet.heal(leader);
         fleet.wait_formed();
-        published.wait_published(&fleet.node_numbers());
-        published.wait_owner(&[fleet.leader()], term);
+        dns_fleet.wait_published(&fleet.node_numbers());
+        dns_fleet.wait_owner(&[fleet.leader()], term);
     }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn minority_publishes_itself_when_only_it_reaches_route53() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let leader = fleet.leader();
 
-    for other in published.others(leader) {
-        published.set_mode(other, ForwardingMode::Disconnect);
+    for other in dns_fleet.others(leader) {
+        dns_fleet.set_mode(other, ForwardingMode::Disconnect);
     }
     fleet.partition(leader);
-    published.wait_published(&[leader]);
+    dns_fleet.wait_published(&[leader]);
 
     fleet.heal(leader);
-    for other in published.others(leader) {
-        published.set_mode(other, ForwardingMode::Forward);
+    for other in dns_fleet.others(leader) {
+        dns_fleet.set_mode(other, ForwardingMode::Forward);
     }
     fleet.wait_formed();
-    published.wait_published(&fleet.node_numbers());
-    published.recorder().assert_fenced();
+    dns_fleet.wait_published(&fleet.node_numbers());
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn new_leader_publishes_changes_after_a_route53_outage() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let leader = fleet.leader();
-    let (term, _) = published.owner();
-    let others = published.others(leader);
+    let (term, _) = dns_fleet.owner();
+    let others = dns_fleet.others(leader);
 
-    published.service.route53.start_outage();
-    published.kill_node(leader);
+    dns_fleet.service.route53.start_outage();
+    dns_fleet.kill_node(leader);
     let new_leader = fleet.leader_among(&others);
-    published.wait_held_back(new_leader, "is unreachable");
-    assert_eq!(published.owner().0, term, "nothing could be written");
+    dns_fleet.wait_held_back(new_leader, "is unreachable");
+    assert_eq!(dns_fleet.owner().0, term, "nothing could be written");
 
-    published.service.route53.clear_fault();
-    published.wait_owner(&others, term);
-    published.wait_published(&others);
+    dns_fleet.service.route53.clear_fault();
+    dns_fleet.wait_owner(&others, term);
+    dns_fleet.wait_published(&others);
     fleet.restart_agent(leader);
-    published.wait_published(&fleet.node_numbers());
-    published.recorder().assert_fenced();
+    dns_fleet.wait_published(&fleet.node_numbers());
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
@@ -200,25 +201,25 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
     // Route53 rejects weighted record sets here, and its health checks cannot reach private addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
-    let published = DnsFleet::prepare("shop", 3, service);
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::prepare("shop", 3, service);
+    let fleet = &dns_fleet.fleet;
     let apply = |routing: [&str; 2]| {
         let record = |number: usize| {
             let routing = routing[number % 2];
             format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {routing}}}")
         };
         let records: Vec<_> = (0..40).map(record).collect();
-        published.apply_records(&format!("[{}]", records.join(", ")));
+        dns_fleet.apply_records(&format!("[{}]", records.join(", ")));
     };
     let wait_sets = |address: &str, expected: usize, timeout| {
         wait_for(
             "the expected number of sets contain the node",
             timeout,
             || {
-                let sets = published
+                let sets = dns_fleet
                     .service
                     .route53
-                    .record_sets(&published.service.zone_id);
+                    .record_sets(&dns_fleet.service.zone_id);
                 let values = sets.iter().flat_map(|set| &set.values);
                 match values.filter(|value| *value == address).count() {
                     count if count == expected => Ok(()),
@@ -233,10 +234,10 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     wait_sets(&address, 40, DNS_TIMEOUT);
     apply(["weighted", "multivalue, health_check: {port: 80}"]);
     for expected in ["the provider rejected the change", "without a health check"] {
-        published.wait_held_back(fleet.leader(), expected);
+        dns_fleet.wait_held_back(fleet.leader(), expected);
     }
     let died_at = Instant::now();
-    published.kill_node(follower);
+    dns_fleet.kill_node(follower);
     wait_sets(&address, 0, MAX_REMOVAL_TIME);
     println!("removed from 40 names after {:?}", died_at.elapsed());
     wait_for("`check dns` warns", DNS_TIMEOUT, || {
@@ -246,5 +247,5 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
             _ => Err(check),
         }
     });
-    published.recorder().assert_fenced();
+    dns_fleet.recorder().assert_fenced();
 }

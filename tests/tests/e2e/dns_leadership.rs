@@ -8,7 +8,6 @@ use hafleet_tests::short_or_full;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The record that the tests publish.
 fn records() -> String {
     format!("[{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}]")
 }
@@ -17,21 +16,21 @@ fn records() -> String {
 #[ignore = "needs root"]
 fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     // The first node of a new fleet becomes its leader.
-    let published =
+    let dns_fleet =
         DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |number, settings| {
             if number == 1 {
                 settings.environment.remove("AWS_ACCESS_KEY_ID");
                 settings.environment.remove("AWS_SECRET_ACCESS_KEY");
             }
         });
-    let fleet = &published.fleet;
+    let fleet = &dns_fleet.fleet;
     assert_eq!(fleet.leader(), 1);
-    published.apply_records(&records());
-    published.wait_published(&[1, 2, 3]);
+    dns_fleet.apply_records(&records());
+    dns_fleet.wait_published(&[1, 2, 3]);
     let new_leader = fleet.leader();
     assert_ne!(new_leader, 1);
-    published.wait_owner(&[new_leader], 0);
-    published.wait_unfit(1, "denied access");
+    dns_fleet.wait_owner(&[new_leader], 0);
+    dns_fleet.wait_unfit(1, "denied access");
     let table = fleet.client().run(&["nodes"]).expect_code(0);
     assert!(table.stdout.contains("unfit to lead"), "{table}");
 
@@ -39,37 +38,37 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     fleet.kill_agent(2);
     fleet.kill_agent(3);
     assert_eq!(fleet.leader_among(&[1]), 1);
-    published.wait_held_back(1, "denied access");
-    published.recorder().assert_fenced();
+    dns_fleet.wait_held_back(1, "denied access");
+    dns_fleet.recorder().assert_fenced();
 }
 
 #[test]
 #[ignore = "needs root"]
 fn term_is_learned_from_the_ownership_record() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
-    let (dns, zone) = (&published.service.route53, &published.service.zone_id);
+    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
     // An unknown leader wrote last, as if the fleet's stores had been lost.
-    let (term, holder) = published.owner();
+    let (term, holder) = dns_fleet.owner();
     dns.rewrite_ownership(zone, DNS_NAME, |record| {
         let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
         record.replace(&format!("leader={holder},"), "leader=n9,")
     });
-    published.run_node_command("drain", follower, &[leader]);
-    published.wait_owner(&fleet.node_numbers(), term + 40);
-    published.wait_published(&published.others(follower));
+    dns_fleet.run_node_command("drain", follower, &[leader]);
+    dns_fleet.wait_owner(&fleet.node_numbers(), term + 40);
+    dns_fleet.wait_published(&dns_fleet.others(follower));
 
     // An unknown node claims the current term, so the leader has to start a higher one.
-    let (term, holder) = published.owner();
+    let (term, holder) = dns_fleet.owner();
     dns.rewrite_ownership(zone, DNS_NAME, |record| {
         record.replace(&format!("leader={holder},"), "leader=n9,")
     });
-    published.run_node_command("undrain", follower, &fleet.node_numbers());
-    published.wait_owner(&fleet.node_numbers(), term);
-    published.wait_published(&fleet.node_numbers());
-    assert!(published.fleet.status_of(leader).is_ok_and(|status| {
+    dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
+    dns_fleet.wait_owner(&fleet.node_numbers(), term);
+    dns_fleet.wait_published(&fleet.node_numbers());
+    assert!(dns_fleet.fleet.status_of(leader).is_ok_and(|status| {
         let leadership = status.leadership.unwrap_or_default();
         leadership.term > term
     }));
@@ -79,9 +78,9 @@ fn term_is_learned_from_the_ownership_record() {
         let (rest, _) = record.split_once(",authority=").unwrap_or_default();
         format!("{rest},authority=0123456789abcdef\"")
     });
-    published.run_node_command("drain", follower, &fleet.node_numbers());
-    published.wait_held_back(leader, "belongs to another fleet");
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.run_node_command("drain", follower, &fleet.node_numbers());
+    dns_fleet.wait_held_back(leader, "belongs to another fleet");
+    dns_fleet.wait_published(&fleet.node_numbers());
 }
 
 #[test]
@@ -92,16 +91,16 @@ fn leader_yields_if_only_it_cannot_reach_route53() {
     if short_or_full(Duration::ZERO, MINUTE).is_zero() {
         return;
     }
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let leader = fleet.leader();
-    let (term, _) = published.owner();
-    let others = published.others(leader);
-    published.set_mode(leader, ForwardingMode::Disconnect);
-    published.run_node_command("drain", others[0], &others);
-    published.wait_owner(&others, term);
-    published.wait_unfit(leader, "is unreachable");
+    let (term, _) = dns_fleet.owner();
+    let others = dns_fleet.others(leader);
+    dns_fleet.set_mode(leader, ForwardingMode::Disconnect);
+    dns_fleet.run_node_command("drain", others[0], &others);
+    dns_fleet.wait_owner(&others, term);
+    dns_fleet.wait_unfit(leader, "is unreachable");
     let remaining = fleet.all_except(&[others[0]]);
-    published.wait_published(&remaining);
-    published.recorder().assert_fenced();
+    dns_fleet.wait_published(&remaining);
+    dns_fleet.recorder().assert_fenced();
 }

@@ -10,12 +10,13 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
 
+/// Returns the DNS state (`standing` on the wire) of node `id`. `Doubtful` means that its records are left unchanged.
 fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
     let node = list.nodes.iter().find(|node| node.id == id);
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
 }
 
-/// Returns the reasons why changes to any name are withheld, joined into one string.
+/// Returns the reasons why changes to any name are held back, joined into one string.
 fn withheld_reasons(list: &v1::ListDnsResponse) -> String {
     let reasons = list.names.iter().flat_map(|name| name.held_back.clone());
     reasons.collect::<Vec<_>>().join("; ")
@@ -24,25 +25,25 @@ fn withheld_reasons(list: &v1::ListDnsResponse) -> String {
 #[test]
 #[ignore = "needs root"]
 fn records_track_the_nodes_in_service() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let follower = fleet.follower();
-    let others = published.others(follower);
+    let others = dns_fleet.others(follower);
 
     // A node whose HAProxy is unresponsive is removed, although its agent is healthy.
     let haproxy = fleet.node(follower).haproxy();
     haproxy.signal(Signal::STOP);
-    published.wait_published(&others);
+    dns_fleet.wait_published(&others);
     haproxy.signal(Signal::CONT);
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
 
     // A drained node is removed, although its HAProxy is healthy.
-    published.run_node_command("drain", follower, &fleet.node_numbers());
-    published.wait_published(&others);
-    published.run_node_command("undrain", follower, &fleet.node_numbers());
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.run_node_command("drain", follower, &fleet.node_numbers());
+    dns_fleet.wait_published(&others);
+    dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
 
-    let list = published.wait_dns_list(follower, |list| {
+    let list = dns_fleet.wait_dns_list(follower, |list| {
         let is_in_sync =
             |name: &v1::DnsName| name.in_sync_at.is_some() && name.changed_at.is_some();
         let has_all = |name: &v1::DnsName| name.nodes.len() == 3;
@@ -66,49 +67,49 @@ fn records_track_the_nodes_in_service() {
 #[test]
 #[ignore = "needs root"]
 fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
-    let published = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
+    let dns_fleet = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
         let name = "HAFLEET_AGENT_DRAIN_ON_STOP".to_owned();
         settings.environment.insert(name, "3s".to_owned());
     });
-    let fleet = &published.fleet;
-    published.publish("");
-    published.wait_published(&fleet.node_numbers());
+    let fleet = &dns_fleet.fleet;
+    dns_fleet.publish("");
+    dns_fleet.wait_published(&fleet.node_numbers());
 
     for number in [fleet.follower(), fleet.leader()] {
-        let others = published.others(number);
+        let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
-        published.wait_published(&others);
+        dns_fleet.wait_published(&others);
         // The leader's probe finds that HAProxy still serves, which must not publish the node again.
         let (leader, id) = (fleet.leader_among(&others), fleet.node(number).id());
-        published.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
-        assert_eq!(published.addresses().len(), 2);
+        dns_fleet.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
+        assert_eq!(dns_fleet.addresses().len(), 2);
         fleet.http_get(number).expect("HAProxy still serves");
 
         fleet.restart_agent(number);
-        published.wait_published(&fleet.node_numbers());
+        dns_fleet.wait_published(&fleet.node_numbers());
     }
 }
 
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_but_node_without_agent_stays() {
-    let published = DnsFleet::start("");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start("");
+    let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
     let id = fleet.node(follower).id().to_owned();
 
     // The leader probes the node's HAProxy and finds that it still serves.
     fleet.kill_agent(follower);
-    let list = published.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
+    let list = dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
     assert!(list.names[0].nodes.contains(&id), "{list:#?}");
-    assert_eq!(published.addresses().len(), 3);
+    assert_eq!(dns_fleet.addresses().len(), 3);
 
-    published.kill_node(follower);
-    published.wait_published(&published.others(follower));
-    let list = published.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Out);
+    dns_fleet.kill_node(follower);
+    dns_fleet.wait_published(&dns_fleet.others(follower));
+    let list = dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Out);
     assert_eq!(withheld_reasons(&list), "");
     fleet.restart_agent(follower);
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
 
     // The probe also works over TLS, when only the published host name has a route.
     let directory = fleet.scratch().directory("www");
@@ -123,34 +124,34 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
     let spec = fleet.spec("first").replacen("    binds:\n", tls, 1);
     let spec = spec.replacen("    default_backend: app\n", &route, 1);
     let check = ", routing: multivalue, health_check: {port: 8443, path: /}";
-    let revision = published.publish_with(&spec, check);
+    let revision = dns_fleet.publish_with(&spec, check);
     fleet.wait_converged(&revision);
     wait_for("each node has its own record set", DNS_TIMEOUT, || {
-        let sets = published.record_sets();
+        let sets = dns_fleet.record_sets();
         let per_node = sets.iter().filter(|set| !set.identifier.is_empty());
         (per_node.count() == 3)
             .then_some(())
             .ok_or(format!("{sets:?}"))
     });
     fleet.kill_agent(follower);
-    published.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
-    assert_eq!(published.addresses().len(), 3);
+    dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
+    assert_eq!(dns_fleet.addresses().len(), 3);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn foreign_records_are_untouched_until_adopted() {
-    let published = DnsFleet::prepare("shop", 3, Route53Fixture::start());
-    let fleet = &published.fleet;
-    let (dns, zone) = (&published.service.route53, &published.service.zone_id);
+    let dns_fleet = DnsFleet::prepare("shop", 3, Route53Fixture::start());
+    let fleet = &dns_fleet.fleet;
+    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
     let unrelated_name = "mail.example.com";
     dns.add_a_record(zone, DNS_NAME, "192.0.2.1");
     dns.add_a_record(zone, unrelated_name, "192.0.2.2");
-    published.publish("");
-    let list = published.wait_held_back(2, "dns adopt");
+    dns_fleet.publish("");
+    let list = dns_fleet.wait_held_back(2, "dns adopt");
     assert_eq!(list.names[0].name, DNS_NAME);
-    assert_eq!(published.addresses(), ["192.0.2.1"]);
-    assert_eq!(published.owner().0, 0, "there is no ownership record");
+    assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
+    assert_eq!(dns_fleet.owner().0, 0, "there is no ownership record");
 
     // Any agent forwards the request to the leader. It requires the admin role.
     fleet.ca().issue_user("eve", "operator");
@@ -166,23 +167,23 @@ fn foreign_records_are_untouched_until_adopted() {
         "n\n",
     );
     assert_eq!(exit_code, Some(3));
-    assert_eq!(published.addresses(), ["192.0.2.1"]);
+    assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
     for number in fleet.node_numbers() {
         let adopted = fleet.client_for(number).run(&adopt);
         adopted.expect_code(0);
     }
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
 
     // On a terminal, the command first describes the impact on clients and asks for confirmation.
     let warning = format!("these names will no longer resolve to the fleet: {DNS_NAME} (10.");
     let exit_code =
         Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
     assert_eq!(exit_code, Some(3));
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
     let released = fleet.client_for(3).run(&["dns", "release"]).expect_code(0);
     assert!(released.stdout.contains(DNS_NAME), "{released}");
     released.expect_stderr(&["warning", DNS_NAME, "--yes"]);
-    published.wait_published(&[]);
+    dns_fleet.wait_published(&[]);
     let remaining: Vec<_> = dns
         .record_sets(zone)
         .into_iter()
@@ -198,8 +199,8 @@ fn foreign_records_are_untouched_until_adopted() {
 #[test]
 #[ignore = "needs root"]
 fn min_published_is_enforced() {
-    let published = DnsFleet::start(", min_published: 3");
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::start(", min_published: 3");
+    let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.leader(), fleet.follower());
 
     // A node that cannot be removed from DNS is not reported as safe to stop.
@@ -207,32 +208,32 @@ fn min_published_is_enforced() {
     let args = ["node", "drain", &id, "--wait", "5s"];
     let timed_out = fleet.client().run(&args).expect_code(4);
     timed_out.expect_stderr(&["is in DNS", DNS_NAME, "min_published"]);
-    published.wait_published(&fleet.node_numbers());
-    published.run_node_command("undrain", follower, &fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
+    dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
 
-    published.publish(", min_published: 2");
-    for lost in published.others(leader) {
-        published.kill_node(lost);
+    dns_fleet.publish(", min_published: 2");
+    for lost in dns_fleet.others(leader) {
+        dns_fleet.kill_node(lost);
     }
-    let list = published.wait_dns_list(leader, |list| {
+    let list = dns_fleet.wait_dns_list(leader, |list| {
         !list.has_majority && withheld_reasons(list).contains("min_published")
     });
     // The first node may have been removed before the second one died.
     let remaining = list.names[0].nodes.len();
     assert!(remaining >= 2, "{list:#?}");
-    assert_eq!(published.addresses().len(), remaining);
+    assert_eq!(dns_fleet.addresses().len(), remaining);
 
     // One returning node is enough to reach `min_published` and remove the other.
     fleet.restart_agent(follower);
     let mut both = vec![leader, follower];
     both.sort_unstable();
-    published.wait_published(&both);
+    dns_fleet.wait_published(&both);
 }
 
 /// Drains a follower and waits until it can be stopped.
 #[track_caller]
-fn assert_drain_outlasts_resolvers(published: &DnsFleet, follower: usize) {
-    let fleet = &published.fleet;
+fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
+    let fleet = &dns_fleet.fleet;
     let id = fleet.node(follower).id().to_owned();
     let args = ["node", "drain", &id, "--wait", "80s"];
     let drained = fleet.client().run(&args).expect_code(0);
@@ -244,7 +245,7 @@ fn assert_drain_outlasts_resolvers(published: &DnsFleet, follower: usize) {
             "{expected:?} is not in {drained}"
         );
     }
-    let list = published.wait_dns_list(follower, |_| true);
+    let list = dns_fleet.wait_dns_list(follower, |_| true);
     assert!(!list.names[0].nodes.contains(&id), "{list:#?}");
     assert!(list.names[0].in_sync_at.is_some(), "{list:#?}");
 }
@@ -252,21 +253,21 @@ fn assert_drain_outlasts_resolvers(published: &DnsFleet, follower: usize) {
 #[test]
 #[ignore = "needs root"]
 fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
-    let published = DnsFleet::start("");
-    let (fleet, dns) = (&published.fleet, &published.service.route53);
+    let dns_fleet = DnsFleet::start("");
+    let (fleet, dns) = (&dns_fleet.fleet, &dns_fleet.service.route53);
     let (leader, follower) = (fleet.leader(), fleet.follower());
     // Each invocation counts the TTL from when it first sees the node removed.
     for _ in 0..2 {
-        assert_drain_outlasts_resolvers(&published, follower);
+        assert_drain_outlasts_resolvers(&dns_fleet, follower);
     }
-    published.run_node_command("undrain", follower, &fleet.node_numbers());
-    published.wait_published(&fleet.node_numbers());
+    dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
+    dns_fleet.wait_published(&fleet.node_numbers());
 
-    published.publish(", routing: weighted");
+    dns_fleet.publish(", routing: weighted");
     let wait_weight = |predicate: fn(u8) -> bool| {
         let id = fleet.node(follower).id();
         wait_for("the record has the expected weight", DNS_TIMEOUT, || {
-            let sets = published.record_sets();
+            let sets = dns_fleet.record_sets();
             let set = sets.iter().find(|set| set.identifier.ends_with(id));
             let weight = set.and_then(|set| set.weight);
             let is_expected = weight.is_some_and(predicate);
@@ -276,42 +277,42 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     wait_weight(|weight| weight > 0);
     // A change during a Route53 outage is published after the outage.
     dns.start_outage();
-    published.run_node_command("drain", follower, &fleet.node_numbers());
-    published.wait_held_back(leader, "is unreachable");
+    dns_fleet.run_node_command("drain", follower, &fleet.node_numbers());
+    dns_fleet.wait_held_back(leader, "is unreachable");
     dns.clear_fault();
     // With weighted routing, a drained node keeps its record with weight 0.
     wait_weight(|weight| weight == 0);
-    assert_eq!(published.addresses().len(), 3);
-    assert_drain_outlasts_resolvers(&published, follower);
+    assert_eq!(dns_fleet.addresses().len(), 3);
+    assert_drain_outlasts_resolvers(&dns_fleet, follower);
 }
 
 #[test]
 #[ignore = "needs root"]
 fn status_commands_send_no_requests_and_plans_share_a_read() {
-    let published = DnsFleet::prepare("shop", 1, Route53Fixture::start());
-    let fleet = &published.fleet;
+    let dns_fleet = DnsFleet::prepare("shop", 1, Route53Fixture::start());
+    let fleet = &dns_fleet.fleet;
     let record = format!("{{zone: {ZONE}, name: {DNS_NAME}}}");
     let dns = format!("dns: {{requests_per_second: 1, records: [{record}]}}\n");
     fleet.apply(1, &(fleet.spec("first") + &dns));
-    published.wait_dns_list(1, |list| {
+    dns_fleet.wait_dns_list(1, |list| {
         list.names
             .iter()
             .any(|name| name.in_sync_at.is_some() && name.read_at.is_some())
     });
 
-    let before = published.recorder().call_count();
+    let before = dns_fleet.recorder().call_count();
     let check = fleet.client().run(&["check", "dns"]).expect_code(0);
     for expected in ["1 of 1 names had the desired records", "read_age="] {
         assert!(check.stdout.contains(expected), "{check}");
     }
     fleet.client().run(&["dns"]).expect_code(0);
-    assert_eq!(published.recorder().call_count(), before);
+    assert_eq!(dns_fleet.recorder().call_count(), before);
 
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| fleet.client().run(&["dns", "plan"]).expect_code(0));
         }
     });
-    let reads = published.recorder().call_count() - before;
+    let reads = dns_fleet.recorder().call_count() - before;
     assert!(reads <= 8, "16 plans took {reads} requests");
 }

@@ -1,5 +1,4 @@
-//! `node drain --wait` succeeds only when the node is safe to stop: it is withdrawn from DNS and has no client
-//! connections.
+//! `node drain --wait` succeeds only when the node is safe to stop: out of DNS and without client connections.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::TcpStream;
@@ -11,7 +10,6 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for};
 
-/// A running `node drain --wait` command.
 struct DrainCommand {
     child: Child,
     stderr: BufReader<std::process::ChildStderr>,

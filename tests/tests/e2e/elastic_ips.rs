@@ -11,46 +11,45 @@ use hafleet_tests::{is_long_run, repeat_for, wait_until};
 #[ignore = "needs root"]
 fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     let elastic = ElasticIpFleet::start(1);
-    let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     let all = fleet.node_numbers();
     // A missing permission to disassociate the address is reported before a failover needs it.
     all.iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::DisassociateDenied));
     fleet.apply_and_wait(1, &elastic.spec());
-    let first = elastic.wait_held_by(id, &all);
+    let first_holder = elastic.wait_held_by(allocation_id, &all);
     let missing = "the permission ec2:DisassociateAddress is missing";
-    elastic.wait_problem(first, "elastic-ip-immovable", Some(missing));
+    elastic.wait_problem(first_holder, "elastic-ip-immovable", Some(missing));
     let health = fleet.client().run(&["check", "health"]).expect_code(1);
     assert!(health.stdout.contains(missing), "{health}");
     all.iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::None));
-    elastic.wait_problem(first, "elastic-ip-immovable", None);
+    elastic.wait_problem(first_holder, "elastic-ip-immovable", None);
 
-    // The leader disassociates the address from a drained node, and is suspended before it can associate it with
-    // another.
+    // The leader disassociates the address from a drained node, and is suspended before it can reassociate it.
     let leader = fleet.leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
     let before = elastic.call_count(leader, "AssociateAddress");
-    let drained = fleet.node(first).id().to_owned();
+    let drained = fleet.node(first_holder).id().to_owned();
     fleet
         .client()
         .run(&["node", "drain", &drained])
         .expect_code(0);
     wait_until("the leader is between its two calls", FLEET_TIMEOUT, || {
-        elastic.holder(id).is_none() && elastic.call_count(leader, "AssociateAddress") > before
+        elastic.holder(allocation_id).is_none() && elastic.call_count(leader, "AssociateAddress") > before
     });
     fleet.suspend_agent(leader);
-    let next = fleet.leader_among(&others);
-    let second = elastic.wait_held_by(id, &fleet.all_except(&[first, leader]));
+    let next_leader = fleet.leader_among(&others);
+    let second_holder = elastic.wait_held_by(allocation_id, &fleet.all_except(&[first_holder, leader]));
     fleet.resume_agent(leader);
     elastic.set_fault(leader, AwsFault::None);
     let resumed = Instant::now();
     repeat_for(resumed, Duration::from_secs(3), || {
         assert_eq!(
-            elastic.holder(id),
-            Some(second),
-            "the leader is {next}, previously {leader}"
+            elastic.holder(allocation_id),
+            Some(second_holder),
+            "the leader is {next_leader}, previously {leader}"
         );
     });
 
@@ -60,8 +59,8 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         .run(&["node", "undrain", &drained])
         .expect_code(0);
     fleet.wait_formed();
-    fleet.isolate(second);
-    elastic.wait_held_by(id, &fleet.all_except(&[second]));
+    fleet.isolate(second_holder);
+    elastic.wait_held_by(allocation_id, &fleet.all_except(&[second_holder]));
 }
 
 /// Takes about two minutes, so only `make test-long` runs it.
@@ -73,23 +72,24 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
         return;
     }
     let elastic = ElasticIpFleet::start(1);
-    let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
+    let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
     elastic.add_zone("example.com");
     let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";
     fleet.apply_and_wait(1, &(elastic.spec() + dns));
     let leader = fleet.leader();
     let others = fleet.all_except(&[leader]);
+    // Move the address away from the leader.
     for verb in ["drain", "undrain"] {
         let command = ["node", verb, fleet.node(leader).id()];
         fleet.client().run(&command).expect_code(0);
-        elastic.wait_held_by(id, &others);
+        elastic.wait_held_by(allocation_id, &others);
     }
     // The address has been stable for longer than the lease when the partition begins.
     repeat_for(Instant::now(), LEASE, || {});
 
     fleet.partition(leader);
     repeat_for(Instant::now(), 3 * LEASE, || {
-        let holder = elastic.holder(id);
+        let holder = elastic.holder(allocation_id);
         assert!(holder.is_some_and(|holder| holder != leader), "{holder:?}");
     });
 }

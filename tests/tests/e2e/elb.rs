@@ -20,6 +20,7 @@ fn start_fleet() -> Fleet {
     Fleet::builder().settings(elb::enable_listener).start()
 }
 
+/// Runs `aws elb` against node `number`. Returns `None` if Python, and therefore the AWS CLI, is unavailable.
 fn aws(
     fleet: &Fleet,
     number: usize,
@@ -53,6 +54,7 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
         // Each failed attempt needs a new connection, and connections are rate limited on every port.
+        // Each part ends with a response, and the next part starts with the number of connections opened for it.
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
         let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
@@ -153,8 +155,8 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         ],
         &["describe-load-balancers"],
     ];
-    for (number, arguments) in calls.into_iter().enumerate() {
-        let Some(finished) = aws(&fleet, number % 3 + 1, &key, arguments) else {
+    for (index, arguments) in calls.into_iter().enumerate() {
+        let Some(finished) = aws(&fleet, index % 3 + 1, &key, arguments) else {
             return;
         };
         let finished = finished.expect_code(0);
@@ -353,7 +355,7 @@ fn access_logs_are_private_and_complete_across_an_agent_restart() {
     };
     request("before");
     wait_logged("before");
-    // Wait for the checkpoint, because a restarted agent writes any lines after it again.
+    // Wait for the checkpoint, because a restarted agent rewrites all lines that follow the last checkpoint.
     let checkpoint = node.settings().home.join("data/access-logs");
     wait_until("the log position is persisted", FLEET_TIMEOUT, || {
         fs::metadata(&checkpoint).is_ok_and(|checkpoint| checkpoint.len() > 0)

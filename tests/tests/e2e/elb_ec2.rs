@@ -7,7 +7,6 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::{Fleet, wait_for};
 
-/// A spec that polls its sources every second.
 const SPEC: &str = "version: 1\ndiscovery: {poll_interval: 1s}\n";
 
 #[test]

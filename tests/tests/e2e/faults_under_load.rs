@@ -15,7 +15,6 @@ use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{FaultRunner, Fleet, wait_for};
 
-/// A day, in seconds.
 const DAY: i64 = 86_400;
 const FIVE_MEGABYTES: usize = 5_000_000;
 
@@ -163,6 +162,7 @@ fn replicates_a_five_megabyte_spec() {
     fleet.wait_converged(&revision);
     fleet.wait_served("larger");
 
+    // The size limit is 16 MiB.
     let too_large = padded(&fleet.spec("too-large"), 17_000_000);
     let rejected = fleet.client().apply(&too_large, &[]).expect_code(2);
     rejected.expect_stderr(&["16777216"]);

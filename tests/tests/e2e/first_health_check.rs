@@ -50,7 +50,7 @@ fn slow_starting_instance_loses_no_requests() {
     let key = elb::create_key(&fleet, "deploy", "admin");
     let (port, instance_port) = PORTS;
     let _old_server = fleet.start_servers([instance_port]);
-    let old = fleet.outside_address();
+    let old_address = fleet.outside_address();
     let listener = format!("Protocol=HTTP,LoadBalancerPort={port},InstancePort={instance_port}");
     let create_args = ["--availability-zones=a", "--listeners", &listener];
     aws(&fleet, &key, "create-load-balancer", None, &create_args);
@@ -68,7 +68,7 @@ fn slow_starting_instance_loses_no_requests() {
         &fleet,
         &key,
         "register-instances-with-load-balancer",
-        Some(old),
+        Some(old_address),
         &[],
     );
     let target_of = |number: &usize| SocketAddr::from((fleet.node(*number).address(), port));
@@ -87,20 +87,21 @@ fn slow_starting_instance_loses_no_requests() {
         },
     );
     let machine = fleet.add_external_host(1);
-    let new = Ipv4Addr::new(10, 77, 0, 201);
+    // The address of external host 1.
+    let new_address = Ipv4Addr::new(10, 77, 0, 201);
     aws(
         &fleet,
         &key,
         "register-instances-with-load-balancer",
-        Some(new),
+        Some(new_address),
         &[],
     );
     let _new_server = std::thread::scope(|scope| {
         let starting = scope.spawn(|| {
             std::thread::sleep(BOOT_TIME);
-            BackendServer::start(&machine, (new, instance_port).into(), "new")
+            BackendServer::start(&machine, (new_address, instance_port).into(), "new")
         });
-        aws(&fleet, &key, "wait instance-in-service", Some(new), &[]);
+        aws(&fleet, &key, "wait instance-in-service", Some(new_address), &[]);
         assert!(
             starting.is_finished(),
             "the instance was in service before it responded"
@@ -111,7 +112,7 @@ fn slow_starting_instance_loses_no_requests() {
         &fleet,
         &key,
         "deregister-instances-from-load-balancer",
-        Some(old),
+        Some(old_address),
         &[],
     );
     for target in &targets {

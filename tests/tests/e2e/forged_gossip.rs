@@ -73,13 +73,13 @@ fn find_node(status: &v1::FleetStatus, id: &str) -> Option<v1::NodeStatus> {
     status.nodes.iter().find(|node| node.id == id).cloned()
 }
 
+/// Returns the status of node `number` as node `receiver` sees it.
 fn peer_status(fleet: &Fleet, receiver: usize, number: usize) -> v1::NodeStatus {
     let status = fleet.status_of(receiver).expect("the agent responds");
     find_node(&status, fleet.node(number).id()).expect("the node is a member")
 }
 
-/// Waits until node `receiver` sees node `number` as live, in a generation after `generation`, and without forged
-/// state.
+/// Waits until node `receiver` sees node `number` as live, in a generation after `generation`, without forged state.
 #[track_caller]
 fn wait_until_recovered(fleet: &Fleet, receiver: usize, number: usize, generation: u64) {
     let id = fleet.node(number).id();
@@ -102,11 +102,11 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.leader_among(&[1, 2]);
     let (receiver, victim) = (2, 1);
     let (id, address) = (fleet.node(victim).id(), fleet.node(victim).endpoint());
-    let first = peer_status(&fleet, receiver, victim).generation;
+    let first_generation = peer_status(&fleet, receiver, victim).generation;
     let gossip_for = |generation| ForgedGossip::about(id, generation, &address);
 
     // A leadership claim from an earlier generation is ignored despite its high term, and writes continue.
-    let earlier = gossip_for(first - 1)
+    let earlier = gossip_for(first_generation - 1)
         .with_entry("claim", "4000000", 1)
         .with_entry("zone", FORGED_ZONE, 2);
     send_gossip(&fleet, receiver, &earlier);
@@ -116,7 +116,7 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         let victim_status = peer_status(&fleet, number, victim);
         assert_eq!(
             (victim_status.generation, victim_status.zone.as_str()),
-            (first, ""),
+            (first_generation, ""),
             "{victim_status:#?}"
         );
         let status = fleet.status_of(number).expect("the agent responds");
@@ -128,25 +128,25 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     send_gossip(
         &fleet,
         receiver,
-        &gossip_for(first).with_entry("zone", FORGED_ZONE, 1_000_000),
+        &gossip_for(first_generation).with_entry("zone", FORGED_ZONE, 1_000_000),
     );
     let log = fleet.node(victim).wait_agent_exit();
     assert!(log.contains("forged gossip about this node"), "{log}");
     fleet.assert_serves(victim, "second");
     fleet.node(victim).start_agent();
-    wait_until_recovered(&fleet, receiver, victim, first);
+    wait_until_recovered(&fleet, receiver, victim, first_generation);
 
     // Forge a future generation.
-    let later = peer_status(&fleet, receiver, victim).generation + 3_600_000;
+    let future_generation = peer_status(&fleet, receiver, victim).generation + 3_600_000;
     send_gossip(
         &fleet,
         receiver,
-        &gossip_for(later).with_entry("zone", FORGED_ZONE, 1),
+        &gossip_for(future_generation).with_entry("zone", FORGED_ZONE, 1),
     );
     let log = fleet.node(victim).wait_agent_exit();
     assert!(log.contains("newer generation of this node"), "{log}");
     fleet.node(victim).start_agent();
-    wait_until_recovered(&fleet, receiver, victim, later);
+    wait_until_recovered(&fleet, receiver, victim, future_generation);
 
     // The forger's real agent restarts, and the fleet converges.
     fleet.node(FORGER).start_agent();

@@ -86,6 +86,7 @@ fn fault_proxy_can_be_dropped_after_its_namespace() {
 fn load_keeps_its_rate_and_counts_failures_by_kind() {
     let (client, server, _network) = connected_namespaces();
     let backend = BackendServer::start(&server, (SERVER_ADDRESS, 80).into(), "here");
+    // Nothing listens on port 81, so every second request fails.
     let targets = vec![backend.address(), (SERVER_ADDRESS, 81).into()];
     let load = Load::start(&client, LoadPlan { targets, rate: 400 });
     let started = std::time::Instant::now();

@@ -1,5 +1,4 @@
-//! Network, address and disk faults on a node's host. Traffic is unaffected, the fleet works around the fault, and the
-//! status reports it.
+//! Network, address and disk faults on a node's host: the fleet works around them, reports them and loses no traffic.
 
 use std::process::Command;
 use std::time::Duration;
@@ -141,10 +140,10 @@ fn leader_with_a_hung_disk_is_replaced() {
     let leader = fleet.leader();
     let others = fleet.all_except(&[leader]);
     let load = start_load(&fleet, &fleet.node_numbers());
-    let data = fleet.node(leader).settings().data_dir();
+    let data_dir = fleet.node(leader).settings().data_dir();
     // The disk hangs while the agent is writing files, including HAProxy's.
     fleet.apply(leader, &fleet.spec("amid"));
-    let hanging = disk::freeze(&data);
+    let frozen_disk = disk::freeze(&data_dir);
     wait_for("another node leads", Duration::from_secs(30), || {
         let status = fleet.status_of(others[0])?;
         let leader_id = status.leadership.unwrap_or_default().leader;
@@ -156,7 +155,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     wait_for_problem(&fleet, others[0], "disk-fails", true);
     let revision = fleet.apply(others[0], &fleet.spec("hung"));
     fleet.wait_applied(&others, &revision);
-    drop(hanging);
+    drop(frozen_disk);
     fleet.wait_converged(&revision);
     wait_for_problem(&fleet, others[0], "disk-fails", false);
     assert_none_lost(load);
