@@ -37,7 +37,6 @@ pub(crate) struct ListFile {
 }
 
 impl ListFile {
-    /// Returns the name of the converted copy.
     fn name(&self) -> String {
         let prefix = if self.is_deny_list {
             "denied"
@@ -67,7 +66,6 @@ struct State {
     rejected: BTreeMap<String, RejectedUpdate>,
 }
 
-/// A rejected update of a list in the spec's `files`.
 struct RejectedUpdate {
     rejected_at: Instant,
     reason: String,
@@ -75,12 +73,11 @@ struct RejectedUpdate {
     text: Arc<str>,
 }
 
-/// The state of one local list file.
 #[derive(Default)]
 struct TrackedList {
     /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
-    /// The digest of the file, while it is unchanged since an agent before 0.4.0 read it differently.
+    /// The file's digest, for as long as the conversion by an agent before 0.4.0 stays in effect.
     read_by_old_agent: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
@@ -112,20 +109,18 @@ impl ListsCache {
         }
     }
 
-    /// Returns the guard against lockouts for the current members and spec.
     pub fn guard(&self) -> LockoutGuard {
         (self.guard)()
     }
 
-    /// Returns the lists that `spec` references. A list that has never been readable is omitted, so that HAProxy
-    /// reports the error.
+    /// Returns the lists that `spec` references. A never-readable list is omitted, so that HAProxy reports it.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = referenced_lists(spec).into_iter().filter_map(|list| {
-            let file = state.tracked.entry(list.clone());
-            let file = file.or_insert_with(|| TrackedList::load(&self.copy_path(&list)));
-            file.refresh(&list, &*self.guard);
-            Some((list, file.text.clone()?))
+            let tracked = state.tracked.entry(list.clone());
+            let tracked = tracked.or_insert_with(|| TrackedList::load(&self.copy_path(&list)));
+            tracked.refresh(&list, &*self.guard);
+            Some((list, tracked.text.clone()?))
         });
         lists.collect()
     }
@@ -179,12 +174,12 @@ impl ListsCache {
     /// Accepts the files that are held back for having shrunk. With `force`, also accepts the entries that were skipped as dangerous.
     pub(crate) fn approve(&self, force: bool) {
         let mut state = self.state.lock();
-        for file in state
+        for tracked in state
             .tracked
             .values_mut()
-            .filter(|file| force || file.hold_reason.is_some())
+            .filter(|tracked| force || tracked.hold_reason.is_some())
         {
-            (file.is_approved, file.is_forced, file.last_read) = (true, force, None);
+            (tracked.is_approved, tracked.is_forced, tracked.last_read) = (true, force, None);
         }
     }
 
@@ -202,12 +197,11 @@ impl ListsCache {
             .insert(name.to_owned(), rejection);
     }
 
-    /// Returns the node conditions for held-back lists and for bad lines. Each is `FILE: reason` for the first affected
-    /// list.
+    /// Returns the node conditions for held-back lists and bad lines, as `FILE: reason` of the first such list.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
-        for (list, file) in &mut state.tracked {
-            file.refresh(list, &*self.guard);
+        for (list, tracked) in &mut state.tracked {
+            tracked.refresh(list, &*self.guard);
         }
         state.rejected.retain(|name, rejection| {
             let current_text = spec.and_then(|spec| spec.files.get(name)?.text());
@@ -215,14 +209,14 @@ impl ListsCache {
         });
         let first_message = |message_of: fn(&TrackedList) -> Option<&String>| {
             let mut files = state.tracked.iter();
-            files.find_map(|(list, file)| Some(format!("{}: {}", list.path, message_of(file)?)))
+            files.find_map(|(list, tracked)| Some(format!("{}: {}", list.path, message_of(tracked)?)))
         };
         let first_rejection = || {
             let (name, rejection) = state.rejected.first_key_value()?;
             Some(format!("{name}: {}", rejection.reason))
         };
-        let hold_reason = first_message(|file| file.hold_reason.as_ref());
-        let line_errors = first_message(|file| file.line_errors.as_ref());
+        let hold_reason = first_message(|tracked| tracked.hold_reason.as_ref());
+        let line_errors = first_message(|tracked| tracked.line_errors.as_ref());
         [
             (NodeCondition::Lists, hold_reason.or_else(first_rejection)),
             (NodeCondition::Lines, line_errors),
@@ -256,7 +250,7 @@ impl TrackedList {
         if self.text.is_some()
             && fingerprint
                 .as_ref()
-                .is_ok_and(|mark| is_recently_modified(*mark))
+                .is_ok_and(|fingerprint| is_recently_modified(*fingerprint))
         {
             return;
         }
@@ -307,8 +301,7 @@ impl TrackedList {
         Ok(list.text)
     }
 
-    /// Returns whether `previous` is 0.3.0's conversion of this same `content`, and `parsed` would deny different
-    /// clients.
+    /// Returns whether `previous` is 0.3.0's conversion of `content`, and `parsed` would deny different clients.
     fn is_unchanged_since_upgrade(
         &mut self,
         content: &str,
@@ -318,6 +311,7 @@ impl TrackedList {
         let digest = Digest::of(content.as_bytes());
         let denies_the_same =
             |text| NetworkList::leading_networks(text).eq(NetworkList::leading_networks(previous));
+        // Only the first read after a start can find a copy that an older agent wrote.
         if self.last_read.is_none() && denies_the_same(content) && !denies_the_same(&parsed.text) {
             self.read_by_old_agent = Some(digest);
         }
@@ -327,8 +321,7 @@ impl TrackedList {
     }
 }
 
-/// Returns the lists that `spec` references by absolute path. Templates are skipped, because they reference files
-/// differently.
+/// Returns the lists that `spec` references by absolute path, or none if the spec is a template.
 fn referenced_lists(spec: &Spec) -> BTreeSet<ListFile> {
     let frontends = spec.frontends.iter().filter(|_| spec.template.is_none());
     let rules = frontends.flat_map(|frontend| &frontend.access);

@@ -2,7 +2,7 @@ use hafleet_model::spec;
 
 use super::*;
 
-/// Writes a list of `networks` addresses, with a modification time over a minute ago.
+/// Writes a list of `networks` addresses, backdated past `SETTLE_TIME` by an amount that differs for each size.
 fn write(path: &Path, networks: u8) {
     let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
@@ -75,6 +75,7 @@ struct Node {
 }
 
 impl Node {
+    /// Creates a node whose access rule has the list in `field`: `deny_file` or `allow_file`.
     fn new(field: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let text = format!(
@@ -89,6 +90,7 @@ impl Node {
         }
     }
 
+    /// Writes the list, backdated past `SETTLE_TIME` but later than the previous write.
     fn write(&mut self, content: &str) {
         let path = self.home.path().join("list");
         fs::write(&path, content).unwrap();

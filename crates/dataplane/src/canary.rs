@@ -22,6 +22,7 @@ impl Renderer {
         let node = &self.inspector.node().id;
         let now_ms = stored.clock.now_ms();
         let digest = spec.revision_id().digest;
+        // `false`: the caller has already ruled out a local configuration.
         let DesiredConfig::Candidate(change) =
             desired_config(false, digest, &stored.value, now_ms, node)
         else {
@@ -31,7 +32,8 @@ impl Renderer {
         if let Some(cached) = cached.filter(|cached| cached.revision_id().digest == change.makes) {
             return Some((Arc::clone(cached), rollout));
         }
-        let files = self.fleet.overrides.document();
+        // The overrides carry the candidate's attachments. `stamp` is the revision ID, and `origin` the fleet ID.
+        let overrides = self.fleet.overrides.document();
         let provenance = &rollout.provenance;
         let header = Header {
             kind: DocumentKind::Spec,
@@ -44,14 +46,14 @@ impl Renderer {
             comment: provenance.comment.clone(),
             written_at_ms: provenance.since_ms,
             origin: None,
-            kept: files
+            kept: overrides
                 .as_ref()
-                .map(|files| files.header().kept.clone())
+                .map(|overrides| overrides.header().kept.clone())
                 .unwrap_or_default(),
         };
         let document = Document::new(header, change.apply(spec.body())?).ok()?;
-        let document = match files {
-            Some(files) => document.with_attachments(files.attachments()),
+        let document = match overrides {
+            Some(overrides) => document.with_attachments(overrides.attachments()),
             None => document,
         };
         Some((Arc::new(document), rollout))
@@ -81,7 +83,7 @@ impl SpecSubstitute {
         };
         match self {
             Self::Local(local_config) => (local_config.report(error), None),
-            Self::Canary(spec, rollout) => {
+            Self::Canary(candidate, rollout) => {
                 let provenance = &rollout.provenance;
                 let local_config = LocalConfiguration {
                     author: provenance.author.clone(),
@@ -89,11 +91,11 @@ impl SpecSubstitute {
                     since_ms: provenance.since_ms,
                     error,
                 };
-                let is_running = running_candidate == Some(*spec);
+                let is_running = running_candidate == Some(*candidate);
                 (
                     local_config,
                     Some(CanaryState {
-                        spec: *spec,
+                        spec: *candidate,
                         runs: is_running,
                     }),
                 )

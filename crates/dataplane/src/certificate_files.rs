@@ -37,7 +37,6 @@ pub struct CertificateFiles {
     cache: Arc<Mutex<Option<ParsedSecrets>>>,
 }
 
-/// The parsed content of one revision of the secrets.
 struct ParsedSecrets {
     revision_id: RevisionId,
     certificates: Vec<FleetCertificate>,

@@ -23,8 +23,7 @@ use crate::renderer::Renderer;
 use crate::resolver::HostAddresses;
 use crate::server_overrides::{ActiveOverrides, ServerOverrides};
 
-/// The number of endpoints revisions that may be rejected before the node stops falling back and keeps its running
-/// configuration.
+/// How many endpoints revisions may be rejected before the node keeps its running configuration instead.
 const MAX_REJECTED_REVISIONS: usize = 4;
 
 /// A rendered configuration with all of its inputs, which are compared to avoid rendering it again.
@@ -45,7 +44,6 @@ pub(crate) struct ComposedConfig {
     pub(crate) rendered: RenderedConfig,
 }
 
-/// The reason why no configuration could be composed.
 pub(crate) enum ComposeError {
     /// The inputs cannot be read or rendered.
     Rejected(String),
@@ -104,7 +102,6 @@ impl Composer {
         self.renderer.fleet.secrets.vault.watch_keys()
     }
 
-    /// Subscribes to changes in the addresses of host names.
     pub(crate) fn watch_host_addresses(&self) -> watch::Receiver<HostAddresses> {
         self.renderer.resolver.changes()
     }
@@ -138,8 +135,7 @@ impl Composer {
 
     /// Renders the configuration for the spec in `document`, unless no input has changed.
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
-        // Refresh the overrides before any step can fail, so that the loop never waits for an expiry that has already
-        // passed.
+        // Refresh the overrides before any step can fail, so that the loop never waits for a past expiry.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
         self.active_overrides
             .servers
@@ -168,6 +164,7 @@ impl Composer {
             self.renderer.lists.current(&loaded.spec)
         });
         let mut endpoints = latest.readable;
+        // Fall back to earlier endpoints until a revision renders.
         loop {
             endpoints = self.last_usable_endpoints(endpoints)?;
             let is_unchanged = |desired: &ComposedConfig| {
@@ -201,8 +198,9 @@ impl Composer {
                     });
                     return Ok(());
                 }
+                // The endpoints are at fault only if the spec renders without them.
                 Err(reason) => match (endpoints.id, self.render(&EndpointsRevision::default())) {
-                    (Some(stamp), Ok(_)) => self.reject_revision(stamp, reason),
+                    (Some(revision_id), Ok(_)) => self.reject_revision(revision_id, reason),
                     _ => return Err(ComposeError::Rejected(reason)),
                 },
             }
@@ -225,14 +223,13 @@ impl Composer {
         self.applied_overrides
     }
 
-    /// Rejects the current endpoints if they caused `error`. Returns `true` in that case, because earlier endpoints may
-    /// still work.
+    /// Rejects the current endpoints if they caused `error`, and returns whether earlier ones should be tried.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
         let Some(desired) = &self.desired else {
             return false;
         };
         let without_endpoints = block_in_place(|| self.render(&EndpointsRevision::default()));
-        let (Some(stamp), Ok(without_endpoints)) = (desired.endpoints.id, without_endpoints) else {
+        let (Some(revision_id), Ok(without_endpoints)) = (desired.endpoints.id, without_endpoints) else {
             return false;
         };
         let is_caused_by_endpoints = match error {
@@ -252,7 +249,7 @@ impl Composer {
             _ => false,
         };
         if is_caused_by_endpoints {
-            self.reject_revision(stamp, reason.to_owned());
+            self.reject_revision(revision_id, reason.to_owned());
         }
         is_caused_by_endpoints
     }
@@ -260,17 +257,17 @@ impl Composer {
     /// Returns the applied endpoints and, if they are not the latest, the reason.
     pub(crate) fn endpoints(&self) -> (Option<&EndpointsRevision>, Option<String>) {
         let rejection = self.rejected.iter().next_back();
-        let rejection = rejection.map(|(stamp, reason)| format!("{}: {reason}", stamp.revision));
+        let rejection = rejection.map(|(revision_id, reason)| format!("{}: {reason}", revision_id.revision));
         (
             self.applied_endpoints.as_ref(),
             self.endpoints_error.clone().or(rejection),
         )
     }
 
-    fn reject_revision(&mut self, stamp: RevisionId, reason: String) {
-        let endpoints = stamp.revision;
+    fn reject_revision(&mut self, revision_id: RevisionId, reason: String) {
+        let endpoints = revision_id.revision;
         tracing::error!(%endpoints, reason, "rejected the discovered endpoints; keeping the previous revision");
-        self.rejected.insert(stamp, reason);
+        self.rejected.insert(revision_id, reason);
     }
 
     /// Returns `endpoints`, or the latest earlier revision that has not been rejected.
@@ -278,15 +275,15 @@ impl Composer {
         &self,
         mut endpoints: EndpointsRevision,
     ) -> Result<EndpointsRevision, ComposeError> {
-        while let Some(stamp) = endpoints
+        while let Some(revision_id) = endpoints
             .id
-            .filter(|stamp| self.rejected.contains_key(stamp))
+            .filter(|revision_id| self.rejected.contains_key(revision_id))
         {
             let applied = self.applied_endpoints.as_ref();
-            let applied = applied.filter(|applied| applied.id < Some(stamp));
+            let applied = applied.filter(|applied| applied.id < Some(revision_id));
             let earlier = match applied {
                 Some(applied) => PreviousEndpoints::Found(applied.clone()),
-                None => PreviousEndpoints::before(stamp, &self.renderer.fleet.cluster),
+                None => PreviousEndpoints::before(revision_id, &self.renderer.fleet.cluster),
             };
             endpoints = match earlier {
                 _ if self.rejected.len() > MAX_REJECTED_REVISIONS => {

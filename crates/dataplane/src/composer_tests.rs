@@ -63,10 +63,12 @@ async fn overrides_are_rendered_until_they_expire() {
         "{body}"
     );
 
+    // Overrides in an unknown format leave the previous ones in effect.
     node.write(DocumentKind::Overrides, "{\"version\":9}").await;
     assert!(composer.compose(&spec).is_ok());
     assert_eq!(composer.desired().unwrap().rendered.body(), body);
 
+    // An expiry of 2 ms after the Unix epoch has long passed.
     node.write(DocumentKind::Overrides, &overrides(2)).await;
     assert!(composer.compose(&spec).is_ok());
     let desired = composer.desired().unwrap();

@@ -1,5 +1,4 @@
-//! The control loop that applies the spec, discovered endpoints and overrides to the local HAProxy, and reports the
-//! result.
+//! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +72,7 @@ pub struct DataPlaneLoop {
     last_seen: watch::Sender<ProxyObservation>,
     /// The time of the last full comparison with HAProxy's running state.
     last_compared: Option<Instant>,
-    /// The time of the last health check.
+    /// The time of the last health check (`observe`).
     last_observed: Option<Instant>,
     /// The HAProxy process at the last health check.
     observed_process: Option<ProcessId>,
@@ -213,8 +212,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Makes one attempt to apply `document`. Returns `None` if the endpoints were rejected and the caller should retry
-    /// with earlier ones.
+    /// Makes one attempt to apply `document`. Returns `None` if the caller should retry with earlier endpoints.
     async fn try_apply_document(
         &mut self,
         document: &Document,
@@ -248,10 +246,10 @@ impl DataPlaneLoop {
             Ok(plan) => plan,
             Err(error) => return Some(self.record_failure(revision, &with_causes(&error))),
         };
-        let leaves_candidate = self
+        let replaces_candidate = self
             .running_candidate
             .is_some_and(|running| running != document.revision_id().digest);
-        let not_before = match leaves_candidate {
+        let not_before = match replaces_candidate {
             true => self.reload_limiter.rollback_deferred_until(Instant::now()),
             false => self.reload_limiter.deferred_until(Instant::now()),
         };
@@ -268,12 +266,14 @@ impl DataPlaneLoop {
         }
     }
 
+    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` like `try_apply_document`.
     async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
         let desired = self.composer.desired()?;
         let started_at = Instant::now();
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let (reason, planned_change) = (plan.reason.clone(), plan.change);
         self.handled_reload_requests = *self.reload_requests.borrow();
+        // Discard the timings of earlier steps.
         self.proxy.take_steps();
         let mut steps = self.stopwatch.take();
         let execution = self.proxy.execute(plan, &desired.rendered, revision);
@@ -313,8 +313,7 @@ impl DataPlaneLoop {
         }
         match outcome {
             Ok(applied) => {
-                // Observe the new process first, so that the report never shows the new revision with the old process's
-                // state.
+                // Observe first, so that the report never shows the new revision with the old process's state.
                 if applied.change >= ApplyMethod::Reload {
                     self.observe().await;
                 }
@@ -330,8 +329,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Defers the apply until `KEY_TIMEOUT` has passed. A node that has just joined normally receives the key within
-    /// moments, which is not a failure.
+    /// Defers the apply for up to `KEY_TIMEOUT`, because a node that has just joined is still receiving the key.
     fn wait_for_key(&mut self, revision: Revision, reason: &str) -> Outcome {
         let since = *self.key_missing_since.get_or_insert_with(Instant::now);
         if since.elapsed() > KEY_TIMEOUT {
@@ -343,8 +341,7 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Records a successful apply. A fallback to older endpoints still counts as a failure, so that the latest ones are
-    /// retried.
+    /// Records a successful apply. A fallback to older endpoints counts as a failure, so that the latest are retried.
     fn record_success(&mut self, revision: Revision, applied: &ApplyOutcome) -> Outcome {
         self.composer.mark_applied();
         self.report_applied(revision, applied);
@@ -415,6 +412,7 @@ impl DataPlaneLoop {
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
+            // These are the released names of the local configuration and the canary state.
             report.own_configuration = local_config;
             report.tries = canary.flatten();
         });
@@ -478,6 +476,7 @@ impl DataPlaneLoop {
         }
     }
 
+    /// Checks HAProxy's health, and reports the result.
     async fn observe(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
         self.last_observed = Some(Instant::now());
@@ -507,7 +506,7 @@ impl Reconcile for DataPlaneLoop {
 
     async fn changed(&mut self) {
         let process = self.observed_process;
-        let ended = OptionFuture::from(process.map(ProcessId::wait_for_exit));
+        let exited = OptionFuture::from(process.map(ProcessId::wait_for_exit));
         self.has_exited = tokio::select! {
             Ok(()) = self.spec.changed() => false,
             Ok(()) = self.secrets.changed() => false,
@@ -519,7 +518,7 @@ impl Reconcile for DataPlaneLoop {
             () = self.shared_limits.changed() => false,
             Ok(()) = self.reload_requests.changed() => false,
             () = wait_until(self.composer.next_expiry()) => false,
-            Some(()) = ended => true,
+            Some(()) = exited => true,
         };
     }
 
@@ -529,8 +528,7 @@ impl Reconcile for DataPlaneLoop {
         if activation == Activation::Timer || has_exited {
             let is_up = self.observe().await.health == DataPlaneHealth::Up;
             if is_up && is_recent(self.last_compared, DRIFT_CHECK_INTERVAL) {
-                // No change has been marked as seen yet, so a change that coincided with the timer starts the next
-                // round.
+                // No change has been marked as seen, so one that coincided with the timer starts the next round.
                 return Outcome::Done;
             }
         }
@@ -564,6 +562,7 @@ impl Reconcile for DataPlaneLoop {
             }
         }
         if matches!(outcome, Outcome::Failed(_)) {
+            // Keep the previous configuration serving, as completely as possible.
             self.restore().await;
             self.restore_omitted_parts().await;
             self.refresh_certificates().await;
@@ -581,7 +580,6 @@ impl Reconcile for DataPlaneLoop {
     }
 }
 
-/// Returns whether `instant` is less than `max_age` in the past.
 fn is_recent(instant: Option<Instant>, max_age: Duration) -> bool {
     instant.is_some_and(|instant| instant.elapsed() < max_age)
 }

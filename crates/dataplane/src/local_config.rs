@@ -1,8 +1,4 @@
-//! A node's local configuration: a spec that replaces the fleet's on this node until an operator tells it to follow the
-//! fleet again.
-//!
-//! A local configuration is stored only on this node's disk. It is not replicated and does not change the fleet's
-//! documents. The node announces it in its report, so it appears in the status on every node.
+//! A node's local configuration: a spec that replaces the fleet's on this node until an operator removes it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,6 +46,7 @@ impl LocalConfig {
     pub fn document(&self) -> Option<Document> {
         let header = Header {
             kind: DocumentKind::Spec,
+            // `stamp` is the wire name of the revision ID, and `origin` of the fleet ID.
             stamp: RevisionId {
                 revision: Revision::LOCAL,
                 digest: self.digest(),
@@ -78,7 +75,7 @@ impl LocalConfig {
         &self.spec
     }
 
-    /// Returns a description for users. Its text is part of the lb-agent interface.
+    /// Returns a description for users. Its wording is fixed, like that of [`LocalConfigError`].
     pub fn describe(&self) -> String {
         let since = jiff::Timestamp::from_millisecond(self.since_ms).unwrap_or_default();
         let since = since.strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -89,7 +86,7 @@ impl LocalConfig {
     }
 }
 
-/// A failure to store or apply a local configuration. The messages are part of the lb-agent interface.
+/// A failure to store or apply a local configuration. The wording is fixed, because lb-agent clients receive it.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
@@ -146,7 +143,6 @@ impl LocalConfigStore {
         })
     }
 
-    /// Subscribes to the local configuration.
     pub fn watch(&self) -> watch::Receiver<Option<Arc<LocalConfig>>> {
         self.current.subscribe()
     }

@@ -10,8 +10,7 @@ use hafleet_model::{NodeId, Spec};
 
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: (u8, u8) = (8, 32);
-/// The shortest prefixes in deny lists. Lists of countries and hijacked networks contain whole allocations, which can
-/// be much wider.
+/// The shortest IPv4 and IPv6 prefixes in deny lists. Lists of countries contain whole allocations, which are wide.
 const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
 
 /// The addresses that must not be denied by accident.
@@ -63,7 +62,7 @@ impl LockoutGuard {
         })
     }
 
-    /// Describes the first dangerous entry of the plain deny list `text`.
+    /// Describes the first dangerous entry of `text`, a deny list that has already been converted.
     pub(crate) fn warning(&self, text: &str) -> Option<String> {
         NetworkList::leading_networks(text).find_map(|network| {
             let objection = self.objection_to_entry(network)?;
@@ -75,6 +74,7 @@ impl LockoutGuard {
         too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.protected_reason(network))
     }
 
+    /// Returns why denying `network` would lock out clients, a node or a trusted proxy.
     fn protected_reason(&self, network: Network) -> Option<String> {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());

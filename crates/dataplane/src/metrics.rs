@@ -64,7 +64,6 @@ impl ApplyMetrics {
         self.0.lock().by_change.clone()
     }
 
-    /// Returns the number of external changes that the agent has reverted.
     pub fn drift(&self) -> u64 {
         self.0.lock().drift
     }

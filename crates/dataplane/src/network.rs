@@ -21,7 +21,6 @@ pub fn machine_addresses() -> BTreeSet<IpAddr> {
 pub struct Networks(Vec<(IpAddr, u8, String)>);
 
 impl Networks {
-    /// Reads the networks from `/proc/net`.
     pub fn read() -> Self {
         let read = |file| fs::read_to_string(file).unwrap_or_default();
         Self::parse(&read("/proc/net/route"), &read("/proc/net/if_inet6"))
@@ -30,6 +29,7 @@ impl Networks {
     fn parse(routes: &str, interfaces: &str) -> Self {
         let ipv4 = routes.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
+            // The columns after the mask are MTU, window and IRTT. Addresses are little-endian hexadecimal.
             let [name, destination, gateway, .., mask, _, _, _] = *fields.as_slice() else {
                 return None;
             };
@@ -44,6 +44,7 @@ impl Networks {
         });
         let ipv6 = interfaces.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
+            // The columns are address, interface index, prefix length, scope, flags and name.
             let [address, _, prefix_len, _, _, name] = *fields.as_slice() else {
                 return None;
             };
@@ -64,7 +65,7 @@ impl Networks {
         )
     }
 
-    /// Returns the interface whose network contains `address`. The longest prefix wins.
+    /// Returns the interface whose network contains `address`. The longest prefix wins; /32 and /128 are ignored.
     pub fn interface(&self, address: IpAddr) -> Option<&str> {
         let contains_address =
             |(network, prefix_len, _): &&(IpAddr, u8, String)| match (address, network) {
@@ -112,6 +113,7 @@ fn parse_if_inet6(table: &str) -> Vec<Ipv6Addr> {
 /// Returns whether `address` is assigned to this machine. A successful bind proves nothing with `ip_nonlocal_bind`, so
 /// this checks that the kernel uses `address` as the source of packets sent to it.
 pub fn has_address(address: IpAddr) -> bool {
+    // Port 9 is the discard service, but any port would do.
     source_for(SocketAddr::new(address, 9)) == Some(address)
 }
 

@@ -24,7 +24,7 @@ const JITTER: f64 = 0.2;
 /// A record of one HAProxy reload or start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reload {
-    /// A per-node sequence number, starting at 1.
+    /// A per-node sequence number, starting at 1. [`ReloadLog::add`] assigns it.
     pub id: u64,
     /// The start time in Unix milliseconds, by this node's clock.
     pub at_ms: i64,
@@ -96,6 +96,7 @@ impl ReloadLog {
         let reload = reloads.borrow().back().cloned().filter(|_| changed.is_ok());
         match reload {
             Some(reload) => reload,
+            // Unreachable: `self` owns the sender, and each change adds an entry.
             None => std::future::pending().await,
         }
     }
@@ -105,7 +106,6 @@ impl ReloadLog {
         self.requests.send_modify(|count| *count += 1);
     }
 
-    /// Subscribes to the total number of reload requests.
     pub fn watch_requests(&self) -> watch::Receiver<u64> {
         self.requests.subscribe()
     }
@@ -174,8 +174,7 @@ impl ReloadLimiter {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
-    /// Like [`Self::deferred_until`], for a reload that replaces a canary's candidate. It waits only for the stick
-    /// table transfer.
+    /// Like [`Self::deferred_until`], but waits only for the stick table transfer. Used to replace a candidate.
     pub(crate) fn rollback_deferred_until(&self, now: Instant) -> Option<Instant> {
         self.tables_synced_at.filter(|synced_at| *synced_at > now)
     }
@@ -253,6 +252,7 @@ mod tests {
         let mut limiter = ReloadLimiter::new(Duration::from_secs(2));
         let now = Instant::now();
         assert_eq!(limiter.deferred_until(now), None);
+        // Half of the maximum jitter adds 10% to the interval.
         limiter.record_reload(now, Duration::ZERO, 0.5);
         assert_eq!(
             limiter.deferred_until(now),

@@ -49,27 +49,23 @@ impl SpecOrigin {
 }
 
 impl Renderer {
-    /// Parses, validates and renders `text` with the current endpoints and overrides. Neither affects whether the spec
-    /// is valid.
-    ///
-    /// # Errors
-    /// Fails if the spec is invalid, or if this node cannot sync its certificate files.
+    /// Parses, validates and renders `text`. The current endpoints and overrides are included, but never invalidate it.
     pub fn read(&self, text: &str, origin: SpecOrigin) -> Result<RenderedSpec, Failure> {
         let loaded = self
             .fleet
             .specs
             .read_text(text)
             .map_err(Failure::InvalidSpec)?;
-        let mut advice = Vec::new();
+        let mut proposal_warnings = Vec::new();
         let current = self.fleet.specs.newest();
         let current = current.as_ref().map(|current| &current.spec);
         if origin != SpecOrigin::Stored {
             block_in_place(|| spec::check_proposal(&loaded, origin.permission(), current))
                 .map_err(Failure::InvalidSpec)?;
-            advice = spec::hash_type_warnings(&loaded.spec, current);
+            proposal_warnings = spec::hash_type_warnings(&loaded.spec, current);
             let view = self.fleet.view();
-            advice.extend(vip_checks::warnings(&loaded.spec, current, &view));
-            advice.extend(block_in_place(|| {
+            proposal_warnings.extend(vip_checks::warnings(&loaded.spec, current, &view));
+            proposal_warnings.extend(block_in_place(|| {
                 lockout_warnings(&loaded.spec, current, &view)
             }));
             let errors = vip_checks::errors(&loaded.spec, &view).into_iter();
@@ -87,8 +83,8 @@ impl Renderer {
             rendered.check_evaluated_files(current)?;
         }
         rendered.enforces_tests = matches!(origin, SpecOrigin::Proposed(_));
-        let advice = rendered.locate(advice);
-        rendered.warnings.extend(advice);
+        let proposal_warnings = rendered.locate(proposal_warnings);
+        rendered.warnings.extend(proposal_warnings);
         Ok(rendered)
     }
 
@@ -98,8 +94,7 @@ impl Renderer {
         self.read(document.body(), SpecOrigin::Stored).ok()
     }
 
-    /// Returns the fleet's current spec and the candidate of a rollout in progress, omitting any that this node cannot
-    /// render.
+    /// Returns the current spec and any rollout's candidate, omitting those that this node cannot render.
     pub fn all_current(&self) -> impl Iterator<Item = RenderedSpec> {
         let candidate = self.fleet.rollout();
         let candidate = candidate.and_then(|(_, text)| self.read(&text, SpecOrigin::Stored).ok());
@@ -120,6 +115,7 @@ impl Renderer {
         let has_endpoints = *discovered.endpoints != Endpoints::default();
         let merged_spec =
             has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
+        // Endpoints that prevent rendering are left out, with a warning.
         let (spec, rendered, without_endpoints, endpoints_warning) =
             match merged_spec.filter(|spec| *spec != static_spec) {
                 None => (static_spec, without_endpoints, None, None),
@@ -135,9 +131,9 @@ impl Renderer {
             };
         let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        let misplaced =
+        let invalid =
             invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
-        warnings.extend(misplaced.map(|item| Diagnostic::new("load_balancers", item.to_string())));
+        warnings.extend(invalid.map(|item| Diagnostic::new("load_balancers", item.to_string())));
         let warnings = warnings
             .into_iter()
             .map(|diagnostic| loaded.locate(diagnostic));
@@ -175,7 +171,7 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Rejects the spec if it changes a file that HAProxy does not treat as plain data.
+    /// Rejects the spec if it changes a file that HAProxy evaluates instead of treating it as plain data.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);
@@ -192,8 +188,7 @@ impl RenderedSpec {
         features.check(&self.loaded).map_err(Failure::InvalidSpec)
     }
 
-    /// Validates the configuration with HAProxy and returns all warnings. An error that only the endpoints cause
-    /// becomes a warning.
+    /// Validates the configuration with HAProxy and returns all warnings, including errors that only endpoints cause.
     pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
         let mut warnings = self.warnings.clone();
         let permission = self.permission;
@@ -239,8 +234,7 @@ impl RenderedSpec {
         }
     }
 
-    /// Returns whether the spec has enforced routing tests and differs from the `current` spec in more than its
-    /// servers.
+    /// Returns whether the spec has enforced routing tests and differs from `current` in more than its servers.
     pub fn needs_tests(&self, current: Option<&Spec>) -> bool {
         let spec = &self.loaded.spec;
         self.enforces_tests
@@ -309,6 +303,7 @@ impl RenderedSpec {
         self.locate(inspector.port_conflicts(&self.rendered, existing))
     }
 
+    /// Adds to each diagnostic its position in the spec's text.
     fn locate(&self, diagnostics: Vec<Diagnostic>) -> Vec<Diagnostic> {
         diagnostics
             .into_iter()

@@ -7,7 +7,7 @@ use hafleet_model::report::{ApplyState, CanaryState};
 /// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
-/// Returns `state` as reported to other nodes. A node with a local configuration reports no applied revision.
+/// Returns `state` for gossip. The revision of a local configuration or candidate is hidden from other nodes.
 pub(crate) fn reported_apply_state(state: &ApplyState) -> ApplyState {
     let is_fleet_revision = |revision: &Revision| *revision != Revision::LOCAL;
     match state {
@@ -66,6 +66,7 @@ pub fn running_state(view: &View) -> RunningState {
             report.apply.running(),
             report.endpoints.applied,
             pid,
+            // `tries` is the released name of the canary state.
             report.tries,
         )
     })
@@ -79,7 +80,7 @@ mod tests {
 
     #[test]
     fn local_config_is_not_reported_as_revision() {
-        let spec = "2.5".parse().unwrap();
+        let fleet_revision = "2.5".parse().unwrap();
         let applied = |revision| ApplyState::Applied {
             revision,
             change: ApplyMethod::Reload,
@@ -89,18 +90,18 @@ mod tests {
             error: "no".into(),
             running,
         };
-        assert_eq!(reported_apply_state(&applied(spec)), applied(spec));
+        assert_eq!(reported_apply_state(&applied(fleet_revision)), applied(fleet_revision));
         assert_eq!(
             reported_apply_state(&applied(Revision::LOCAL)),
             ApplyState::Waiting
         );
         assert_eq!(
-            reported_apply_state(&failed(Revision::LOCAL, Some(spec))),
+            reported_apply_state(&failed(Revision::LOCAL, Some(fleet_revision))),
             ApplyState::Waiting
         );
         assert_eq!(
-            reported_apply_state(&failed(spec, Some(Revision::LOCAL))),
-            failed(spec, None)
+            reported_apply_state(&failed(fleet_revision, Some(Revision::LOCAL))),
+            failed(fleet_revision, None)
         );
     }
 

@@ -51,7 +51,6 @@ impl HostResolver {
         }
     }
 
-    /// Subscribes to changes in the resolved addresses.
     pub(crate) fn changes(&self) -> watch::Receiver<HostAddresses> {
         self.names.subscribe()
     }
@@ -147,6 +146,7 @@ impl ResolverLoop {
 }
 
 impl Reconcile for ResolverLoop {
+    // The released name of this loop.
     const NAME: &'static str = "places";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
@@ -181,6 +181,7 @@ mod tests {
         };
         let reports = [
             report("new", "192.0.2.1:7440", Some(&[7440, 7000])),
+            // An old agent reports no ports, so its own port and the default ports, such as 7443, are assumed.
             report("old", "192.0.2.2:7450", None),
         ];
         let ports = AgentPorts::from_reports(&reports);

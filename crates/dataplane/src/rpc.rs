@@ -1,4 +1,4 @@
-//! The RPC handlers for reloads and for a node's local configuration.
+//! The RPC handlers for reloads and for a node's local configuration, which the API calls its "own configuration".
 
 use std::time::Duration;
 
@@ -12,8 +12,7 @@ use tonic::{Request, Response};
 
 use crate::local_node::LocalNode;
 
-/// The time allowed for a reload, including the minimum interval after the previous one. It fits within the clients' 30
-/// s deadline.
+/// The time allowed for a reload, including the wait after the previous one. Clients wait for 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
 /// Forces a reload of HAProxy, and approves any address lists that are held back.
@@ -21,6 +20,7 @@ pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
 ) -> RpcResult<v1::ReloadNodeResponse> {
+    // Rejects a request that is addressed to another node.
     this_node(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
     audit_context(&request).set_subject(node.as_str());

@@ -48,8 +48,7 @@ impl From<&Overrides> for ServerOverrides {
 }
 
 impl ServerOverrides {
-    /// Applies the weight overrides to `spec`. A spec with a template is left unchanged, because the template controls
-    /// its server lines.
+    /// Applies the weight overrides to `spec`, unless it has a template, which controls its own server lines.
     pub(crate) fn apply_weights(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;
@@ -76,8 +75,7 @@ impl ServerOverrides {
         }
     }
 
-    /// Applies the state overrides to the servers in `rendered`. Overrides of absent servers are retained, because
-    /// those servers may return.
+    /// Applies the state overrides to `rendered`. Overrides of absent servers are kept, because they may return.
     pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
         for (path, (state, _)) in &self.by_server {
             if let Some(state) = state {

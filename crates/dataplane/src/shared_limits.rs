@@ -1,5 +1,4 @@
-//! Divides fleet-wide limits among the load balancers. Each node computes its share from its own view of the
-//! membership.
+//! Divides fleet-wide limits among the load balancers. Each node computes its share from its own membership view.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -80,6 +79,7 @@ impl SharedLimits {
     }
 }
 
+/// Counts the load balancers in service, and remembers the result while the fleet has a leader.
 fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32 {
     let drained = overrides.unexpired().nodes;
     let previous = last_count.load(Ordering::Relaxed);
@@ -151,7 +151,7 @@ mod tests {
                 term: Term(1),
             },
         };
-        let dead = |number, member: &mut Member| {
+        let others_dead = |number, member: &mut Member| {
             if number > 1 {
                 let reason = "nothing listens on its port".into();
                 member.liveness = Liveness::Dead { reason };
@@ -164,11 +164,12 @@ mod tests {
             4
         );
         assert_eq!(
-            count_in_service(&view(with_leader, &dead), none_drained, 4),
+            count_in_service(&view(with_leader, &others_dead), none_drained, 4),
             1
         );
-        assert_eq!(count_in_service(&view(None, &dead), none_drained, 4), 4);
-        assert_eq!(count_in_service(&view(None, &dead), none_drained, 0), 5);
+        // Without a leader, the previous count applies, or else the four members plus the unreached seed.
+        assert_eq!(count_in_service(&view(None, &others_dead), none_drained, 4), 4);
+        assert_eq!(count_in_service(&view(None, &others_dead), none_drained, 0), 5);
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
         let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Diagnostics for the virtual IPs of a proposed spec.
+//! Diagnostics for the virtual IPs (VIPs) of a proposed spec, which lists them under `addresses`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
