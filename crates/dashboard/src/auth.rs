@@ -23,7 +23,6 @@ use crate::browser_session::BrowserSession;
 use crate::page::{document, with_commands};
 use crate::session::Session;
 
-/// The Content Security Policy, which limits resources and form targets to this origin.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; script-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// The lifetime of a session started by a login link.
@@ -98,7 +97,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns the login that matches `path_secret` and one of the request's cookies.
+    /// Returns the browser session that matches `path_secret` and one of the request's cookies.
     fn find_browser(&self, path_secret: &str, headers: &HeaderMap) -> Option<Arc<BrowserSession>> {
         let cookies = headers.get_all(header::COOKIE).iter();
         let cookies = cookies.filter_map(|value| value.to_str().ok());
@@ -117,12 +116,12 @@ impl Authenticator {
 
     /// Starts a browser session, and redirects to its path prefix with a new cookie.
     fn sign_in(&self, session: Arc<Session>) -> Response {
-        let ((path_secret, _), (value, _)) = (new_secret(), new_secret());
+        let ((path_secret, _), (cookie_secret, _)) = (new_secret(), new_secret());
         let expires_at = Instant::now() + SESSION_TTL;
         let browser =
             BrowserSession::new(session, Some(expires_at), self.provider.offline_message());
         let mut browsers = self.browsers();
-        browsers.push_back((session_key(&path_secret, &value), Arc::new(browser)));
+        browsers.push_back((session_key(&path_secret, &cookie_secret), Arc::new(browser)));
         if browsers.len() > MAX_BROWSERS
             && let Some((_, oldest)) = browsers.pop_front()
         {
@@ -130,10 +129,9 @@ impl Authenticator {
         }
         drop(browsers);
         let secure = if self.is_tls { "; Secure" } else { "" };
-        // `SameSite=Lax` lets links from other sites work. Requests that make changes are checked by their origin
-        // anyway.
+        // `SameSite=Lax` lets links from other sites work. Changes are protected by the `Origin` check.
         let cookie = format!(
-            "{}={value}; Path={SESSION_PREFIX}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
+            "{}={cookie_secret}; Path={SESSION_PREFIX}{path_secret}/; HttpOnly; SameSite=Lax{secure}",
             self.cookie_name()
         );
         let mut response =
@@ -144,7 +142,6 @@ impl Authenticator {
         response
     }
 
-    /// Handles a request for the login link with `secret`.
     fn handle_login(&self, secret: &str, peer: Option<&HttpPeer>) -> Response {
         let secret = Digest::of(secret.as_bytes());
         let session = peer.and_then(|peer| {
@@ -192,6 +189,7 @@ impl Authenticator {
                 self.handle_login(secret, request.extensions().get()),
             ));
         }
+        // Other paths are `/in/{path_secret}/{page}`. A client certificate needs no such prefix.
         let rest = path.strip_prefix(SESSION_PREFIX);
         let (path_secret, page) = rest.and_then(|path| path.split_once('/')).unzip();
         let by_certificate = || {

@@ -1,3 +1,4 @@
+//! Tests of login links, session expiry and cross-site protection, against a router without an agent.
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
@@ -29,7 +30,7 @@ impl Connector for OfflineConnector {
     }
 }
 
-/// A provider with a single login link.
+/// A provider with a single login link: the digest of its secret until it is redeemed, and the session that it grants.
 struct SingleLink(Mutex<Option<Digest>>, Arc<Session>);
 
 impl SessionProvider for SingleLink {
@@ -60,7 +61,6 @@ struct Browser {
     link: String,
 }
 
-/// The parts of a response that the tests inspect.
 struct TestResponse {
     status: u16,
     text: String,
@@ -155,13 +155,14 @@ async fn requests_need_session_and_same_origin() {
     assert_eq!(browser.get("/fleet", "").await, 403);
     assert_eq!(browser.get("/enter/0123", "").await, 403);
     let (prefix, cookie) = browser.sign_in().await;
+    // A login link works only once.
     assert_eq!(browser.get(&browser.link, &cookie).await, 403);
 
     let fleet = format!("{prefix}fleet?done=1");
     assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
-    let rebound = [("cookie", &*cookie), ("host", "evil.example:80")];
+    let dns_rebinding = [("cookie", &*cookie), ("host", "evil.example:80")];
     assert_eq!(
-        browser.send(Method::GET, &fleet, &rebound).await.status,
+        browser.send(Method::GET, &fleet, &dns_rebinding).await.status,
         403
     );
     // The path secret and the cookie are both required.
@@ -175,6 +176,7 @@ async fn requests_need_session_and_same_origin() {
     }
     let change = format!("{prefix}do/nothing");
     let change = |origin| browser.post(&change, &cookie, origin);
+    // The action does not exist, so 404 means that the request passed authentication.
     assert_eq!(change(browser.origin).await.status, 404);
     for origin in ["http://127.0.0.1:81", "http://evil.example", "null"] {
         assert_eq!(change(origin).await.status, 403);
@@ -215,6 +217,7 @@ async fn revocation_ends_streams_sessions_and_links() {
     let (prefix, cookie) = browser.sign_in().await;
     let live = format!("{prefix}live/fleet");
     let headers = [("cookie", &*cookie)];
+    // `send` reads the whole event stream, so it returns only after the revocation has closed the stream.
     let stream = browser.send(Method::GET, &live, &headers);
     let revoke = async {
         tokio::time::sleep(Duration::from_secs(5)).await;

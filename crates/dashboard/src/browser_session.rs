@@ -7,8 +7,7 @@ use tokio::time::Instant;
 
 use crate::session::Session;
 
-/// A browser's login, which lasts for a fixed time after a login link, or for as long as the browser presents a client
-/// certificate.
+/// A browser's login. It expires after a fixed time, unless it is based on a client certificate.
 pub(crate) struct BrowserSession {
     pub(crate) session: Arc<Session>,
     /// The expiry time, or `None` for a login by client certificate.
@@ -32,7 +31,6 @@ impl BrowserSession {
         }
     }
 
-    /// Returns whether the login has expired or been closed.
     pub(crate) fn has_ended(&self) -> bool {
         let is_expired = self
             .expires_at
@@ -45,8 +43,7 @@ impl BrowserSession {
         !self.has_ended() && self.session.fleet.denial_reason().is_none()
     }
 
-    /// Returns whether signing out is possible. It is not with a client certificate, which the browser presents on
-    /// every request.
+    /// Returns `false` for a login by client certificate, which the browser presents on every request.
     pub(crate) fn can_sign_out(&self) -> bool {
         self.expires_at.is_some()
     }

@@ -31,6 +31,7 @@ pub(crate) async fn handle_action(
 ) -> Response {
     let fields = Fields::parse(&body);
     let backend_page = format!("backends?name={}&", url_encode(fields.text("backend")));
+    // Each page ends in `?` or `&`, so that the notice ID can be appended.
     let (page, result) = match action.as_str() {
         "drain-node" => ("fleet?", session.drain_node(&fields).await),
         "undrain-node" => ("fleet?", session.undrain_node(&fields).await),
@@ -66,8 +67,7 @@ fn form_field(name: &str, value: &str) -> (String, String) {
     (name.to_owned(), value.to_owned())
 }
 
-/// Encodes an override's creation time for a form, which uses it to detect concurrent changes. Empty if there is no
-/// override.
+/// Encodes an override's creation time (empty if none) for the form field `since`, which detects concurrent changes.
 pub(crate) fn override_version(provenance: Option<&v1::Provenance>) -> String {
     let since = provenance.and_then(|provenance| provenance.since.as_ref());
     since.map_or_else(String::new, |at| format!("{}.{}", at.seconds, at.nanos))
@@ -335,6 +335,7 @@ impl Session {
 
     async fn confirm(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
+        // `going` lists the servers that discovery wants to remove, as the user saw them.
         let expected = fields.text("going").split(',').map(str::to_owned);
         let request = v1::ConfirmEndpointsRequest {
             backend: backend.to_owned(),

@@ -26,7 +26,6 @@ const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
 /// servers, the total is about 10 s.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
-/// How long chart data is cached.
 const ACTIVITY_TTL: Duration = Duration::from_secs(5);
 
 /// A failed call or a rejected form.
@@ -78,6 +77,7 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub struct Cache {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
+    /// The time of the last fetch, and its result.
     activity: Mutex<(Option<Instant>, Arc<Activities>)>,
 }
 
@@ -118,6 +118,7 @@ impl FleetClient {
         let status =
             self.call(|mut admin| async move { admin.get_status(v1::GetStatusRequest {}).await });
         let (status, overview) = tokio::join!(status, self.overview());
+        // Without statistics, pages still show the status.
         let overview = overview.unwrap_or_default();
         let fetched_at = Instant::now();
         let mut status = status?;
@@ -188,7 +189,6 @@ impl FleetClient {
         evaluation.map_err(|error| RequestError::from(error.to_string()))
     }
 
-    /// Makes an admin call with a timeout.
     pub(crate) async fn call<T, F>(
         &self,
         call: impl FnOnce(AdminClient<Connection>) -> F,

@@ -62,7 +62,6 @@ pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Byte
     Json([("fits", render_panel(&prefix, &suggestions).into_string())]).into_response()
 }
 
-/// Renders the initial, hidden suggestion panel.
 pub(crate) fn empty_panel() -> Markup {
     render_panel("", &[])
 }
@@ -108,6 +107,7 @@ fn closing_delimiters(line: &str) -> String {
     for c in line.chars() {
         match (c, quote) {
             (c, Some(end)) if c == end => quote = None,
+            // Brackets inside a quoted string do not count.
             (_, Some(_)) => {}
             ('"' | '\'', None) => quote = Some(c),
             ('{', None) => open.push('}'),
@@ -291,6 +291,7 @@ mod tests {
 
     #[test]
     fn no_suggestions_for_unparsable_or_oversized_text() {
+        // The cursor is in a comment, after invalid YAML, in a block scalar, and in an unclosed string.
         for text in [
             "version: 1\n# back",
             "a: [b\nc: ",

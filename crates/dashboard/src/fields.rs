@@ -22,7 +22,6 @@ impl Fields {
     }
 }
 
-/// Encodes `text` for use as a query parameter value.
 pub(crate) fn url_encode(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }

@@ -40,7 +40,7 @@ pub(crate) fn plural_with_verb(number: usize, noun: &str) -> String {
     format!("{} {verb}", plural(number, noun))
 }
 
-/// Formats a list, abbreviating it if it is long: `lb1, lb2, lb3, lb4 and 6 more`.
+/// Formats a list, abbreviating it if that omits at least two items: `lb1, lb2, lb3, lb4 and 6 more`.
 pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
     const MAX_NAMES: usize = 4;
     let items: Vec<_> = items.collect();
@@ -53,7 +53,6 @@ pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
     }
 }
 
-/// Formats the time elapsed since `at`.
 pub(crate) fn elapsed(at: Option<&Stamp>) -> Option<String> {
     let seconds = Timestamp::now().as_second().saturating_sub(at?.seconds);
     Some(format_seconds(seconds.max(0).unsigned_abs()))

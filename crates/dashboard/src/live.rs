@@ -1,4 +1,7 @@
 //! Live updates, which send the changed parts of an open page as server-sent events.
+//!
+//! `live.js` handles three events: `part` (an element's ID and new HTML), `seen` (the page is current) and `away` (an
+//! error).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -33,8 +36,8 @@ struct PageStream {
     last_snapshot: Option<Arc<Snapshot>>,
 }
 
-/// Streams the live parts of the page `tab`. All parts are sent first, because a browser that was suspended may have
-/// stale ones. After that, only changed parts are sent.
+/// Streams the changed parts of the page `tab`. All parts are sent first, because a suspended browser may have stale
+/// ones.
 pub(crate) async fn stream_updates(
     Extension(browser): Extension<Arc<BrowserSession>>,
     Path(tab): Path<String>,

@@ -8,10 +8,8 @@ use parking_lot::Mutex;
 
 use crate::client::{RequestError, Snapshot};
 
-/// Maximum number of notices stored per session.
 const MAX_NOTICES: usize = 100;
 
-/// The result of a change.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Notice {
     pub(crate) is_error: bool,
@@ -30,7 +28,6 @@ impl Notice {
         }
     }
 
-    /// Creates the notice for a change that failed entirely or in part.
     pub(crate) fn failure(message: impl Into<String>) -> Self {
         Self {
             is_error: true,
@@ -55,7 +52,7 @@ impl From<RequestError> for Notice {
     }
 }
 
-/// The most recent notices, keyed by the ID in a page's `done` query parameter.
+/// The last assigned ID, and the most recent notices with their IDs. A page's `done` query parameter selects one.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(Mutex<(u64, VecDeque<(u64, Notice)>)>);
 

@@ -26,6 +26,7 @@ pub(crate) enum Tab {
 }
 
 impl Tab {
+    /// Each tab with its URL path and its label.
     const ALL: [(Self, &str, &str); 9] = [
         (Self::Fleet, "fleet", "Fleet"),
         (Self::Backends, "backends", "Backends"),
@@ -64,7 +65,6 @@ pub(crate) struct Page {
     pub(crate) parts: LiveParts,
 }
 
-/// The inputs for rendering a page.
 pub(crate) struct PageContext<'a> {
     pub(crate) session: &'a Session,
     pub(crate) snapshot: &'a Snapshot,
@@ -87,6 +87,7 @@ impl Session {
             snapshot: &snapshot,
             query,
         };
+        // Each page returns its title and its content.
         let mut parts = LiveParts::default();
         let (title, content) = match tab {
             Tab::Fleet => pages::fleet::page(&context, &mut parts).await?,
@@ -242,7 +243,6 @@ pub(crate) fn dialogs<'q>(
 
 /// A confirmation dialog for an action, and the button that opens it.
 pub(crate) struct Confirmation {
-    /// The dialog's element ID.
     pub(crate) id: String,
     /// The label of both the opening button and the submit button.
     pub(crate) label: String,
@@ -252,7 +252,6 @@ pub(crate) struct Confirmation {
     pub(crate) fields: Vec<(&'static str, String)>,
     /// A description of the action's consequences.
     pub(crate) effect: Markup,
-    /// Whether the dialog offers a duration.
     pub(crate) has_duration: bool,
 }
 
@@ -282,7 +281,6 @@ impl Confirmation {
     }
 }
 
-/// Renders the selector for the duration of an override.
 pub(crate) fn duration_select() -> Markup {
     html! {
         label { "Duration "

@@ -13,7 +13,7 @@ use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::page::{LiveParts, PageContext, duration_select};
 
-/// Maximum number of table rows. Only a folded table can reach it.
+/// Maximum number of table rows. Only a folded table, in which servers with identical states share a row, can reach it.
 const MAX_ROWS: usize = 60;
 /// Maximum number of backends in the picker. With more, it shows the unhealthy ones and a search field.
 const MAX_PICKER_BACKENDS: usize = 12;
@@ -140,6 +140,7 @@ fn search<'b>(
 ) -> Vec<(&'b String, &'b (usize, usize, usize))> {
     let matching = backends.iter().filter(|(name, _)| name.contains(substring));
     let mut matching: Vec<_> = matching.collect();
+    // Sort by the fraction of servers up, in thousandths. A backend without servers counts as healthy.
     matching
         .sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
     matching
@@ -174,8 +175,7 @@ fn search_form(name: &str, find: Option<&str>, total: usize) -> Markup {
     }
 }
 
-/// Renders the backend picker: all backends, the matches for `find`, or, if there are too many, `selected` and the
-/// unhealthy ones.
+/// Renders the backend picker. With too many backends and no `find`, it lists only `selected` and the unhealthy ones.
 fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Markup {
     let mut listed = search(backends, find.unwrap_or_default());
     if find.is_none() && listed.len() > MAX_PICKER_BACKENDS {
@@ -205,11 +205,11 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
 /// Summarizes the backend's health, giving priority to disagreements between load balancers.
 fn health_summary(name: &str, matrix: &Matrix) -> String {
     let outliers = matrix.rows.iter().filter(|row| row.has_outlier());
-    let mut columns: BTreeMap<usize, usize> = BTreeMap::new();
+    let mut outliers_by_column: BTreeMap<usize, usize> = BTreeMap::new();
     for row in outliers {
         for (column, cell) in row.cells.iter().enumerate() {
             if cell.state == CellState::Outlier {
-                *columns.entry(column).or_default() += row.servers.len();
+                *outliers_by_column.entry(column).or_default() += row.servers.len();
             }
         }
     }
@@ -219,7 +219,7 @@ fn health_summary(name: &str, matrix: &Matrix) -> String {
         .filter(|row| row.is_up())
         .map(|row| row.servers.len())
         .sum::<usize>();
-    match columns.iter().collect::<Vec<_>>().as_slice() {
+    match outliers_by_column.iter().collect::<Vec<_>>().as_slice() {
         [] if matrix.servers == 0 => format!("{name} has no servers"),
         [] => {
             let servers = formatting::plural(matrix.servers, "server");
@@ -273,6 +273,7 @@ fn table_head(matrix: &Matrix) -> Markup {
     }
 }
 
+/// Renders the rows. The last check of a healthy row (rank 3) is dimmed.
 fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: bool) -> Markup {
     let weakest_column = matrix.weakest_column();
     html! {
@@ -299,8 +300,7 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
     }
 }
 
-/// Renders a row's server names with one checkbox that selects them all. The style sheet counts servers by these
-/// checkboxes.
+/// Renders a row's server names with one checkbox, by whose classes the style sheet counts the servers that remain up.
 fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
@@ -347,6 +347,7 @@ fn state_strip(row: &Row) -> Markup {
         }
         path
     };
+    // The CSS class and SVG path of each state. A segment is 0.88 wide, in a 1 by 1 square.
     let states = [
         ("up", path(CellState::Up, ".9h.88")),
         ("odd", path(CellState::Outlier, "0h.88V1h-.88z")),
@@ -379,8 +380,7 @@ fn state_summary(matrix: &Matrix, row: &Row) -> Markup {
     }
 }
 
-/// Renders the form for the selected servers: action, duration, comment, and the number of servers that would remain
-/// up. There is no further confirmation.
+/// Renders the form that changes the selected servers, without a further confirmation.
 fn change_form(matrix: &Matrix) -> Markup {
     html! {
         fieldset.change {

@@ -49,6 +49,7 @@ pub(crate) async fn page(
     let status = &context.snapshot.status;
     let now = Timestamp::now().as_second();
     let not_after = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
+    // The flag marks certificates that HAProxy reads from a local file.
     let stored = response.certificates.into_iter().map(|item| (item, false));
     let files = response.files.into_iter().map(|item| (item, true));
     let mut entries: Vec<_> = stored.chain(files).collect();

@@ -10,7 +10,6 @@ use crate::formatting;
 
 /// The time per data point, which equals the nodes' sampling interval.
 const STEP_SECS: i64 = 10;
-/// The time range of a chart.
 const WINDOW_SECS: i64 = 600;
 
 /// The sum of all nodes' samples for one step.
@@ -22,7 +21,7 @@ struct Point {
     response_time: (f64, f64),
 }
 
-/// Returns a node's latest sample, or `None` if it is stale.
+/// Returns a node's latest sample, or `None` if it is at least three steps old.
 pub(super) fn latest(samples: &[v1::Activity], now: i64) -> Option<&v1::Activity> {
     let last = samples.last()?;
     (sample_time(last)? > now - 3 * STEP_SECS).then_some(last)
@@ -32,8 +31,7 @@ fn sample_time(sample: &v1::Activity) -> Option<i64> {
     sample.at.as_ref().map(|at| at.seconds)
 }
 
-/// Renders the charts at Unix time `now` from each node's samples. The current rates are the sums of the nodes' latest
-/// samples.
+/// Renders the charts at Unix time `now`. The current rates are the sums of the nodes' latest samples.
 pub(super) fn render<'a>(
     nodes: impl Iterator<Item = &'a Vec<v1::Activity>> + Clone,
     now: i64,
@@ -48,8 +46,8 @@ pub(super) fn render<'a>(
                 continue;
             };
             let bucket = at.div_euclid(STEP_SECS);
-            // A node's interval is slightly longer than a step, so it occasionally skips a bucket. Fill that bucket
-            // with this sample.
+            // A node's interval is slightly longer than a step, so it occasionally skips a bucket, which this sample
+            // fills.
             let skipped_bucket = previous.is_some_and(|previous| {
                 at - previous <= STEP_SECS + 1 && bucket - i64::div_euclid(previous, STEP_SECS) == 2
             });
@@ -109,6 +107,7 @@ impl Point {
     }
 }
 
+/// Renders one chart. Each point is the seconds since the start of the window, and the value at that time.
 fn chart(
     name: &str,
     unit: &str,
@@ -193,6 +192,7 @@ mod tests {
         let text = render([&first, &second].into_iter(), 1080).into_string();
         // The points are 40, 20, a gap and 30, on an axis up to 50.
         assert!(text.contains("M520 20.0L530 60.0M580 40.0"), "{text}");
+        // The mean is weighted by requests: (10 × 10 ms + 30 × 30 ms) / 40.
         assert!(text.contains("<b>25<small> ms"), "{text}");
         assert_eq!(
             [0.0, 1.5, 40.0, 4312.0].map(scale),

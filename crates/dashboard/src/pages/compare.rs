@@ -88,8 +88,7 @@ async fn fetch_spec(
     session.fleet.call(get).await
 }
 
-/// Returns the ports, backends and DNS records that clients would lose if `after` replaced `latest`. Empty if either
-/// spec cannot be loaded.
+/// Returns the ports, backends and DNS records that clients would lose if `after` replaced `latest`, or none on error.
 async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String) -> Vec<String> {
     let Ok(before) = fetch_spec(session, &latest.revision).await else {
         return Vec::new();

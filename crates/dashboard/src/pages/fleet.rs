@@ -14,9 +14,7 @@ use crate::fields::url_encode;
 use crate::formatting;
 use crate::page::{LiveParts, PageContext, dialogs, with_commands};
 
-/// Maximum number of problems shown in full.
 const MAX_DETAILED_PROBLEMS: usize = 5;
-/// Maximum number of recent changes shown.
 const MAX_EVENTS: u32 = 8;
 
 pub(crate) async fn page(
@@ -264,7 +262,6 @@ fn events(changes: &[(Timestamp, String)]) -> Markup {
     }
 }
 
-/// Renders the floating IPs and the nodes that hold them.
 fn floating_ips(statuses: &[v1::AddressStatus]) -> Markup {
     html! {
         section.panel #addresses hidden[statuses.is_empty()] {

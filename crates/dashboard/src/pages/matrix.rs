@@ -1,5 +1,4 @@
-//! The table of one backend's servers (rows) by load balancer (columns). This module only computes data; `backends`
-//! renders it.
+//! Computes the table of one backend's servers (rows) by load balancer (columns), which `backends` renders.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +88,7 @@ impl Row {
         up_count > 0 && up_count * 2 >= reachable
     }
 
-    /// Returns the row's sort rank. The worst states have the lowest rank.
+    /// Returns the row's sort rank, from 0 (disputed or changing) to 3 (healthy).
     pub(super) fn rank(&self) -> usize {
         match () {
             () if self.has_outlier() || self.has_state(CellState::Transitioning) => 0,
@@ -160,7 +159,7 @@ impl Matrix {
             .sum()
     }
 
-    /// Returns the columns of the reachable load balancers.
+    /// Returns the columns of the reachable load balancers. Any row shows which they are.
     pub(super) fn reachable_columns(&self) -> impl Iterator<Item = usize> {
         let first = self.rows.first();
         (0..self.node_ids.len()).filter(move |column| {
@@ -266,6 +265,7 @@ mod tests {
 
     use super::*;
 
+    /// Builds one node per slice of server states, plus the ID of an unreachable node.
     fn fleet(states: &[&[&str]]) -> (Vec<String>, Overview) {
         let server = |index: usize, status: &&str| ServerView {
             backend: "app".to_owned(),

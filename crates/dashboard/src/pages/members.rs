@@ -64,7 +64,6 @@ pub(crate) async fn page(context: &PageContext<'_>, parts: &mut LiveParts) -> (S
     ("Members".to_owned(), body)
 }
 
-/// Formats the number of live members and the quorum.
 fn member_summary(status: &v1::FleetStatus) -> String {
     let members = || status.nodes.iter().filter(|node| !node.removed);
     let live = members().filter(|node| is_live(node)).count();

@@ -34,7 +34,8 @@ fn title(headline: &str, facts: &[Markup]) -> Markup {
     }
 }
 
-/// Renders a table whose scroll position survives live updates of `rows`. Each column is a heading and a CSS class.
+/// Renders a table whose scroll position survives live updates of `rows`. Each column is a heading (empty for actions)
+/// and a CSS class: `num` for numbers, or `less` and `minor` for columns that narrow screens hide.
 fn table(name: &str, columns: &[(&str, &str)], rows: &Markup) -> Markup {
     html! {
         section.panel aria-label=(name) {

@@ -89,6 +89,7 @@ fn canary_names(rollout: &v1::Rollout) -> String {
 /// Returns the actions that apply to `rollout` and that the user's role permits.
 fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Confirmation> {
     let has_waves = !rollout.waves.is_empty();
+    // Whether the action applies, the required role, the form value, the label and the effect.
     let actions = [
         (
             has_waves && rollout.paused,
@@ -161,6 +162,7 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
     format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
 }
 
+/// Returns each metric's name, canary value and baseline value. A total of 0 omits the percentage.
 fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
     let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
     let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {

@@ -21,6 +21,7 @@ pub(crate) async fn page(
         .iter()
         .filter(|source| !source.error.is_empty())
         .count();
+    // `held` is a removal that awaits confirmation, and its `going` lists the servers to remove.
     let held = response
         .backends
         .iter()

@@ -144,7 +144,7 @@ fn error_list(draft: &Draft) -> Markup {
     }
 }
 
-/// Returns the editor's width in columns. A non-ASCII character may be two columns wide.
+/// Returns the editor's width in columns, with a margin of two. A non-ASCII character may be two columns wide.
 fn columns(text: &str) -> usize {
     let width = |c| match c {
         '\t' => 8,
@@ -277,8 +277,7 @@ pub(crate) async fn submit(
     let mut notice = None;
     let action = fields.text("do");
     if action != "check" && !draft.has_errors() {
-        // A draft started before the fleet had a spec has no base revision, so applying it would overwrite a spec
-        // written in the meantime.
+        // A draft started before the fleet had a spec has no base revision, so it would overwrite a spec written since.
         let base = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
         let concurrent_revision =
             base.filter(|base| draft.base_revision.is_empty() && !base.is_empty());
@@ -315,6 +314,7 @@ pub(crate) async fn submit(
             },
         }
     }
+    // The draft was only checked, or was rejected: show it again.
     session.fleet.invalidate_snapshot().await;
     let query = match notice {
         Some(notice) => format!("done={}", session.notices.put(notice)),
