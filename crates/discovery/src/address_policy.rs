@@ -13,8 +13,7 @@ use crate::response::SkippedItem;
 /// The address restrictions of one backend.
 pub(crate) struct AddressPolicy<'a> {
     agents: &'a AgentPorts,
-    /// The loopback servers that the backend already has. They are kept, because they may predate the requirement for
-    /// `loopback: true`.
+    /// The backend's current loopback servers. They are kept, because they may predate `loopback: true`.
     existing_loopback: BTreeSet<SocketAddr>,
 }
 
@@ -70,8 +69,7 @@ pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
     )
 }
 
-/// Returns `endpoints` without the servers at addresses that are always forbidden, which an earlier leader may have
-/// accepted.
+/// Returns `endpoints` without servers at always-forbidden addresses, which an earlier leader may have accepted.
 pub(crate) fn without_forbidden<'e>(
     endpoints: &'e Endpoints,
     agents: &AgentPorts,

@@ -54,8 +54,8 @@ pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSe
 
 /// Returns the services that become backends in addition to those of the spec.
 pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
-    let unplaced = skipped_services(spec, services);
-    let is_usable = |name: &str| unplaced.iter().all(|item| item.service != name);
+    let skipped = skipped_services(spec, services);
+    let is_usable = |name: &str| skipped.iter().all(|item| item.service != name);
     services
         .iter()
         .filter(|service| is_usable(&service.name))

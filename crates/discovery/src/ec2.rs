@@ -1,8 +1,6 @@
-//! Discovers EC2 instances by polling. All queries share one client, so that its rate limits and call counts cover the
-//! whole agent.
+//! Discovers EC2 instances by polling. All queries share one client, and thus its rate limits and call counts.
 //!
-//! Instance tags are interpreted in [`example_for`](crate::example_for), because backends that share a query may use different
-//! tags.
+//! Instance tags are interpreted in [`crate::mapping`], because backends that share a query may use different tags.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

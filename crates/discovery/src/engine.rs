@@ -94,8 +94,7 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the deferred removals of `name`, which is a backend or [`crate::evaluator::SERVICES`]. Returns whether
-    /// any removals were deferred.
+    /// Approves the deferred removals of a backend or [`crate::evaluator::SERVICES`]. Returns whether there were any.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -122,6 +121,7 @@ impl Engine {
             .evaluator
             .evaluate(&self.spec, &self.states, current, now);
         let endpoints = self.evaluation.endpoints.clone();
+        // New etcd services may need DNS sources.
         self.reconcile_sources(&endpoints);
         &self.evaluation
     }

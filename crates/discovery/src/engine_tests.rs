@@ -57,6 +57,7 @@ impl SourceFactory for FakeFactory {
     }
 }
 
+/// Returns a spec with one backend per source, named `b0`, `b1` and so on.
 fn spec(sources: &[&str]) -> Spec {
     let mut text =
         "version: 1\ndiscovery: {etcd: {endpoints: ['http://192.0.2.1:2379']}}\nbackends:\n"

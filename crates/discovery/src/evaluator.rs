@@ -111,6 +111,7 @@ impl Evaluator {
             by_backend
                 .entry(binding.backend.clone())
                 .or_default()
+                // A service that lists its upstreams has no source, but is still a backend.
                 .push(binding);
         }
         for service in bindings::usable_services(spec, &services) {
@@ -123,9 +124,9 @@ impl Evaluator {
             let policy = AddressPolicy::new(&agents, stored);
             let upstream_servers = match (service, Query::for_services(spec)) {
                 (Some(service), Some(query)) => {
-                    let (label, allow_loopback) =
+                    let (source_name, allow_loopback) =
                         (query.to_string(), services_allow_loopback(spec));
-                    evaluation.filter_allowed(&label, upstreams(service), &policy, allow_loopback)
+                    evaluation.filter_allowed(&source_name, upstreams(service), &policy, allow_loopback)
                 }
                 _ => Vec::new(),
             };
@@ -145,8 +146,7 @@ impl Evaluator {
                 DesiredServers::Ready(mut discovered) => {
                     mapping::keep_names(&mut discovered, stored);
                     let discovered = merge(discovered);
-                    // Guard an empty result against all stored servers, even if it is the first response of a new
-                    // source.
+                    // Guard an empty result against all stored servers, even in a new source's first response.
                     let current = match discovered.is_empty() && current.is_empty() {
                         true => stored.to_vec(),
                         false => current,
@@ -165,6 +165,7 @@ impl Evaluator {
             evaluation.record_loopback(spec, bindings, &servers, &agents);
             evaluation.endpoints.backends.insert(name.clone(), servers);
         }
+        // Backends without sources keep only the copies of their static servers.
         let spec_backends = spec.backends.iter();
         for backend in spec_backends.filter(|backend| !by_backend.contains_key(&backend.name)) {
             let copies = static_server_copies(previous, backend);
@@ -210,13 +211,13 @@ impl Evaluator {
         let is_kept = |service: &&Service| kept.contains(&service.name);
         services.extend(previous.services.iter().filter(is_kept).cloned());
         services.sort();
-        let unplaced = skipped_services(spec, &services)
+        let skipped = skipped_services(spec, &services)
             .into_iter()
             .map(|item| SkippedItem {
                 name: item.service,
                 reason: item.reason,
             });
-        evaluation.record_skipped(&query.to_string(), unplaced);
+        evaluation.record_skipped(&query.to_string(), skipped);
         evaluation.endpoints.services = services;
     }
 
@@ -270,8 +271,7 @@ impl BackendGuard {
     }
 }
 
-/// Returns a source's update count and whether its latest update was an error. Docker results are summed over all
-/// nodes.
+/// Returns a source's update count and whether its latest update was an error. Docker's cover all nodes.
 fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
     let progress = |state: &SourceState| (state.count, state.error.is_some());
     if *query == Query::Docker {
@@ -299,17 +299,17 @@ impl Evaluation {
         decision.kept
     }
 
-    /// Returns the servers in `mapped` that `policy` allows, and records the others as skipped by the source `label`.
+    /// Returns the servers in `mapped` that `policy` allows, and records the others as skipped by `source_name`.
     fn filter_allowed(
         &mut self,
-        label: &str,
+        source_name: &str,
         mut mapped: MappedServers,
         policy: &AddressPolicy<'_>,
         allow_loopback: bool,
     ) -> Vec<Endpoint> {
         self.rejected
             .extend(policy.enforce(&mut mapped, allow_loopback));
-        self.record_skipped(label, mapped.skipped);
+        self.record_skipped(source_name, mapped.skipped);
         mapped.endpoints
     }
 
@@ -357,8 +357,7 @@ fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpo
         .collect()
 }
 
-/// Returns the stored servers that came from the backend's current sources. The servers of a source that was removed
-/// from the spec are omitted, so they bypass the guard.
+/// Returns the stored servers from the backend's current sources. Those of a removed source bypass the guard.
 fn current_servers(
     stored: &[Endpoint],
     bindings: &[SourceBinding],
@@ -371,8 +370,7 @@ fn current_servers(
     stored.iter().filter(has_current_source).cloned().collect()
 }
 
-/// Returns the stored copies of the static servers of `backend`. They stay in service if sources later replace the
-/// static servers.
+/// Returns the stored copies of the static servers of `backend`, which serve until new sources have responded.
 fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
         let mut static_servers = backend.servers.iter();
@@ -427,13 +425,13 @@ fn desired_servers(
 ) -> DesiredServers {
     let mut waiting = Vec::new();
     for binding in bindings {
-        let label = binding.query.to_string();
-        let mut map = |label: &str, state: &SourceState| {
+        let source_name = binding.query.to_string();
+        let mut map = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
-            evaluation.record_skipped(label, response.skipped.iter().cloned());
+            evaluation.record_skipped(source_name, response.skipped.iter().cloned());
             let mapped =
-                mapping::endpoints(&binding.source, &binding.backend, label, &response.servers);
-            Some(evaluation.filter_allowed(label, mapped, policy, binding.source.allows_loopback()))
+                mapping::endpoints(&binding.source, &binding.backend, source_name, &response.servers);
+            Some(evaluation.filter_allowed(source_name, mapped, policy, binding.source.allows_loopback()))
         };
         if binding.query == Query::Docker {
             servers.extend(containers(states, current, map));
@@ -443,10 +441,10 @@ fn desired_servers(
         let stored = || {
             current
                 .iter()
-                .filter(|endpoint| endpoint.source == label)
+                .filter(|endpoint| endpoint.source == source_name)
                 .cloned()
         };
-        match state.and_then(|state| map(&label, state)) {
+        match state.and_then(|state| map(&source_name, state)) {
             Some(mapped) => servers.extend(mapped),
             // The source has only ever failed for this leader, so keep the servers that an earlier leader stored.
             None if state.is_some_and(|state| state.error.is_some())
@@ -454,7 +452,7 @@ fn desired_servers(
             {
                 servers.extend(stored());
             }
-            None => waiting.push(label),
+            None => waiting.push(source_name),
         }
     }
     if waiting.is_empty() {
@@ -464,24 +462,23 @@ fn desired_servers(
     }
 }
 
-/// Returns the containers of all nodes. A node that has not published a response to this leader keeps its stored
-/// containers.
+/// Returns the containers of all nodes. A node that has not reported to this leader keeps its stored ones.
 fn containers(
     states: &SourceStates,
     current: &[Endpoint],
     mut map: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
 ) -> Vec<Endpoint> {
     let mut servers = Vec::new();
-    let mut labels = BTreeSet::new();
+    let mut reported_sources = BTreeSet::new();
     for (node, state) in &states.containers {
-        let label = format!("docker {node}");
-        if let Some(mapped) = map(&label, state) {
+        let source_name = format!("docker {node}");
+        if let Some(mapped) = map(&source_name, state) {
             servers.extend(mapped);
-            labels.insert(label);
+            reported_sources.insert(source_name);
         }
     }
     let is_unreported = |endpoint: &&Endpoint| {
-        endpoint.source.starts_with("docker ") && !labels.contains(&endpoint.source)
+        endpoint.source.starts_with("docker ") && !reported_sources.contains(&endpoint.source)
     };
     servers.extend(current.iter().filter(is_unreported).cloned());
     servers

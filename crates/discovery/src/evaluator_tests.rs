@@ -37,6 +37,7 @@ fn discovered_server(id: &str, last_octet: u8) -> DiscoveredServer {
     }
 }
 
+/// Returns a response with a server `sN` at `192.0.2.N` for each ID.
 fn ok_response(ids: &[u8]) -> Result<SourceResponse, SourceError> {
     let servers = ids
         .iter()
@@ -112,6 +113,7 @@ impl Leader {
         (servers.join(" "), evaluation.backends["app"].clone())
     }
 
+    /// Advances by one interval, receives these server IDs from `/one` and `/two`, and evaluates them.
     fn poll(&mut self, first_ids: &[u8], second_ids: &[u8]) -> (String, BackendState) {
         self.now += Duration::from_secs(10);
         self.receive_file("/one", ok_response(first_ids));
@@ -163,6 +165,7 @@ fn empty_first_response_of_new_sources_is_deferred() {
     };
     let (servers, state) = poll();
     assert_eq!((servers.as_str(), is_deferred(&state)), ("s1 s2", true));
+    // By default, the third poll confirms a removal.
     poll();
     assert_eq!(poll(), (String::new(), BackendState::InSync));
 }
@@ -348,6 +351,7 @@ fn services_become_backends_and_their_removal_is_guarded() {
         skipped[0].name, "app",
         "the spec already has a backend with this name"
     );
+    // The first two empty responses are deferred, and the third takes effect.
     for _ in 0..2 {
         leader.now += Duration::from_secs(10);
         leader.receive(query.clone(), services(Vec::new()));
@@ -396,6 +400,7 @@ fn leader_with_agent(source: &str) -> Leader {
     leader
 }
 
+/// Advances by one interval, receives `result` from the spec's first source, and evaluates it.
 fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceError>) -> Evaluation {
     leader.now += Duration::from_secs(10);
     let binding = bindings::source_bindings(&leader.spec, &[], "shop").remove(0);
@@ -431,6 +436,7 @@ fn every_source_skips_only_the_servers_at_agent_ports() {
         ("dns: {name: app.test, record: srv", ""),
         ("ec2: {vpc: vpc-1", ", port: 6666"),
     ] {
+        // Each `source` is an unclosed YAML map, which `port` extends.
         let mut leader = leader_with_agent(&format!("{{{source}{port}}}}}"));
         let addresses = [
             ("bad", "192.0.2.11:6666"),
@@ -512,9 +518,9 @@ fn stored_server_at_an_agent_port_is_always_removed() {
 #[test]
 fn servers_that_share_a_name_are_never_renamed() {
     let mut leader = Leader::new(SPEC);
-    let mut poll = |addresses: &[u8]| {
+    let mut poll = |last_octets: &[u8]| {
         leader.now += Duration::from_secs(10);
-        let servers = addresses
+        let servers = last_octets
             .iter()
             .map(|last_octet| discovered_server("web", *last_octet))
             .collect();

@@ -29,8 +29,7 @@ impl GuardLimits {
         self.interval.saturating_mul(30)
     }
 
-    /// Returns the minimum time between counted polls. A watched source may send many responses in a burst, which must
-    /// count as one poll.
+    /// Returns the minimum time between counted polls: an interval less jitter. A burst of responses counts once.
     fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
@@ -57,7 +56,6 @@ pub struct DeferredRemoval<K: Ord> {
     pub required_polls: u32,
 }
 
-/// The reason why a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeferralReason {
     /// No items would remain.
@@ -80,7 +78,7 @@ pub struct RemovalGuard<K: Ord> {
     /// The start of the current interval, and every item that has been present since. Shrinkage is measured against
     /// this set, so removals within an interval add up.
     baseline: Option<(Instant, BTreeSet<K>)>,
-    /// For each kept item, the number of consecutive polls that have lacked it.
+    /// For each kept item, the number of consecutive polls from which it was missing.
     absent_polls: BTreeMap<K, u32>,
     last_poll: Option<Instant>,
     /// The times at which each missing item reappeared.
@@ -117,8 +115,8 @@ impl<K: Ord + Clone> RemovalGuard<K> {
         self.absent_polls.values_mut().for_each(|polls| *polls = 0);
     }
 
-    /// Decides which items of `current` to keep although `desired` lacks them. `is_poll` is true if every source has
-    /// responded since the last poll.
+    /// Decides which items of `current` to keep although they are missing from `desired`. `is_poll` is true if every
+    /// source has responded since the last poll.
     pub fn check(
         &mut self,
         current: &BTreeSet<K>,

@@ -12,6 +12,7 @@ fn limits() -> GuardLimits {
     }
 }
 
+/// Returns a set with one item per character.
 fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
@@ -192,6 +193,7 @@ fn removal_of_a_flapping_item_is_deferred() {
         ("abcd".into(), Some(DeferralReason::Flapping))
     );
     assert_eq!(fixture.poll("abc"), ("abc".into(), None));
+    // The flap window is 30 intervals.
     fixture.now += INTERVAL * 40;
     fixture.poll("abcd");
     assert_eq!(

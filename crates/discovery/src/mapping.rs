@@ -22,19 +22,18 @@ pub struct MappedServers {
     pub skipped: Vec<SkippedItem>,
 }
 
-/// Converts `servers` to endpoints of `backend`, according to the settings of `source`. `label` is the source name to
-/// store in each endpoint. The result does not depend on the order of `servers`.
+/// Converts `servers`, in any order, to endpoints of `backend` according to the settings of `source`.
 pub fn endpoints(
     source: &Source,
     backend: &str,
-    label: &str,
+    source_name: &str,
     servers: &[DiscoveredServer],
 ) -> MappedServers {
     let mut sorted: Vec<_> = servers.iter().collect();
     sorted.sort();
     let mut mapped = MappedServers::default();
     for server in sorted {
-        match endpoint(source, backend, label, server) {
+        match endpoint(source, backend, source_name, server) {
             Ok(endpoint) => mapped.endpoints.extend(endpoint),
             Err(reason) => mapped.skipped.push(SkippedItem {
                 name: server.id.clone(),
@@ -109,7 +108,7 @@ pub fn sanitize_name(text: &str) -> String {
 fn endpoint(
     source: &Source,
     backend: &str,
-    label: &str,
+    source_name: &str,
     server: &DiscoveredServer,
 ) -> Result<Option<Endpoint>, String> {
     if let Source::Docker(docker) = source {
@@ -138,7 +137,7 @@ fn endpoint(
         port: port(source, server)?,
         weight,
         zone: server.zone.clone(),
-        source: label.to_owned(),
+        source: source_name.to_owned(),
     }))
 }
 

@@ -14,7 +14,6 @@ use hafleet_model::spec::{DnsRecord, Resolver, Source};
 pub enum Query {
     /// An EC2 `DescribeInstances` call with these filters.
     Ec2(InstanceQuery),
-    /// A DNS lookup.
     Dns(DnsQuery),
     /// All servers under an etcd prefix.
     Etcd(EtcdQuery),

@@ -39,7 +39,6 @@ pub struct DiscoveredServer {
     pub labels: BTreeMap<String, String>,
 }
 
-/// One of a server's IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     pub kind: AddressKind,

@@ -1,5 +1,4 @@
-//! Delays between polls: regular after a response, and growing after errors. Jitter keeps agents from polling in
-//! lockstep.
+//! Delays between polls: regular after a response, and growing after errors. Jitter keeps agents out of lockstep.
 
 use std::time::Duration;
 
@@ -40,8 +39,7 @@ impl PollSchedule {
         with_jitter(self.throttling.next_delay(), rand::random())
     }
 
-    /// Returns the delay after an error. It grows with each consecutive error, up to the interval. Half of it is
-    /// jitter.
+    /// Returns the delay after an error. It grows with each consecutive error, up to the interval. Half is jitter.
     pub(crate) fn after_error(&mut self) -> Duration {
         with_jitter(self.backoff.next_delay(), rand::random())
     }

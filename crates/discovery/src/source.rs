@@ -25,8 +25,7 @@ pub trait Source: Send + Sync + 'static {
     /// Sends responses and errors to `sender` indefinitely. Dropping the future releases all of its resources.
     async fn discover(&self, sender: &ResponseSender);
 
-    /// Runs [`discover`](Self::discover) until `sender` is [stopped](ResponseSender::stopped) or its receivers are
-    /// dropped.
+    /// Runs [`discover`](Self::discover) until `sender` is [stopped](ResponseSender::stopped).
     async fn run(self: Box<Self>, sender: ResponseSender) {
         tokio::select! {
             () = sender.stopped() => {}

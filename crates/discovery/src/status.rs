@@ -39,9 +39,7 @@ pub struct SourceStatus {
     pub change: Option<Change>,
     /// The time since which the source has been failing, and its latest error.
     pub error: Option<(Instant, SourceError)>,
-    /// The items that cannot be used.
     pub skipped: BTreeSet<SkippedItem>,
-    /// The warnings of the last response.
     pub warnings: BTreeSet<String>,
 }
 

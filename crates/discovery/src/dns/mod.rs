@@ -1,5 +1,4 @@
-//! Discovers servers from DNS records. Every poll reaches the name servers: nothing is cached, and `/etc/hosts` is
-//! ignored.
+//! Discovers servers from DNS records. Nothing is cached, and `/etc/hosts` is ignored.
 //!
 //! The next poll is due when the TTL expires, but after at least one second and at most one interval. NXDOMAIN and
 //! NODATA (RFC 2308) are valid responses without servers. Any other reply without records is an error.
@@ -57,18 +56,18 @@ impl DnsSource {
 
     async fn poll(
         &self,
-        servers: &mut Option<NameServers>,
+        name_servers: &mut Option<NameServers>,
         time_limit: Duration,
     ) -> Result<Lookup, SourceError> {
-        let servers = match servers {
-            Some(servers) => servers,
-            None => servers.insert(NameServers::new(&self.query.resolvers, time_limit)?),
+        let name_servers = match name_servers {
+            Some(name_servers) => name_servers,
+            None => name_servers.insert(NameServers::new(&self.query.resolvers, time_limit)?),
         };
         let name = fully_qualified(&self.query.name)?;
         match self.query.record {
-            DnsRecord::A => resolve_addresses(servers, &name, RecordType::A).await,
-            DnsRecord::Aaaa => resolve_addresses(servers, &name, RecordType::AAAA).await,
-            DnsRecord::Srv => resolve_srv(servers, &name).await,
+            DnsRecord::A => resolve_addresses(name_servers, &name, RecordType::A).await,
+            DnsRecord::Aaaa => resolve_addresses(name_servers, &name, RecordType::AAAA).await,
+            DnsRecord::Srv => resolve_srv(name_servers, &name).await,
         }
     }
 }
@@ -79,9 +78,9 @@ impl Source for DnsSource {
         let SourceSettings { interval, .. } = self.settings;
         let time_limit = self.settings.timeout.min(interval);
         let mut schedule = PollSchedule::new(interval);
-        let mut servers = None;
+        let mut name_servers = None;
         loop {
-            let timed_result = timeout(time_limit, self.poll(&mut servers, time_limit)).await;
+            let timed_result = timeout(time_limit, self.poll(&mut name_servers, time_limit)).await;
             let result = timed_result.unwrap_or_else(|_| {
                 Err(SourceError::Unreachable {
                     what: self.query.name.clone(),
@@ -96,7 +95,7 @@ impl Source for DnsSource {
                 }
                 Err(error) => {
                     // Reload the system's resolver configuration, which may have changed.
-                    servers = None;
+                    name_servers = None;
                     sender.send(Err(error));
                     schedule.after_error()
                 }
@@ -118,11 +117,11 @@ fn fully_qualified(text: &str) -> Result<Name, SourceError> {
 }
 
 async fn resolve_addresses(
-    servers: &NameServers,
+    name_servers: &NameServers,
     name: &Name,
     record_type: RecordType,
 ) -> Result<Lookup, SourceError> {
-    let records = servers.resolve(name, record_type).await?;
+    let records = name_servers.resolve(name, record_type).await?;
     let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
     let discovered = ips
         .into_iter()
@@ -136,8 +135,8 @@ async fn resolve_addresses(
     })
 }
 
-async fn resolve_srv(servers: &NameServers, name: &Name) -> Result<Lookup, SourceError> {
-    let records = servers.resolve(name, RecordType::SRV).await?;
+async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, SourceError> {
+    let records = name_servers.resolve(name, RecordType::SRV).await?;
     let selected = srv::select_targets(records.data.iter().filter_map(|data| match data {
         RData::SRV(srv) => Some(srv),
         _ => None,
@@ -146,7 +145,7 @@ async fn resolve_srv(servers: &NameServers, name: &Name) -> Result<Lookup, Sourc
     let targets: BTreeSet<_> = targets.collect();
     let lookups = stream::iter(targets)
         .map(|target| async move {
-            let addresses = resolve_target(servers, &target).await?;
+            let addresses = resolve_target(name_servers, &target).await?;
             Ok((target, addresses))
         })
         .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
@@ -167,10 +166,10 @@ async fn resolve_srv(servers: &NameServers, name: &Name) -> Result<Lookup, Sourc
 type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
 
 /// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
-async fn resolve_target(servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
+async fn resolve_target(name_servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
     let mut ttls = Vec::new();
     for record_type in [RecordType::A, RecordType::AAAA] {
-        let records = servers.resolve(target, record_type).await?;
+        let records = name_servers.resolve(target, record_type).await?;
         ttls.push(records.ttl);
         let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
         if !ips.is_empty() {

@@ -70,8 +70,7 @@ fn interpret_negative(no_records: &NoRecords) -> Result<Reply, String> {
         ResponseCode::NXDomain | ResponseCode::NoError => {}
         code => return Err(format!("{code} without records")),
     }
-    // NS records without an SOA in the authority section are a referral, which proves nothing about the name (section
-    // 2.2).
+    // NS records without an SOA are a referral, which proves nothing about the name (section 2.2).
     if no_records.soa.is_none() && no_records.ns.is_some() {
         return Err("referral to other name servers: use a recursive resolver".to_owned());
     }

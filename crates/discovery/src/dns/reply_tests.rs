@@ -17,6 +17,7 @@ fn alias(owner: &str, ttl: u32, target: &str) -> Record {
     Record::from_rdata(name(owner), ttl, RData::CNAME(CNAME(name(target))))
 }
 
+/// Interprets a reply to an A query for `app.test.`.
 fn reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
     let mut message = Message::response(0, OpCode::Query);
     message.add_query(Query::query(name("app.test."), RecordType::A));

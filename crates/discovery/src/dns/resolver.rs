@@ -149,6 +149,7 @@ fn name_server_config(address: SocketAddr) -> NameServerConfig {
         connection.port = address.port();
         connection
     });
+    // `true` trusts the server's negative responses.
     NameServerConfig::new(address.ip(), true, connections.into())
 }
 

@@ -44,6 +44,7 @@ pub(super) fn select_targets<'r>(records: impl Iterator<Item = &'r SRV> + Clone)
 
 fn scale_weight(weight: u16, largest: u16) -> u16 {
     let max = u32::from(Server::MAX_WEIGHT);
+    // Weights that all fit HAProxy's range are left unscaled.
     let (weight, largest) = (u32::from(weight), u32::from(largest).max(max));
     let rounded = (weight * max + largest / 2) / largest;
     // The clamped value always fits.

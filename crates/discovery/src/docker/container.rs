@@ -105,8 +105,7 @@ fn addresses(
     Ok(addresses)
 }
 
-/// Parses an address. Docker reports a missing address as an empty string, and newer engines report an invalid address
-/// as placeholder text.
+/// Parses an address. Docker reports a missing one as an empty string, and an invalid one as placeholder text.
 fn parse_ip(text: Option<String>) -> Option<IpAddr> {
     text?.parse().ok()
 }

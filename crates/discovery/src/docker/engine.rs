@@ -11,8 +11,7 @@ use tokio::time::timeout;
 
 use crate::response::SourceError;
 
-/// The endpoint of a Docker engine. Access to an engine is equivalent to root on its host, so remote endpoints require
-/// TLS.
+/// The endpoint of a Docker engine. Access is equivalent to root on its host, so remote endpoints require TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DockerEngine {
     /// A local Unix socket, usually `/var/run/docker.sock`.
@@ -87,7 +86,6 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// Classifies the error of a failed call.
     pub(super) fn source_error(&self, error: &Error) -> SourceError {
         let what = self.to_string();
         let reason = with_causes(error);

@@ -88,12 +88,15 @@ impl DockerSource {
             }
             let next_poll = Instant::now() + schedule.after_response();
             match timeout_at(next_poll, next_change(&mut events)).await {
+                // An event arrived, or the next poll is due.
                 Ok(Ok(())) | Err(_) => {}
+                // The engine, or a proxy in front of it, rejects the event stream.
                 Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
                     warn!(%error, "cannot watch events of {}; falling back to polling", self.engine);
                     events = stream::pending().boxed();
                     sleep_until(next_poll).await;
                 }
+                // The event stream closed.
                 Ok(Err(_)) => {
                     sleep_until(reconnect_at).await;
                     return None;
@@ -102,8 +105,7 @@ impl DockerSource {
         }
     }
 
-    /// Returns the request timeout. It is capped at the interval, so that a slow engine still causes an update in each
-    /// interval.
+    /// Returns the request timeout, capped so that a slow engine still causes an update in each interval.
     fn request_timeout(&self) -> Duration {
         self.settings.timeout.min(self.settings.interval)
     }

@@ -53,7 +53,6 @@ impl Cluster {
         }
     }
 
-    /// Returns the number of configured members.
     pub(super) fn size(&self) -> usize {
         self.endpoints.len()
     }
@@ -73,6 +72,7 @@ impl Cluster {
             return Err(SourceError::unconfigured("etcd", reason.to_owned()));
         };
         let timeout_per_member = query_timeout / u32::try_from(self.size()).unwrap_or(u32::MAX);
+        // Allow each member at least one second, unless the whole query has less.
         let request_timeout = timeout_per_member.max(query_timeout.min(Duration::from_secs(1)));
         let connected = self.connect(endpoint, request_timeout).await;
         match connected {
@@ -161,8 +161,7 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         Error::InvalidUri(_) | Error::InvalidArgs(_) => {
             return SourceError::unconfigured(&what, error.to_string());
         }
-        // The client connects lazily and reports connection failures as gRPC statuses, so a transport error here means
-        // invalid certificates.
+        // The client connects lazily, and reports failures as gRPC statuses, so this means invalid certificates.
         Error::TransportError(cause) => {
             return SourceError::unconfigured(&what, with_causes(cause));
         }
@@ -200,7 +199,6 @@ pub(super) fn is_out_of_range(error: &Error) -> bool {
     matches!(error, Error::GRpcStatus(status) if i32::from(status.code()) == code::OUT_OF_RANGE)
 }
 
-/// Returns the error for a request to `url` that timed out.
 pub(super) fn timeout_error(url: &str, elapsed: std::time::Duration) -> SourceError {
     SourceError::unreachable(
         format!("etcd at {url}"),

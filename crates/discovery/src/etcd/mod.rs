@@ -1,12 +1,11 @@
 //! Discovers servers and services by watching etcd.
 //!
 //! A source reads all keys under its prefix at one revision, sends a response, and watches from the next revision
-//! ([`prefix_source`]). [`servers`] and [`crate::resolve_srv`] parse the keys. Sources of the same cluster share one
+//! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster share one
 //! connection and fail over together ([`cluster`]).
 //!
 //! A closed watch is never resumed at its old revision, because the history may have been compacted, and a cluster that
-//! was restored from a backup reuses revision numbers. Rereading all keys is correct in both cases and costs only one
-//! read.
+//! was restored from a backup reuses revision numbers. Rereading all keys is correct in both cases.
 //!
 //! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
 
@@ -54,7 +53,7 @@ impl Etcd {
         self.source(query, settings, servers::parse_keys)
     }
 
-    /// Creates a source for the services under a prefix. [`crate::resolve_srv`] describes the key layout.
+    /// Creates a source for the services under a prefix. [`crate::services`] describes the key layout.
     pub fn services(
         &self,
         query: &EtcdQuery,

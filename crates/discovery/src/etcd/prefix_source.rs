@@ -22,7 +22,6 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// A function that converts the keys under a prefix to a response.
 pub(super) type KeyParser = Box<dyn Fn(&str, &Keys) -> SourceResponse + Send + Sync>;
 
-/// A source that watches the keys under one prefix.
 pub(super) struct PrefixSource {
     cluster: Arc<Cluster>,
     prefix: String,
@@ -96,8 +95,7 @@ impl PrefixSource {
         }
     }
 
-    /// Reads all keys and watches them. Returns `Ok` if they must be reread, because their history was compacted or the
-    /// watch missed a change.
+    /// Reads all keys and watches them. Returns `Ok` if a compaction or a missed change requires a reread.
     async fn read_and_watch(
         &self,
         member: &Member,
@@ -118,13 +116,13 @@ impl PrefixSource {
         let mut watch = member
             .with_timeout(self.watch(member, keys.revision()))
             .await?;
-        let mut is_changed = false;
-        let mut count = Box::pin(self.count_after_interval(member, publisher.sent_at));
+        let mut has_unsent_changes = false;
+        let mut idle_check = Box::pin(self.count_after_interval(member, publisher.sent_at));
         loop {
             let event = tokio::select! {
                 message = watch.message() => Event::WatchMessage(message),
-                () = sleep_until(publisher.next_parse_at()), if is_changed => Event::BatchDue,
-                counted = &mut count => Event::KeyCount(counted),
+                () = sleep_until(publisher.next_parse_at()), if has_unsent_changes => Event::BatchDue,
+                counted = &mut idle_check => Event::KeyCount(counted),
             };
             match event {
                 Event::WatchMessage(message) => {
@@ -134,14 +132,14 @@ impl PrefixSource {
                         return handle_cancellation(member, &response);
                     }
                     if apply_events(&mut keys, prefix, &response) {
-                        is_changed = true;
+                        has_unsent_changes = true;
                         read::check_key_limit(member, prefix, keys.len())?;
                         retry.reset();
                     }
                     continue;
                 }
                 Event::BatchDue => {
-                    is_changed = false;
+                    has_unsent_changes = false;
                     if !self.publish(publisher, &keys, false) {
                         continue;
                     }
@@ -149,14 +147,16 @@ impl PrefixSource {
                 Event::KeyCount(counted) => {
                     let (key_count, revision) = counted?;
                     if key_count != keys.len() || revision < keys.revision() {
+                        // The watch missed a change, or the cluster was restored from a backup.
                         return Ok(());
                     }
                     retry.reset();
-                    is_changed = false;
+                    has_unsent_changes = false;
                     self.publish(publisher, &keys, true);
                 }
             }
-            count = Box::pin(self.count_after_interval(member, publisher.sent_at));
+            // A response was sent, so restart the timer of the idle check.
+            idle_check = Box::pin(self.count_after_interval(member, publisher.sent_at));
         }
     }
 
@@ -205,6 +205,7 @@ impl PrefixSource {
                         return handle_cancellation(member, &response);
                     }
                     if !response.events().is_empty() {
+                        // A v3 key has appeared.
                         return Ok(());
                     }
                 }
@@ -245,13 +246,13 @@ impl PrefixSource {
         member.with_timeout(read::count(member, &self.prefix)).await
     }
 
-    /// Parses `keys` and sends the response if it has changed or `is_due` is true. Returns whether it was sent.
-    fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, is_due: bool) -> bool {
+    /// Parses `keys`, and sends the response if it has changed or `even_if_unchanged`. Returns whether it was sent.
+    fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, even_if_unchanged: bool) -> bool {
         let start = Instant::now();
         let response = (self.parser)(&self.prefix, keys);
         publisher.parsed_at = Instant::now();
         publisher.parse_duration = publisher.parsed_at - start;
-        if !is_due && publisher.last_response.as_ref() == Some(&response) {
+        if !even_if_unchanged && publisher.last_response.as_ref() == Some(&response) {
             return false;
         }
         publisher.sender.send(Ok(response.clone()));
@@ -356,8 +357,7 @@ impl Retry {
         self.backoff.reset();
     }
 
-    /// Records a failure. At the end of a round, returns the backoff, and the caller reports the error. `jitter` is
-    /// between 0 and 1.
+    /// Records a failure. Returns the backoff if it ends a round. `jitter` is between 0 and 1.
     fn record_failure(&mut self, jitter: f64) -> Option<Duration> {
         self.failures += 1;
         if self.failures < self.members {
@@ -389,6 +389,7 @@ mod tests {
             (retry.record_failure(0.0), retry.record_failure(0.0)),
             (None, None)
         );
+        // A jitter of 0 halves the backoff.
         assert_eq!(retry.record_failure(0.0), Some(Duration::from_millis(125)));
     }
 }

@@ -11,8 +11,7 @@ use crate::response::SourceError;
 /// The number of keys per page. It is divided by eight whenever a page is too large for one message.
 const INITIAL_PAGE_SIZE: i64 = 4096;
 
-/// The size limit of a gRPC message. A value has at most 1.5 MB (etcd's `--max-request-bytes`), so a page with one key
-/// always fits.
+/// The size limit of a gRPC message. One value always fits: it has at most 1.5 MB (etcd's `--max-request-bytes`).
 pub(super) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// The maximum number of keys under a prefix. It is far above any real fleet's needs, and keeps a prefix that is
@@ -51,6 +50,7 @@ async fn read_pages(
     page_size: i64,
 ) -> Result<Option<Keys>, SourceError> {
     let mut values = BTreeMap::new();
+    // Revision 0 requests the latest. The first page then fixes the revision for the others.
     let (mut start_key, mut read_revision) = (prefix.as_bytes().to_vec(), 0);
     loop {
         let options = range(prefix)

@@ -10,7 +10,6 @@ use crate::response::{
     Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceResponse,
 };
 
-/// The maximum length of a zone name.
 const MAX_ZONE_BYTES: usize = 128;
 
 /// The JSON form of a server. Unknown fields are ignored, because other tools may add their own.
@@ -106,7 +105,6 @@ pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String>
     })
 }
 
-/// Truncates `text` for use in a message.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(80).collect()
 }

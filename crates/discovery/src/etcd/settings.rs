@@ -33,6 +33,7 @@ pub struct EtcdSettings {
 pub(super) struct EtcdCredentials {
     user: Option<(String, Confidential)>,
     ca: Option<Confidential>,
+    /// The client certificate and its private key.
     identity: Option<(Confidential, Confidential)>,
 }
 

@@ -113,6 +113,7 @@ impl V2Client {
             V2Response {
                 node: Some(node), ..
             } => node.collect(&mut values),
+            // A prefix that does not exist has no keys.
             V2Response {
                 error_code: Some(KEY_NOT_FOUND),
                 ..
@@ -129,8 +130,7 @@ impl V2Client {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
-        // The headers arrive immediately, and the body arrives with the change. An empty body means that the member
-        // timed out the watch.
+        // The body arrives with the change. It is empty if the member timed out the watch.
         match self.read_body(response).await? {
             Some(V2Response {
                 error_code: None | Some(EVENT_INDEX_CLEARED),
@@ -191,7 +191,6 @@ impl Node {
     }
 }
 
-/// Percent-encodes a key for use as a URL path.
 fn encode_path(key: &str) -> String {
     utf8_percent_encode(key, PATH_ENCODE_SET).to_string()
 }

@@ -52,8 +52,7 @@ impl DirectoryWatch {
         }
     }
 
-    /// Recreates the watch if it was lost or the path now refers to another directory. Call this before reading the
-    /// file.
+    /// Recreates the watch if it was lost or the directory was replaced. Call this before reading the file.
     pub fn renew(&mut self) {
         let current_id = directory_id(&self.directory);
         let is_lost = self.signals.is_lost.swap(false, Ordering::SeqCst);
@@ -73,6 +72,7 @@ impl DirectoryWatch {
                 warn!(%error, "cannot watch {directory}; falling back to polling");
                 self.has_logged_failure = true;
             }
+            // The failure has already been logged.
             Err(_) => {}
         }
     }

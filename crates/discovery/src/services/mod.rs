@@ -65,7 +65,7 @@ pub fn parse_keys(
     response
 }
 
-/// The names, ports and routes that earlier services have claimed.
+/// Maps the names, ports and routes (domain and path) of earlier services to their owners, for error messages.
 #[derive(Debug, Default)]
 struct Claims {
     names: BTreeMap<String, &'static str>,

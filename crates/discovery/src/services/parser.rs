@@ -12,7 +12,7 @@ use super::values;
 #[derive(Debug)]
 pub(super) struct ParsedService {
     pub(super) service: Service,
-    /// The certificate that is embedded in its `cert` key.
+    /// The certificate that is embedded in the service's `cert` key.
     pub(super) certificate: Option<(CertificateName, Confidential)>,
     /// The key and reason of each problem that does not invalidate the service.
     pub(super) warnings: Vec<(String, String)>,
@@ -99,7 +99,7 @@ impl<'a> ServiceParser<'a> {
             .ok()
     }
 
-    /// Parses a required port.
+    /// Parses a required port. After an error, returns 0 so that parsing can continue.
     fn port(&mut self, key: &str) -> u16 {
         if self.raw.field(key).is_none() {
             self.errors

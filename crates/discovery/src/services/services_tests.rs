@@ -6,7 +6,7 @@ use super::*;
 
 const PREFIX: &str = "/haproxy-prod/";
 
-/// A store that accepts PEMs containing `good`, and has `www.pem` and the certificate of the service `held`.
+/// A store that normalizes PEMs containing `good`, rejects others, and already has two certificates.
 #[derive(Debug)]
 struct FakeStore;
 
@@ -150,6 +150,7 @@ fn certificates_are_validated() {
         ]
         .map(|(key, value)| (format!("{PREFIX}services/{name}/{key}"), value))
     };
+    // A valid bundle, an invalid one, an invalid one whose predecessor is in the store, and an unknown name.
     let keys = ["a:b", "broken", "held", "other"]
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])

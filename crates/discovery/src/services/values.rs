@@ -7,7 +7,6 @@ use crate::etcd::servers::{excerpt, parse_address};
 /// The maximum length of a domain name (RFC 1035, section 2.3.4).
 const MAX_DOMAIN_BYTES: usize = 253;
 
-/// The maximum length of a path prefix.
 const MAX_PATH_BYTES: usize = 255;
 
 /// The maximum length of a service name. It leaves room for the longer names of its certificate and frontend.
@@ -58,7 +57,6 @@ pub(super) fn domain(text: &str) -> Result<String, String> {
     ))
 }
 
-/// Parses a path prefix.
 pub(super) fn path(text: &str) -> Result<String, String> {
     let allowed = |c: char| c.is_ascii_graphic() && c != '?' && c != '#';
     if text.starts_with('/') && text.len() <= MAX_PATH_BYTES && text.chars().all(allowed) {

@@ -28,8 +28,7 @@ impl SourceFactory for FixedSource {
     }
 }
 
-/// Asserts that a backend with `source` gets the single server in `servers`, and loses it once an agent listens at its
-/// address.
+/// Asserts that a backend with `source` gets the only server in `servers`, until an agent listens at its address.
 pub(crate) async fn assert_agent_port_is_rejected(source: &str, servers: Vec<DiscoveredServer>) {
     let response = SourceResponse {
         servers,

@@ -45,7 +45,6 @@ pub(crate) trait Fixture: Sized {
     /// Makes the provider unavailable, without losing its servers.
     async fn start_outage(&mut self);
 
-    /// Makes the provider available again.
     async fn recover(&mut self);
 
     /// Breaks all watches and connections, without losing servers.

@@ -190,8 +190,8 @@ async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
 
 async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
     fixture.add(1).await;
-    for is_broken in [false, true] {
-        if is_broken {
+    for has_outage in [false, true] {
+        if has_outage {
             fixture.start_outage().await;
         }
         let mut watcher = SourceWatcher::for_fixture(&fixture);
@@ -200,6 +200,7 @@ async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
         let mut watcher = SourceWatcher::for_fixture(&fixture);
         watcher.next().await;
         watcher.abandon().await;
+        // Also stop a source before its first update.
         let watcher = SourceWatcher::for_fixture(&fixture);
         watcher.stop().await;
     }

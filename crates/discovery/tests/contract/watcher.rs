@@ -39,6 +39,7 @@ impl SourceWatcher {
         }
     }
 
+    /// Waits for the next update and adds it to `history`.
     pub(crate) async fn next(&mut self) -> SourceUpdate {
         let changed = timeout(WAIT_TIMEOUT, self.updates.changed()).await;
         let last = self.history.last();

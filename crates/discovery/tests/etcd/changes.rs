@@ -36,6 +36,7 @@ async fn reports_additions_changes_and_removals() {
 #[tokio::test]
 async fn empty_prefix_is_an_empty_response() {
     let fixture = EtcdFixture::start().await;
+    // This key shares its start with `PREFIX`, but is not under it.
     fixture
         .put("/hafleet/test/backends/website/x", "192.0.2.9:80")
         .await;
@@ -77,6 +78,7 @@ async fn rewriting_the_same_value_sends_no_update() {
     let update = watcher
         .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
+    // Only the periodic repeats and the addition of `b` may cause updates.
     let intervals = (update.at - first.at).div_duration_f64(SETTINGS.interval.mul_f64(0.9));
     let max_updates = 1.0 + intervals;
     assert!(
@@ -138,7 +140,7 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // A transaction is reported as one change, never partially.
+    // The deletion is one update, never partial. Periodic repeats add at most one per 400 ms.
     assert!(update.count - before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }
@@ -146,6 +148,7 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
 #[tokio::test]
 async fn large_prefix_is_read_in_pages() {
     let fixture = EtcdFixture::start().await;
+    // Forty values of 1 MB exceed the size limit of one message.
     let large_value = |n: usize| {
         format!(
             r#"{{"address": "192.0.2.1", "port": {n}, "note": "{}"}}"#,

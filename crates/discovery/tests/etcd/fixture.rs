@@ -71,12 +71,10 @@ impl Member {
 }
 
 impl EtcdFixture {
-    /// Starts a single-member cluster.
     pub(crate) async fn start() -> Self {
         Self::cluster(1).await
     }
 
-    /// Starts a cluster of `size` members.
     pub(crate) async fn cluster(size: usize) -> Self {
         let mut fixture = Self::stopped(size);
         fixture.start_all().await;
@@ -187,7 +185,6 @@ impl EtcdFixture {
         self.add(server, value).await;
     }
 
-    /// Deletes the key of `server`.
     pub(crate) async fn remove(&self, server: &str) {
         self.delete(&format!("{PREFIX}{server}")).await;
     }
@@ -321,6 +318,7 @@ impl EtcdFixture {
         let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
         let established = table.lines().filter(|line| {
             let columns: Vec<_> = line.split_whitespace().collect();
+            // Column 2 is the remote address, and state 01 in column 3 is ESTABLISHED.
             columns.get(3) == Some(&"01") && columns.get(2).is_some_and(|remote| is_member(remote))
         });
         established.count()
@@ -436,6 +434,7 @@ fn free_address() -> IpAddr {
     let [_, _, high, low] = std::process::id().to_be_bytes();
     loop {
         let count = NEXT.fetch_add(1, Ordering::Relaxed);
+        // `| 1` avoids 127.0.x.x, which other tests use.
         let address = Ipv4Addr::new(127, high | 1, low, count);
         let is_free = |port| TcpListener::bind((address, port)).is_ok();
         if is_free(CLIENT_PORT) && is_free(PEER_PORT) {

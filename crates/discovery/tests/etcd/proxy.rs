@@ -7,7 +7,6 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// A listener that forwards connections to an upstream address.
 pub(crate) struct TcpProxy {
     pub(crate) address: SocketAddr,
     state: watch::Sender<State>,
@@ -54,12 +53,10 @@ impl TcpProxy {
         }
     }
 
-    /// Closes all connections, including new ones.
     pub(crate) fn close(&self) {
         self.state.send_replace(State::Closed);
     }
 
-    /// Stops forwarding data, but keeps connections open.
     pub(crate) fn stall(&self) {
         self.state.send_replace(State::Stalled);
     }

@@ -41,6 +41,7 @@ async fn new_password_is_read_from_its_file() {
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     fixture.change_password().await;
+    // Restart etcd, so that the source must log in again.
     fixture.kill_all();
     fixture.start_all().await;
     let error = watcher

@@ -24,9 +24,9 @@ async fn v2_keys_are_used_until_a_v3_key_exists() {
     fixture.kill_all();
     fixture.disable_v2();
     fixture.start_all().await;
-    let is_refused =
+    let is_denied =
         |result: &Result<_, SourceError>| matches!(result, Err(SourceError::Denied { .. }));
-    let error = watcher.wait_for(is_refused).await.result.unwrap_err();
+    let error = watcher.wait_for(is_denied).await.result.unwrap_err();
     assert!(error.to_string().contains("--enable-v2"), "{error}");
 
     fixture.add("c", "192.0.2.3:80").await;

@@ -19,7 +19,6 @@ pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     timeout: Duration::from_secs(2),
 };
 
-/// A handle to a source task.
 pub(crate) struct SourceWatcher {
     updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
@@ -27,6 +26,7 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
+    /// Starts a source for the servers under `PREFIX`.
     pub(crate) fn servers(fixture: &EtcdFixture) -> Self {
         let etcd = Etcd::new(fixture.settings());
         Self::spawn(etcd.servers(&fixture.query(PREFIX), SETTINGS))

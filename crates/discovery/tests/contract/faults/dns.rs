@@ -34,6 +34,7 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let fixture = fixture().await;
     let mut watcher = watch_a_records(&fixture);
     assert_eq!(watcher.next().await.result, Ok(SourceResponse::default()));
+    // The name now exists but has no A record: NODATA instead of NXDOMAIN.
     fixture.set_records(NAME, 1, vec![RData::from(std::net::Ipv6Addr::LOCALHOST)]);
     let result = watcher.next().await.result;
     assert_eq!(result, Ok(SourceResponse::default()));
@@ -44,15 +45,16 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
         ResponseCode::NotAuth,
     ] {
         fixture.set_mode(ServerMode::Failing(code));
+        // The first error may stem from the previous mode.
         watcher.wait_for_error().await;
         let error = watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
     }
     fixture.set_mode(ServerMode::Failing(ResponseCode::Refused));
-    let is_refused = |update: &hafleet_discovery::source::SourceUpdate| {
+    let is_denied = |update: &hafleet_discovery::source::SourceUpdate| {
         matches!(update.result, Err(SourceError::Denied { .. }))
     };
-    watcher.wait_for(is_refused).await;
+    watcher.wait_for(is_denied).await;
     fixture.set_mode(ServerMode::Referring);
     watcher.wait_for_error().await;
     let error = watcher.wait_for_error().await;
@@ -163,6 +165,7 @@ async fn fails_over_to_the_next_name_server() {
         ] {
             failing.set_mode(mode);
             let before = watcher.next().await.count;
+            // Wait for a poll that started after the mode changed.
             watcher.wait_for(|update| update.count > before + 1).await;
         }
     }

@@ -63,6 +63,7 @@ async fn response_is_independent_of_record_order() {
         1,
         vec![a_record(3), a_record(1), a_record(2), a_record(1)],
     );
+    // Skip a poll that may have started before the change.
     watcher.next().await;
     let second = watcher.next().await.result.unwrap();
     assert_eq!(first, second);
@@ -138,6 +139,7 @@ async fn srv_targets_are_resolved_to_servers() {
     ];
     fixture.set_records(NAME, 1, records);
     fixture.set_records("one.test.", 1, vec![a_record(1)]);
+    // Adds an AAAA record, which is ignored because the target also has an A record.
     fixture.set_records("one.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
     fixture.set_records("two.test.", 1, vec![a_record(3), a_record(2)]);
     fixture.set_records("v6.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);

@@ -38,6 +38,7 @@ async fn readiness_follows_the_container_health_check() {
     std::fs::create_dir(&flags).unwrap();
     let mount = format!("--volume={}:/flags", flags.display());
     let mut watcher = watch_events(&fixture);
+    // The health check of the image `checked` passes while the file `/flags/well` exists.
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
     let has_readiness = |expected| move |update: &SourceUpdate| readiness(update) == Some(expected);
     watcher
@@ -90,6 +91,7 @@ async fn reports_each_network_and_skips_host_networking() {
         return;
     };
     fixture.add(1).await;
+    // This connects the container to the network `more`.
     fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
     fixture.run("hosts", &labels, &["--network=host"], "test");

@@ -1,4 +1,4 @@
-//! Tests of the EC2 source against moto.
+//! Tests of the EC2 source against moto, an AWS emulator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::aws::{ACCESS_KEY_ID, AwsFault, MockAws, REGION};
 
-/// How long a test waits for an expected event.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A handle to a source task.
 struct RunningSource {
     updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
@@ -230,6 +228,7 @@ async fn standby_instances_are_out_of_service() {
 async fn server_error_is_distinguished_from_unreachable() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
+    // Six instances need a second page.
     for _ in 0..6 {
         cloud.launch_instance(&web, &[]);
     }
