@@ -130,7 +130,7 @@ fn assert_no_key_leaks(fleet: &Fleet) {
     });
     for text in logs.chain(outputs) {
         assert!(
-            !keys.iter().any(|key_lines| text.contains(key_lines)),
+            !keys.iter().any(|line| text.contains(line)),
             "{text}"
         );
     }

@@ -156,7 +156,7 @@ fn resources_are_cleaned_up_after_a_panic() {
     assert!(
         !listed
             .iter()
-            .any(|name| names.iter().any(|own| name == own.as_str())),
+            .any(|name| names.iter().any(|created| name == created.as_str())),
         "{listed:?}"
     );
     assert!(!processes[0].is_running());
