@@ -1,12 +1,7 @@
-//! Emulations of three other tools, so that existing scripts keep working after a migration to hafleet.
+//! The first two are HTTP listeners inside the agent. Each has a section in `agent.toml` and a trait that the agent
+//! implements: [`elb::Elb`] and [`lb_agent::LbAgent`]. The third implements `hafleet compat update` and needs no agent.
 //!
-//! - [`elb`]: the AWS API for Classic Load Balancers, as used by boto3, `aws elb` and Terraform.
-//! - [`lb_agent`]: the HTTP API of lb-agent, which accepts a complete haproxy.cfg and reports server states.
-//! - [`update`]: the haproxy-autoscale cron script, which configures a standalone HAProxy from EC2 security groups.
-//!
-//! The first two are HTTP listeners that run inside the agent. Each has a section in `agent.toml` and a trait that the
-//! agent implements: [`elb::Elb`] and [`lb_agent::LbAgent`]. The third implements `hafleet compat update` and needs no
-//! agent.
+//! Responses and error messages keep their released wording, even where it reads oddly, because scripts may match them.
 
 #![cfg_attr(
     test,

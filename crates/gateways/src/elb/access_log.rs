@@ -20,18 +20,17 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of records per write.
 const MAX_BATCH_LEN: usize = 1000;
 /// The placeholder AWS account ID that appears in file names.
 const ACCOUNT: &str = "000000000000";
 
-/// HAProxy's log record for one request or TCP connection. Timers are in milliseconds, or -1 if the phase was not
-/// reached.
+/// HAProxy's record of one request or TCP connection. Timers are in milliseconds, or -1 if the phase was not reached.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct LogRecord {
     backend: String,
     /// Unix time in seconds.
     at: i64,
+    /// The milliseconds of `at`, as three digits.
     ms: String,
     client: String,
     server: String,
@@ -70,8 +69,7 @@ impl LogRecord {
         Some((name, port.parse().ok()?))
     }
 
-    /// Formats the record as an ELB log entry. `time` is the request time without fractional seconds
-    /// (`2026-12-21T09:53:00`).
+    /// Formats the record as an ELB log entry. `time` is the request time in whole seconds (`2026-12-21T09:53:00`).
     fn to_entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.connect >= 0;
         let server = if has_server { &self.server } else { "-" };
@@ -82,6 +80,8 @@ impl LogRecord {
             }
             false => "-1".to_owned(),
         };
+        // ELB logs the request, backend and response processing times. `seconds(&[])` is 0 for a time that is not
+        // measured.
         let (times, status, request, agent) = match &self.request {
             Some(http) => {
                 let listeners = balancer.listeners.iter();
@@ -226,8 +226,7 @@ impl AccessLogs {
         }
     }
 
-    /// Converts an HAProxy log line to an entry and its file path. Returns `None` unless the load balancer has access
-    /// logging enabled.
+    /// Converts an HAProxy log line to a file path and an entry, if the load balancer has access logging enabled.
     fn convert(&self, line: &str, spec: &LoadedSpec) -> Option<(PathBuf, String)> {
         let record = LogRecord::parse(line)?;
         let (name, port) = record.balancer()?;

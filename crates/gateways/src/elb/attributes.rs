@@ -1,4 +1,4 @@
-//! Load balancer attributes and health checks, validated against AWS's ranges.
+//! Load balancer attributes and health checks, validated against AWS's ranges. Messages keep their released wording.
 
 use std::ops::RangeInclusive;
 
@@ -10,8 +10,7 @@ use super::FleetSnapshot;
 use super::form::Form;
 use super::response::ElbError;
 
-/// The only key that AWS defines for `AdditionalAttributes`. The value is only stored: HAProxy always rejects desync
-/// requests.
+/// The only key that AWS defines for `AdditionalAttributes`. It has no effect: HAProxy always rejects desync requests.
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 
@@ -70,24 +69,24 @@ pub(super) fn modify(
 ) -> Result<Value, ElbError> {
     let form = form.nested("LoadBalancerAttributes");
     let attributes = &mut balancer.attributes;
-    let set = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
+    let set_flag = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
     // Only values in the request are checked, so an out-of-range value in the stored spec does not block other changes.
-    let number = |value: &mut u16, name, allowed| -> Result<(), ElbError> {
+    let set_number = |value: &mut u16, name, allowed| -> Result<(), ElbError> {
         if let Some(new) = form.value(name)? {
             check_range(name, new, &allowed)?;
             *value = new;
         }
         Ok(())
     };
-    set(&mut attributes.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
-    set(
+    set_flag(&mut attributes.cross_zone, "CrossZoneLoadBalancing.Enabled")?;
+    set_flag(
         &mut attributes.connection_draining,
         "ConnectionDraining.Enabled",
     )?;
     let draining = "ConnectionDraining.Timeout";
-    number(&mut attributes.draining_timeout, draining, 1..=3600)?;
+    set_number(&mut attributes.draining_timeout, draining, 1..=3600)?;
     let idle = "ConnectionSettings.IdleTimeout";
-    number(&mut attributes.idle_timeout, idle, 1..=4000)?;
+    set_number(&mut attributes.idle_timeout, idle, 1..=4000)?;
     if form.has("AccessLog") {
         let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
             interval: 60,

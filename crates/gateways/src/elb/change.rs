@@ -1,7 +1,7 @@
 //! Actions that modify load balancers.
 //!
 //! Each action mutates a copy of the spec's load balancers, and [`edits`] converts the difference to spec edits. As in
-//! AWS, actions are idempotent.
+//! AWS, actions are idempotent. Error messages keep their released wording.
 
 use std::collections::BTreeMap;
 
@@ -75,8 +75,8 @@ pub(super) fn validate_changed(
     })
 }
 
-/// Rejects the first use of an `except_*` field while an outdated agent is live. That agent would reject this spec and
-/// all later ones.
+/// Rejects the first use of an `except_*` field while an outdated agent is live, which would reject all specs from then
+/// on.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
     after: &[LoadBalancer],
@@ -379,7 +379,7 @@ fn update_tags(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result
     Ok(json!({}))
 }
 
-/// Updates the field that a reserved `hafleet:` tag controls. Other tags have no effect.
+/// Updates the field that a reserved `hafleet:` tag controls. An empty `value` clears it. Other tags have no effect.
 fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
     match key {
         GROUP_TAG => {
@@ -416,6 +416,7 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     Ok(())
 }
 
+/// Returns the edits that turn `before` into `after`. A `Set` lists only changed fields, with null for removed ones.
 pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::SpecEdit> {
     let fields = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
         Ok(Value::Object(fields)) => fields,

@@ -1,3 +1,4 @@
+//! Tests of the ELB actions against a snapshot that has the certificate `www.pem` and the address 192.0.2.1.
 use std::sync::Arc;
 
 use hafleet_haproxy::elb::instances::AddressContext as Places;
@@ -119,6 +120,7 @@ proptest::proptest! {
     }
 }
 
+/// Creates the load balancer `shop`, which forwards HTTP from port 80 to port 8080.
 const CREATE: &str = "Action=CreateLoadBalancer&LoadBalancerName=shop&Listeners.member.1.Protocol=http&Listeners.member.1.LoadBalancerPort=80&Listeners.member.1.InstancePort=8080&AvailabilityZones.member.1=eu-west-1a";
 
 #[test]
@@ -189,6 +191,7 @@ fn edits_contain_only_changed_fields() {
     let mut after = before.clone();
     let form = Form::parse(modify, b"").unwrap();
     apply_action("ModifyLoadBalancerAttributes", &form, &fleet, &mut after).unwrap();
+    // Connection draining is off by default, so the request changed nothing.
     assert_eq!(edits(&before, &after), []);
     after[0].tags.insert("team".to_owned(), "web".to_owned());
     let changed = edits(&before, &after);

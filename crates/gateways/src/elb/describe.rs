@@ -11,7 +11,6 @@ use super::{attributes, policies, security};
 
 /// The default and maximum number of load balancers per page.
 const MAX_PAGE_SIZE: usize = 400;
-/// Maximum number of load balancer names in a `DescribeTags` request.
 const MAX_DESCRIBE_TAGS_NAMES: usize = 20;
 /// This implementation's account limits, keyed by AWS's limit names.
 pub(super) const LIMITS: [(&str, usize); 3] = [

@@ -50,8 +50,8 @@ impl Form {
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
-    /// Returns whether `name` or a parameter nested under it is present. An empty value, which encodes an empty list,
-    /// counts as present.
+    /// Returns whether `name` or a parameter under it is present, even with an empty value, which encodes an empty
+    /// list.
     pub(super) fn has(&self, name: &str) -> bool {
         let prefix = format!("{name}.");
         self.0

@@ -1,5 +1,4 @@
-//! `DescribeInstanceHealth`, which derives each instance's state from HAProxy statistics, the spec and EC2 (API
-//! Reference, `InstanceState`).
+//! `DescribeInstanceHealth`: derives instance states from HAProxy, the spec and EC2 (API Reference, `InstanceState`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,7 @@ use super::instances::{ec2_ids, requested_ids};
 use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
-/// Returns the request for the statistics that each node must supply to determine instance health in `backends`.
+/// Returns the request for each node's server states and connection counts (`scur`) in `backends`.
 pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     let mut request = crate::lb_agent::stats_request(backends);
     if let Some(table) = &mut request.table {
@@ -125,8 +124,7 @@ impl<'a> ServerStats<'a> {
         self.servers.get(instance).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns whether an instance that is being removed still has connections, or can still receive new ones because
-    /// HAProxy has not applied the change yet.
+    /// Returns whether an instance being removed still has connections, or is still in service in HAProxy.
     fn is_busy(&self, instance: &str) -> bool {
         let mut servers = self.servers(instance).iter();
         servers.any(|(state, connections)| {
@@ -171,7 +169,6 @@ fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     Some(InstanceHealth::out_of_service("Instance", description))
 }
 
-/// Handles `DescribeInstanceHealth`.
 pub(super) async fn describe(
     agent: &dyn Elb,
     form: &Form,

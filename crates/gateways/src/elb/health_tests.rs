@@ -1,3 +1,4 @@
+//! Tests of `DescribeInstanceHealth`. Instances a1 to a6 are registered, b1 to b3 were deregistered, and c1 never was.
 use std::sync::Arc;
 
 use async_trait::async_trait;
@@ -128,6 +129,8 @@ async fn health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, El
     Ok(states.collect())
 }
 
+/// Statistics rows, whose third column is the connection count. a5 and a6 are in the disabled zone; only a6 has
+/// connections.
 const ROWS: &str = "elb-shop-80,i-000000a1,0,UP,1,L4OK,2,
 elb-shop-80,i-000000a2,0,DOWN,1,L4CON,2,
 elb-shop-80,i-000000a3,0,DOWN 1/2,1,L4OK,2,
@@ -160,6 +163,7 @@ async fn registered_instances_use_aws_states_and_descriptions() {
             zone_draining
         ]
     );
+    // EC2 does not list a4, which therefore counts as terminated.
     agent.ec2 = Some(&[("i-000000a2", "stopped"), ("i-000000a3", "running")]);
     let states = health(&agent, &[]).await.unwrap();
     let (stopped, terminated) = (

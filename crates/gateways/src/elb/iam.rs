@@ -20,6 +20,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         let metadata_list: Vec<_> = names.map(|name| metadata(&name, None)).collect();
         return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
+    // A missing name is reported only for a known action.
     let name = form.required("ServerCertificateName");
     match action {
         "UploadServerCertificate" => {
@@ -83,8 +84,7 @@ fn certificates(pem: &str) -> impl Iterator<Item = &str> {
         })
 }
 
-/// Rewrites a `DeleteConflict` to name the load balancer that uses the certificate. Terraform matches this wording and
-/// retries.
+/// Rewrites a `DeleteConflict` to name the load balancer that uses the certificate. Terraform retries on this wording.
 fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbError {
     let mut balancers = fleet.spec().load_balancers.iter();
     let balancer = balancers.find(|balancer| {

@@ -16,7 +16,6 @@ use super::form::Form;
 use super::response::ElbError;
 use super::{Elb, FleetSnapshot};
 
-/// Returns the instance IDs in the request.
 pub(super) fn requested_ids(form: &Form) -> Result<Vec<String>, ElbError> {
     let members = form.members("Instances");
     let ids = members
@@ -78,8 +77,7 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // A restored member of the Auto Scaling group is not listed explicitly, so that it is removed when it leaves the
-    // group.
+    // A restored Auto Scaling group member is not listed explicitly, so that it is removed when it leaves the group.
     let group = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, excluded) = excluded.into_iter().partition(|id| ids.contains(id));
@@ -102,8 +100,7 @@ pub(super) fn deregister(
 ) -> Result<Value, ElbError> {
     let ids = requested_ids(form)?;
     remove_all(&mut balancer.instances, &ids);
-    // The instance may also belong to the Auto Scaling group, which discovery cannot rule out, so exclude it
-    // explicitly.
+    // Discovery cannot rule out that the instance also belongs to the Auto Scaling group, so exclude it explicitly.
     let discovered = fleet.discovered(balancer).map(|endpoint| &endpoint.name);
     let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
     let discovered: BTreeSet<_> = discovered.collect();

@@ -80,6 +80,7 @@ fn add_policy(
         attributes: attributes.collect(),
     };
     match balancer.policy(&policy.name) {
+        // Creating an identical policy again is not an error.
         Some(existing) if *existing == policy => {}
         Some(_) => {
             let message = format!(
@@ -116,8 +117,8 @@ pub(super) fn delete(
     Ok(json!({}))
 }
 
-/// Returns the request's `PolicyNames` after checking that `balancer` has each policy. Predefined security policies are
-/// added on first use.
+/// Returns the request's `PolicyNames`, which `balancer` must have. Predefined security policies are added on first
+/// use.
 fn requested_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, ElbError> {
     let names = form.strings("PolicyNames");
     for name in &names {
@@ -136,6 +137,7 @@ pub(super) fn set_for_listener(
     _: &FleetSnapshot,
     balancer: &mut LoadBalancer,
 ) -> Result<Value, ElbError> {
+    // Report a missing listener before a missing policy.
     requested_listener(form, balancer)?;
     let names = requested_policies(form, balancer)?;
     let sticky = names.iter().filter_map(|name| balancer.policy(name));

@@ -63,13 +63,11 @@ use signature::RequestSignature;
 const MAX_BODY_LEN: usize = 1024 * 1024;
 /// Maximum number of attempts at a change that conflicts with concurrent writes.
 const MAX_ATTEMPTS: u32 = 20;
-/// The supported ELB API version.
 const VERSION: &str = "2012-06-01";
 
 /// The operations that the agent provides to the ELB listener.
 #[async_trait]
 pub trait Elb: Send + Sync + 'static {
-    /// Looks up an access key by its ID.
     fn access_key(&self, id: &str) -> Option<AccessKey>;
 
     /// Returns a snapshot of the fleet's current state.

@@ -50,7 +50,6 @@ const PUBLIC_KEY: &str = "PublicKeyPolicyType";
 /// The policy type that pins the public keys of instances, which HAProxy does not support.
 pub(super) const AUTHENTICATION: &str = "BackendServerAuthenticationPolicyType";
 
-/// Handles `DescribeLoadBalancerPolicyTypes`.
 pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
     if let Some(unknown) = names.iter().find(|name| !is_type(name)) {
         return Err(type_not_found(unknown));

@@ -1,4 +1,4 @@
-//! XML responses and errors of the AWS query protocol.
+//! XML responses and errors of the AWS query protocol. Error messages keep their released wording.
 
 use axum::body::Body;
 use hafleet_api::Failure;
@@ -47,8 +47,8 @@ impl ElbError {
         Self::new(409, "InvalidConfigurationRequest", message)
     }
 
-    /// Creates the error for a change that would make the spec invalid. Paths are omitted, because ELB clients never
-    /// see the spec.
+    /// Creates the error for a change that would make the spec invalid. Paths are omitted: ELB clients never see the
+    /// spec.
     fn from_diagnostics(diagnostics: &[Diagnostic]) -> Self {
         let messages = diagnostics
             .iter()
@@ -126,7 +126,6 @@ impl ElbResponse {
         xml_response(200, self.into_xml(&id), &id)
     }
 
-    /// Serializes the response as an XML document with the request ID `id`.
     pub(super) fn into_xml(self, id: &str) -> String {
         let Self {
             namespace,
@@ -174,6 +173,7 @@ fn write_xml(text: &mut String, value: &Value) {
     }
 }
 
+/// Returns a random ID in the format of a UUID.
 fn request_id() -> String {
     let id: u128 = rand::random();
     let digits = format!("{id:032x}");

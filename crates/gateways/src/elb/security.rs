@@ -6,8 +6,7 @@ use hafleet_model::spec::{LoadBalancer, TlsVersion};
 
 use super::response::ElbError;
 
-/// The attributes of an `SSLNegotiationPolicyType` policy, as `DescribeLoadBalancerPolicies` lists them. Ciphers use
-/// OpenSSL names.
+/// The attributes of an `SSLNegotiationPolicyType` policy, as AWS lists them. Ciphers use OpenSSL names.
 pub(super) const ATTRIBUTES: [&str; 94] = [
     "Protocol-SSLv2",
     "Protocol-TLSv1",

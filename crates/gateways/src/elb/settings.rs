@@ -40,8 +40,8 @@ impl Settings {
         self.tls.unwrap_or(!self.listen.ip().is_loopback())
     }
 
-    /// Returns the listen address if it accepts plaintext from other hosts. That is unsafe, because clients upload
-    /// private keys.
+    /// Returns the listen address if it accepts plaintext from other hosts, which exposes the private keys that clients
+    /// upload.
     pub fn plaintext_address(&self) -> Option<SocketAddr> {
         let is_exposed = !self.has_tls() && !self.listen.ip().is_loopback();
         is_exposed.then_some(self.listen)

@@ -1,5 +1,6 @@
 //! Authentication by client certificate, bearer token or loopback connection. Of the loopback callers, only root and
-//! the users in `lb_agent.users` may make changes.
+//! the users in `lb_agent.users` may make changes. Responses keep their released wording, in which a "person" is a
+//! user.
 //!
 //! Each token is tied to a user certificate and has that certificate's role for as long as it is valid. Roles therefore
 //! always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
@@ -149,6 +150,7 @@ impl Authenticator {
                 "show a token, in the header Authorization: Bearer TOKEN, or the certificate of a person of the fleet",
             ));
         }
+        // Browsers send `Origin` with cross-site requests, and a foreign `Host` after DNS rebinding.
         if headers.contains_key(header::ORIGIN) || !is_for_loopback(headers) {
             return Err(RequestError::forbidden(
                 "a web page is behind this request, and pages have no business here: call 127.0.0.1 or localhost from a program",

@@ -33,7 +33,6 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
 /// A server in lb-agent's response format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Instance {
-    /// The server name.
     pub(crate) instance_id: String,
     /// The state, in the configured [`StateFormat`].
     pub(crate) state: String,
@@ -136,7 +135,6 @@ fn format_missing(missing: &Missing) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ServerReport {
     state: ElbState,
-    /// HAProxy's status, such as `UP`.
     status: String,
     /// The last health check result.
     check: String,
@@ -180,6 +178,7 @@ impl ServerReport {
 struct NodeReport<'a> {
     node_id: &'a str,
     has_backend: bool,
+    /// The server names in HAProxy's order.
     order: Vec<&'a str>,
     servers: BTreeMap<&'a str, ServerReport>,
 }
@@ -204,7 +203,6 @@ impl<'a> NodeReport<'a> {
     }
 }
 
-/// Merges all nodes' views of the server `name`.
 fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat) -> Instance {
     let mut groups: Vec<(ServerReport, Vec<&str>)> = Vec::new();
     for node in nodes {

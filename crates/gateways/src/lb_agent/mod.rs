@@ -66,7 +66,6 @@ pub trait LbAgent: Send + Sync + 'static {
 pub struct PostedConfig {
     /// A complete haproxy.cfg.
     pub configuration: String,
-    /// The authenticated caller.
     pub author: String,
     /// The comment for the spec history.
     pub comment: String,
@@ -83,7 +82,6 @@ pub enum Scope {
     ThisNode,
 }
 
-/// The state shared by all connections.
 struct Shared {
     agent: Arc<dyn LbAgent>,
     gate: Gate,
@@ -187,21 +185,21 @@ impl Shared {
         let caller = self.authenticate(peer, uri, headers)?;
         // Authorize first, so that a rejected caller does not upload megabytes.
         self.gate.authorize(&caller, method)?;
-        let user = self.authenticator.authorize_change(peer, headers);
-        let user = self.audit_rejection(peer, uri, user)?;
+        let local_user = self.authenticator.authorize_change(peer, headers);
+        let local_user = self.audit_rejection(peer, uri, local_user)?;
         let Ok(_permit) = self.reloads.try_acquire() else {
             return Err(RequestError::busy(MAX_RELOADS));
         };
         let posted = PostedConfig {
             configuration: self.read_config(headers, body).await?,
             author: caller.identity.principal.to_string(),
-            comment: match user {
-                Some(user) => format!("POST {} from {} by {user}", uri.path(), caller.remote),
+            comment: match local_user {
+                Some(local_user) => format!("POST {} from {} by {local_user}", uri.path(), caller.remote),
                 None => format!("POST {} from {}", uri.path(), caller.remote),
             },
         };
         let audit = AuditContext::default();
-        audit.set_user(user.unwrap_or_default());
+        audit.set_user(local_user.unwrap_or_default());
         audit.set_subject(match self.settings.scope {
             Scope::Fleet => "the fleet",
             Scope::ThisNode => "this node",
@@ -303,7 +301,7 @@ async fn read_body(body: Body) -> Result<Vec<u8>, RequestError> {
     Ok(bytes)
 }
 
-/// Parses the `scope` query parameter, which defaults to this node.
+/// Parses the `scope` query parameter. Unlike the setting of that name, it defaults to this node.
 fn parse_scope(uri: &Uri) -> Result<Scope, RequestError> {
     let mut scope = Scope::ThisNode;
     let query = uri.query().unwrap_or_default();

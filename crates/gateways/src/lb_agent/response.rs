@@ -1,5 +1,5 @@
 //! The JSON responses of lb-agent: `{"success":true,"message":…}` and `{"success":false,"error":…}`. Unlike lb-agent,
-//! errors also have a matching HTTP status.
+//! errors also have a matching HTTP status. Error messages keep their released wording.
 
 use std::time::Duration;
 
@@ -93,8 +93,7 @@ impl RequestError {
         Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    /// Creates the error for a local user who may not make changes without a token. `user` is the caller's UID, if
-    /// known.
+    /// Creates the error for a local user who may not make changes without a token. `user` is the UID, if known.
     pub(super) fn local_user_denied(user: Option<u32>) -> Self {
         const RULE: &str =
             "without a token only root and users whom lb_agent.users names may change this";

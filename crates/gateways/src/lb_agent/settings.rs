@@ -100,8 +100,7 @@ impl Settings {
         }
     }
 
-    /// Returns the local users who may make changes without a token, and the configured names that could not be
-    /// resolved.
+    /// Returns the local users who may make changes without a token, and the configured names that did not resolve.
     pub fn local_users(&self) -> (LocalUsers, Vec<String>) {
         LocalUsers::resolve(&self.users, &Account::all())
     }

@@ -19,8 +19,7 @@ impl Default for LocalUsers {
 }
 
 impl LocalUsers {
-    /// Resolves `names`, which are account names or numeric UIDs. Returns those users plus root, and the names that
-    /// could not be resolved.
+    /// Resolves account names or numeric UIDs. Returns those users plus root, and the names that did not resolve.
     pub fn resolve(names: &[String], accounts: &[Account]) -> (Self, Vec<String>) {
         let mut users = Self::default();
         let mut unresolved = Vec::new();

@@ -22,8 +22,7 @@ const BOOTSTRAP_REGION: &str = "us-east-1";
 pub(super) struct Inventory {
     /// All instances, sorted by ID.
     pub(super) instances: Vec<Instance>,
-    /// The members of each group, keyed by the ID or name given on the command line. An instance may be in several
-    /// groups.
+    /// The members of each group, keyed by the ID or name given on the command line. Groups may overlap.
     pub(super) groups: BTreeMap<String, Vec<Instance>>,
     /// Whether the regions were discovered, because neither `--region` nor the environment names one.
     pub(super) is_all_regions: bool,
@@ -32,7 +31,6 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Returns the regions that have at least one instance.
     pub(super) fn regions(&self) -> BTreeSet<&str> {
         let regions = self
             .instances
@@ -60,10 +58,12 @@ pub(super) async fn instances(
         ..InstanceQuery::default()
     };
     let has_region = !settings.regions.is_empty() || is_region_configured().await;
+    // The outer error of `query_all_regions` is ready to report; an EC2 error in `found` is converted below.
     let (mut found, warning) = match has_region {
         true => (ec2.instances(&query).await, None),
         false => query_all_regions(ec2, &mut query, previous).await?,
     };
+    // Omit instances launched within `delay`, which a second query finds.
     if !settings.delay.is_zero()
         && let Ok(found) = &mut found
     {

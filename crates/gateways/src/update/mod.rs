@@ -2,7 +2,7 @@
 //!
 //! An update queries EC2 ([`inventory`]), renders a template ([`template`]), validates and writes the file if it
 //! changed ([`target`]), finds the HAProxy process ([`running`]) and reloads it ([`reload`]). A failure before the
-//! write leaves everything unchanged.
+//! write leaves everything unchanged. Messages in all these modules keep their released wording.
 
 mod inventory;
 mod mako;
@@ -29,7 +29,6 @@ use target::Target;
 pub use reload::ProcessChange;
 pub use template::Template;
 
-/// The options of an update.
 #[derive(Debug)]
 pub struct Settings {
     /// The security groups, by ID or name, whose running instances become servers.
@@ -56,7 +55,6 @@ pub struct Settings {
     pub warn: fn(&str),
 }
 
-/// The result of a successful update.
 #[derive(Debug, Serialize)]
 pub struct Outcome {
     pub instances: usize,
@@ -78,7 +76,6 @@ pub enum UpdateErrorKind {
     Rejected,
     /// EC2 did not respond in time.
     Unreachable,
-    /// An operation failed.
     Failed,
 }
 
@@ -102,7 +99,6 @@ impl UpdateError {
     }
 }
 
-/// The updater of a standalone HAProxy.
 #[derive(Debug)]
 pub struct Updater {
     settings: Settings,
@@ -124,10 +120,10 @@ impl Updater {
         let binary = binary.map_err(UpdateError::invalid)?;
         let target = Target::lock(&settings.config)?;
 
-        let recorded = target.regions()?;
-        let previous = recorded.clone().unwrap_or_default();
+        let recorded_regions = target.regions()?;
+        let previous_regions = recorded_regions.clone().unwrap_or_default();
         let inventory =
-            tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous));
+            tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous_regions));
         let inventory = inventory.await.map_err(|_| {
             let message = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",
@@ -148,10 +144,11 @@ impl Updater {
                            (use --template, or --allow-empty)";
             return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
+        // The record is created only by a query of all regions, and is then kept up to date.
         let record_regions = || {
             let regions = inventory.regions();
-            let is_outdated = match &recorded {
-                Some(recorded) => !recorded.iter().eq(&regions),
+            let is_outdated = match &recorded_regions {
+                Some(recorded_regions) => !recorded_regions.iter().eq(&regions),
                 None => inventory.is_all_regions,
             };
             if is_outdated {
@@ -170,6 +167,7 @@ impl Updater {
             record_regions()?;
             return Ok(outcome(inventory, &target, changed, ProcessChange::Kept));
         }
+        // The file changed, or an earlier reload is still pending. Run all checks before replacing the file.
         let candidate = match changed {
             true => Some(target.stage(&text)?),
             false => None,

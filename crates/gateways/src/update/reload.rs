@@ -54,6 +54,7 @@ pub(super) async fn reload(
             }
         }
         RunMode::Service(service) => {
+            // Watch the workers of the service's main process, or else all processes that serve `config`.
             let before = WorkerWatch::new(|| match service.main {
                 Some(main) if !running::workers(main, binary).is_empty() => {
                     running::workers(main, binary)
@@ -128,6 +129,7 @@ async fn start_daemon(
 
 /// The workers that were serving before a reload by a master process or service manager.
 struct WorkerWatch<F> {
+    /// Lists the current workers.
     find: F,
     /// Each old worker with its listening sockets.
     before: Vec<(ProcessId, Vec<ListeningSocket>)>,
@@ -148,6 +150,7 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
     ) -> Result<ProcessChange, String> {
         let failed_before = master.map(failed_reloads);
         let deadline = Instant::now() + START_TIMEOUT;
+        // The new worker, and when it was first seen.
         let mut new: Option<(ProcessId, Instant)> = None;
         let load_failed = "the new process could not load it; HAProxy's log says why, and the one before serves on";
         while Instant::now() < deadline {

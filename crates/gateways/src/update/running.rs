@@ -86,6 +86,7 @@ pub(super) struct HaproxyProcess {
 impl HaproxyProcess {
     fn inspect(id: ProcessId) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{}/stat", id.pid)).ok()?;
+        // After the name in parentheses come the state, parent, process group and session (proc(5)).
         let (_, fields) = stat.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace().skip(1);
         let parent = fields.next()?.parse().ok()?;
@@ -141,8 +142,7 @@ impl HaproxyProcess {
         })
     }
 
-    /// Fails unless the process was started with `config`. A master or service reloads only the files that it was
-    /// started with.
+    /// Fails unless the process was started with `config`, because a master or service reloads only those files.
     fn check_uses_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
         if self.uses_config(config) {
             return Ok(());
@@ -185,7 +185,7 @@ pub(super) fn in_pid_file(
     Ok(processes)
 }
 
-/// Returns the HAProxy processes that were started with `config`, excluding workers.
+/// Returns the HAProxy processes that were started with `config`, excluding workers and syntax checks (`-c`).
 pub(super) fn with_config(config: &Path, binary: &Path) -> Vec<HaproxyProcess> {
     let is_match = |process: &HaproxyProcess| {
         process.uses_config(config)
@@ -211,7 +211,6 @@ fn process_name(pid: u32) -> String {
     comm.trim_end().to_owned()
 }
 
-/// Returns the process `pid` if it is HAProxy.
 fn haproxy_process(pid: u32, binary: &Path) -> Option<HaproxyProcess> {
     let id = ProcessId::of(pid)?;
     let comm = process_name(pid);

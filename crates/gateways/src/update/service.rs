@@ -11,10 +11,8 @@ use tokio::process::Command;
 use super::target::combined_output;
 use super::{UpdateError, UpdateErrorKind};
 
-/// Timeout for a `systemctl` or `service` command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A system service that runs HAProxy.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) name: String,
@@ -100,7 +98,6 @@ impl Service {
     }
 }
 
-/// The properties of a systemd unit.
 struct Unit {
     is_loaded: bool,
     can_reload: bool,

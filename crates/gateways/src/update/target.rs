@@ -128,7 +128,6 @@ impl Target {
         !self.marker_path().exists()
     }
 
-    /// Records that HAProxy has loaded the file.
     pub(super) fn mark_loaded(&self) -> Result<(), UpdateError> {
         let marker = self.marker_path();
         file::remove(&marker).map_err(io_error("removing", &marker))
@@ -144,7 +143,6 @@ impl Target {
         }
     }
 
-    /// Records the regions that supplied the servers in the file.
     pub(super) fn record_regions(&self, regions: &BTreeSet<&str>) -> Result<(), UpdateError> {
         let path = self.sibling(".regions");
         let text: String = regions.iter().flat_map(|region| [region, "\n"]).collect();
@@ -162,8 +160,7 @@ impl Target {
     }
 }
 
-/// Overwrites the file in place. After a crash during the write, the next update sees different contents and writes
-/// them again.
+/// Overwrites the file in place. After a crash during the write, the next update sees different contents and retries.
 fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     let mut file = file::open(path)?;
     file.write_all(text.as_bytes())?;

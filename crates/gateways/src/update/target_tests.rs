@@ -1,3 +1,4 @@
+//! Tests of locking and replacing the configuration file, and of its pending-reload marker.
 use super::*;
 
 #[test]

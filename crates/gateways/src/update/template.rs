@@ -68,8 +68,7 @@ impl Template {
         self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
     }
 
-    /// Renders the configuration deterministically. The template uses either the syntax of spec templates, with
-    /// different variables, or Mako.
+    /// Renders the configuration deterministically. The template is in Mako, or in the Jinja syntax of spec templates.
     pub(super) fn render(
         &self,
         inventory: &Inventory,

@@ -1,3 +1,4 @@
+//! Tests of native, Mako, built-in and documented templates, with all instances in the group `web`.
 use hafleet_aws::SecurityGroup;
 
 use super::*;

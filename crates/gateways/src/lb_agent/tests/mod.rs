@@ -42,6 +42,7 @@ impl Recorder for MemoryRecorder {
 #[derive(Default)]
 struct MockAgent {
     configured: Mutex<Vec<PostedConfig>>,
+    /// Each node's ID and statistics rows, without the header that `server_stats` adds. The first is the local node.
     stats_by_node: Vec<(&'static str, &'static str)>,
     missing: Vec<Missing>,
 }
@@ -188,6 +189,7 @@ impl Fixture {
         self.agent.configured.lock().unwrap().clone()
     }
 
+    /// Returns the caller, method and outcome of each audit record.
     fn audit_records(&self) -> Vec<(String, String, Outcome)> {
         let audit = self.audit.0.lock().unwrap();
         let summarize = |summarize: &AuditRecord| {
@@ -234,6 +236,7 @@ async fn loopback_caller_acts_as_configured_user() {
         comment: format!("POST {path} from 127.0.0.1:4242 by root, uid 0"),
     });
     assert_eq!(fixture.configured(), expected);
+    // Both paths are audited under the same method name.
     let record = (
         "a-admin (admin)".into(),
         "POST /reloadHaproxy".into(),
@@ -458,6 +461,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         users: LocalUsers::resolve(&["deploy".to_owned()], &account).0,
         ..fixture.loopback_auth(Role::Admin)
     };
+    // An unlisted user, the overflow UID, and a caller whose UID is unknown.
     for (user, expected) in [
         (
             Some(1002),

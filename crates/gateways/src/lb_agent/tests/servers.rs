@@ -2,9 +2,11 @@
 
 use super::*;
 
+/// Statistics rows: backend, server, type, status, weight, check description and check result.
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
+/// Posts to `path` as a viewer, with `prefix` as the `only_prefix` setting.
 async fn backends(agent: MockAgent, prefix: &str, path: &str) -> (StatusCode, serde_json::Value) {
     backends_with_format(StateFormat::Haproxy, agent, prefix, path).await
 }
@@ -24,6 +26,7 @@ async fn backends_with_format(
 
 #[tokio::test]
 async fn every_haproxy_status_maps_to_elb_state() {
+    // HAProxy's status, the server's weight and the expected ELB state.
     let rows = [
         ("UP", "1", "InService"),
         ("UP 1/3", "1", "InService"),

@@ -25,7 +25,7 @@ const INSTANCE_ATTRIBUTES: [Field; 14] = [
     ("auto_scaling_group", "auto_scaling_group", ValueType::Text),
 ];
 
-/// The attributes of `loop`, whose index starts at 0 (Mako, "The Loop Context").
+/// The attributes of `loop` and their translations. The index starts at 0 (Mako, "The Loop Context").
 const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("index", "loop.index0"),
     ("reverse_index", "loop.revindex0"),
@@ -44,6 +44,7 @@ pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
                 .iter()
                 .find(|(candidate, ..)| *candidate == name);
             let Some((_, field, kind)) = entry else {
+                // List only the first ten, which are boto's names.
                 let supported: Vec<_> = INSTANCE_ATTRIBUTES
                     .iter()
                     .map(|(candidate, ..)| *candidate)

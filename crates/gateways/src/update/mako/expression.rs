@@ -1,5 +1,6 @@
-//! A recursive-descent parser that translates a subset of Python expressions to the template engine's syntax. Anything
-//! outside the subset is rejected, and no Python is ever executed.
+//! A recursive-descent parser that translates a subset of Python expressions to the syntax of the template engine
+//! (Jinja).
+//! Anything else is rejected, and no Python is ever executed. Error messages keep their released wording.
 
 use super::attributes;
 use super::lexer::Token;
@@ -86,7 +87,6 @@ pub(super) fn parse(tokens: &[Token], scope: &Scope<'_>) -> Result<Expr, String>
     }
 }
 
-/// Maximum nesting depth of an expression.
 const MAX_DEPTH: usize = 32;
 
 struct Parser<'a> {
@@ -361,6 +361,7 @@ impl Parser<'_> {
                 Ok(Expr::new(number, ValueType::Other))
             }
             Some(Token::Str(mut text)) => {
+                // Python concatenates adjacent string literals.
                 while let Some(Token::Str(more)) = self.peek() {
                     text += more;
                     self.position += 1;

@@ -79,6 +79,7 @@ fn string_literal(text: &str) -> Result<Option<(String, usize)>, String> {
     let mut chars = text[prefix + 1..].char_indices();
     while let Some((offset, c)) = chars.next() {
         match c {
+            // The length covers the prefix, both quotes and the contents.
             c if c == quote => return Ok(Some((value, prefix + 1 + offset + 1))),
             '\\' if !is_raw => match chars.next().map(|(_, c)| c) {
                 Some('n') => value.push('\n'),

@@ -1,3 +1,4 @@
+//! Tests of Mako detection and translation errors. `template_tests.rs` tests the rendered output.
 use proptest::prelude::*;
 
 use super::*;
@@ -30,6 +31,7 @@ fn detects_mako_syntax() {
 
 #[test]
 fn unsupported_syntax_reports_line_and_alternative() {
+    // The template, the line of the error, and a part of its message.
     for (text, line, expected) in [
         (
             "<%\nfrom haproxy_autoscale import Backends\n%>\n",

@@ -1,8 +1,9 @@
-//! Translates the Mako templates of haproxy-autoscale to hafleet's template syntax.
+//! Translates the Mako templates of haproxy-autoscale to the syntax of hafleet's template engine (Jinja).
 //!
-//! Templates are treated as data: [`lexer`] and [`expression`] parse the small subset of Python that they use, and the
-//! result runs in the sandboxed template engine. Unsupported syntax is rejected with its line number and a suggested
-//! replacement. The translation preserves line numbers, so that the engine's errors point at the original line.
+//! Templates are data: [`lexer`] and [`expression`] parse the small subset of Python that they use, and the result runs
+//! in
+//! the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion, in the released wording.
+//! Empty `{% if true %}` blocks preserve line numbers, so that the engine's errors point at the original line.
 
 mod attributes;
 mod expression;
@@ -145,8 +146,7 @@ impl<'a> Translator<'a> {
         self.rest = rest;
     }
 
-    /// Emits literal text, escaping the engine's delimiters. A trailing brace is also escaped, because a tag may follow
-    /// it.
+    /// Emits literal text, escaping the engine's delimiters, and a trailing brace because a tag may follow it.
     fn emit_text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
@@ -157,10 +157,11 @@ impl<'a> Translator<'a> {
         }
     }
 
-    /// Translates a control line (`%`) or comment line (`##`), including its continuation lines. Returns whether it
-    /// consumed a line.
+    /// Translates a control line (`%`) or comment line (`##`) with its continuations. Returns whether it consumed a
+    /// line.
     fn control_line(&mut self) -> Result<bool, String> {
         let trimmed = self.rest.trim_start_matches([' ', '\t']);
+        // `%%` is an escaped percent sign, and the rest of the line is ordinary text.
         if let Some(more) = trimmed.strip_prefix("%%") {
             let indent = self.rest.len() - trimmed.len();
             let indent = &self.rest[..indent];
@@ -352,6 +353,7 @@ impl<'a> Translator<'a> {
         let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
         match end {
             Some("}") => {}
+            // Filters follow the `|`. Only `trim` changes the output.
             Some(_) => {
                 let close = inner[length..].find('}').ok_or("`${` has no } after it")?;
                 let mut filters = inner[length..length + close].split(',').map(str::trim);
