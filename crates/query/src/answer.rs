@@ -107,7 +107,7 @@ impl fmt::Display for Datum {
 }
 
 impl Answer {
-    /// Creates an UNKNOWN result whose summary gives the reason.
+    /// Creates an UNKNOWN result whose summary gives the reason. `check` may be empty if the caller sets it later.
     pub fn unknown(check: &str, summary: impl Into<String>) -> Self {
         Self {
             check: check.to_owned(),
@@ -240,12 +240,12 @@ mod tests {
             verdicts: vec![verdict],
             missing: vec![missing],
             problems: vec![problem],
-            ..Answer::unknown("up", "nobody knows")
+            ..Answer::unknown("up", "no data")
         };
         let expected = json!({
             "check": "up",
             "standing": "unknown",
-            "summary": "nobody knows",
+            "summary": "no data",
             "performance": [
                 {"label": "up", "value": 1, "warn": null, "crit": null, "min": 0, "max": null},
             ],

@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 use crate::answer::Standing;
 use crate::v1;
-use crate::v1::problem::Level as Message;
+use crate::v1::problem::Level as WireLevel;
 use crate::wire::timestamp;
 
 /// The maximum number of node IDs listed for one problem.
@@ -122,9 +122,9 @@ pub(crate) fn serialize_problems<S: Serializer>(
 impl From<Problem> for v1::Problem {
     fn from(problem: Problem) -> Self {
         let level = match problem.level {
-            Level::Information => Message::Information,
-            Level::Warning => Message::Warning,
-            Level::Critical => Message::Critical,
+            Level::Information => WireLevel::Information,
+            Level::Warning => WireLevel::Warning,
+            Level::Critical => WireLevel::Critical,
         };
         Self {
             id: problem.id,
@@ -143,9 +143,9 @@ impl From<v1::Problem> for Problem {
     /// Treats a level that this version does not know as a warning.
     fn from(message: v1::Problem) -> Self {
         let level = match message.level() {
-            Message::Information => Level::Information,
-            Message::Warning | Message::Unspecified => Level::Warning,
-            Message::Critical => Level::Critical,
+            WireLevel::Information => Level::Information,
+            WireLevel::Warning | WireLevel::Unspecified => Level::Warning,
+            WireLevel::Critical => Level::Critical,
         };
         Self {
             id: message.id,

@@ -56,7 +56,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     let unchecked = count(&tally.active, ServerState::Unchecked);
     let remaining = up.saturating_sub(at_a_time);
     let remaining_at_best = (up + unchecked).saturating_sub(at_a_time);
-    let exceptions = tally.not_up_suffix();
+    let not_up = tally.not_up_suffix();
     if active == 0 {
         let backups = match total(&tally.backup) {
             0 => String::new(),
@@ -70,7 +70,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
         (
             Standing::Ok,
             format!(
-                "{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"
             ),
         )
     } else if remaining_at_best >= needed {
@@ -79,14 +79,14 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
             Standing::Unknown,
             format!(
                 "{up} of {active} confirmed up, {needed} needed during a restart, and {unchecked} \
-                 without health checks{exceptions}"
+                 without health checks{not_up}"
             ),
         )
     } else {
         (
             Standing::Critical,
             format!(
-                "{up} of {active} up, {remaining} during a restart, {needed} needed{exceptions}"
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"
             ),
         )
     }

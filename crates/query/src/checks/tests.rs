@@ -49,7 +49,7 @@ fn part(id: &str, tallies: Vec<Tally>) -> Part {
 fn missing(id: &str) -> Missing {
     Missing {
         node_id: id.into(),
-        reason: "it is dead".into(),
+        reason: "node is dead".into(),
     }
 }
 
@@ -397,7 +397,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
     );
     assert_eq!(
         run_check(
-            vec![converged(), running("lb2", "3.16", "it does not bind")],
+            vec![converged(), running("lb2", "3.16", "cannot bind port 80")],
             vec![]
         ),
         Standing::Critical

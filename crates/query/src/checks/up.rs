@@ -78,7 +78,7 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);
     let backups = count(&tally.backup, Up) + count(&tally.backup, GoingDown);
-    let not_up_suffix = tally.not_up_suffix();
+    let not_up = tally.not_up_suffix();
     if serving > 0 {
         let deliberate = ServerState::ALL
             .into_iter()
@@ -90,36 +90,36 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         } else {
             Standing::Warning
         };
-        return (standing, format!("{up} of {total} up{not_up_suffix}"));
+        return (standing, format!("{up} of {total} up{not_up}"));
     }
     if unchecked > 0 {
         let servers = pluralize(unchecked, "server");
         return (
             Standing::Unknown,
-            format!("{servers} of {total} without health checks, and no other is up{not_up_suffix}"),
+            format!("{servers} of {total} without health checks, and no other is up{not_up}"),
         );
     }
     if untested > 0 {
         return (
             Standing::Unknown,
-            format!("{untested} of {total} not checked yet, and no other is up{not_up_suffix}"),
+            format!("{untested} of {total} not checked yet, and no other is up{not_up}"),
         );
     }
     if backups > 0 {
         let backups = pluralize(backups, "backup");
         return (
             Standing::Warning,
-            format!("none of {total} up, and {backups} serving{not_up_suffix}"),
+            format!("none of {total} up, and {backups} serving{not_up}"),
         );
     }
     if count(&tally.backup, Unchecked) > 0 {
         return (
             Standing::Unknown,
-            format!("none of {total} up, and the backups have no health checks{not_up_suffix}"),
+            format!("none of {total} up, and the backups have no health checks{not_up}"),
         );
     }
     (
         Standing::Critical,
-        format!("none of {total} up{not_up_suffix}"),
+        format!("none of {total} up{not_up}"),
     )
 }
