@@ -122,7 +122,7 @@ mod tests {
             id: id.to_owned(),
             level: level.into(),
             sentence: format!("{id} happens"),
-            cause: "somebody did it".into(),
+            cause: "a server failed".into(),
             next_step: "hafleet nodes".into(),
             since: Some(pbjson_types::Timestamp {
                 seconds: 40,

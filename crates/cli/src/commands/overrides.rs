@@ -189,7 +189,7 @@ mod tests {
                 state: v1::ServerState::Maint.into(),
                 weight: Some(7),
                 provenance: Some(provenance(Some(600))),
-                without_effect: "it is gone".into(),
+                without_effect: "no such server".into(),
             }],
             ..Default::default()
         };
@@ -201,7 +201,7 @@ mod tests {
             "maint, weight 7",
             "(in 10 min)",
             "disks",
-            "app/s1: without effect: it is gone",
+            "app/s1: without effect: no such server",
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }

@@ -517,7 +517,7 @@ mod tests {
             diff: "+ new".into(),
             taken_back: Some(v1::TakenBack {
                 node_ids: vec!["lb3".into()],
-                reason: "its time was over".into(),
+                reason: "the canary expired".into(),
                 ..Default::default()
             }),
             analysis: Some(v1::TrafficAnalysis::default()),

@@ -216,7 +216,7 @@ mod tests {
                     removed: 3,
                     ..Default::default()
                 }),
-                error: "it is gone".into(),
+                error: "no such file".into(),
                 failing_since: at(50),
                 left_out: vec![v1::LeftOut {
                     what: "s9".into(),
@@ -228,7 +228,7 @@ mod tests {
                 backend: "app".into(),
                 servers: 4,
                 held: Some(v1::HeldBack {
-                    reason: "3 of 4 would go at once".into(),
+                    reason: "3 of 4 would be removed".into(),
                     going: vec!["s1".into(), "s2".into(), "s3".into()],
                     seen: 1,
                     needed: 3,
@@ -241,9 +241,9 @@ mod tests {
         for expected in [
             "-3 60 s ago",
             "removal of 3 pending (1 of 3 polls)",
-            "file /x: failing since 50 s ago: it is gone",
+            "file /x: failing since 50 s ago: no such file",
             "skipped s9: no port",
-            "3 of 4 would go at once: s1, s2, s3; approve the removal with `hafleet source approve app`",
+            "3 of 4 would be removed: s1, s2, s3; approve the removal with `hafleet source approve app`",
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
