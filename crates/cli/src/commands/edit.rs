@@ -15,7 +15,6 @@ use crate::failure::Failure;
 use crate::options::{EditArgs, Target};
 use crate::print::{self, Printer};
 
-/// Adds, changes or removes a server.
 pub(crate) async fn edit_server(
     action: Action,
     args: ServerEditArgs,
@@ -113,6 +112,7 @@ fn is_removal(edit: &v1::SpecEdit) -> bool {
 /// Returns `current` without the backend or server that `edit` takes out of service.
 fn spec_after_removal(current: &Spec, edit: &v1::SpecEdit) -> Spec {
     let mut spec = current.clone();
+    // An edit without a server name applies to the whole backend.
     if edit.server.is_empty() {
         spec.backends.retain(|backend| backend.name != edit.backend);
     }
@@ -133,6 +133,7 @@ fn parse_fields(args: &[String]) -> Result<String, Failure> {
             fields.insert("address".to_owned(), address.ip().to_string().into());
             fields.insert("port".to_owned(), address.port().into());
         } else if let Some((key, text)) = arg.split_once('=') {
+            // A value that is not valid YAML is taken as a plain string.
             let value = serde_saphyr::from_str::<Value>(text);
             fields.insert(key.to_owned(), value.unwrap_or_else(|_| text.into()));
         } else if let Some((host, port)) = arg

@@ -64,7 +64,6 @@ struct NewAccessKey {
     secret_access_key: String,
 }
 
-/// Runs a `compat elb key` subcommand.
 pub(crate) async fn run(
     command: KeyCommand,
     target: &Target,
@@ -120,7 +119,7 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
     let request = client.request(v1::PutAccessKeyRequest {
         access_key_id: key.access_key_id.clone(),
         secret: key.secret_access_key.clone(),
-        // The private key is discarded, because clients authenticate with the secret alone.
+        // The certificate gives the access key its user and role. Clients need only the secret, not its private key.
         certificate: issued.certificate_pem,
         comment: format!("access key of {principal}"),
     });

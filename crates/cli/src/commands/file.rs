@@ -97,6 +97,7 @@ pub(crate) async fn run(
     }
 }
 
+/// Fetches the file `name` with its content, or lists all files if `name` is empty.
 async fn fetch_files(
     name: String,
     revision: Option<Revision>,

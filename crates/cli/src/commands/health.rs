@@ -25,6 +25,7 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         with_level(Level::Critical).count(),
         with_level(Level::Warning).count(),
     );
+    // `judged` is false if the agent is too old to evaluate health.
     let summary = match (status.judged, critical, warnings) {
         (false, ..) => "health unknown; upgrade this agent".to_owned(),
         (true, 0, 0) => "healthy".to_owned(),
@@ -85,8 +86,8 @@ fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<St
         Level::Critical => "CRITICAL",
         _ => "WARNING",
     };
-    let age = problem.since.as_ref().map(|age| {
-        let seconds = now.saturating_sub(age.seconds).max(0);
+    let since = problem.since.as_ref().map(|since| {
+        let seconds = now.saturating_sub(since.seconds).max(0);
         format!("for {}", display::format_seconds(seconds.unsigned_abs()))
     });
     let headline = sanitize_line(&format!("{level:<8}  {}", problem.sentence));
@@ -94,7 +95,7 @@ fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<St
         usize::from(width).saturating_sub(MAX_AGE_WIDTH)
     });
     let age_column = age_column.min(AGE_COLUMN);
-    let headline = match age {
+    let headline = match since {
         Some(age) => format!("{headline:<age_column$}  {age}"),
         None => headline,
     };
@@ -180,6 +181,7 @@ mod tests {
     #[test]
     fn long_problem_list_is_truncated() {
         let output = format_health(&status(vec![problem("a", Level::Warning); 9]), None);
+        // The summary, five problems of three lines each, "and 4 more" and the `explain` command.
         assert_eq!(output.lines().count(), 1 + 5 * 3 + 2);
         assert!(output.contains("and 4 more"), "{output}");
     }

@@ -57,14 +57,13 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     printer.print_file(&spec, &yaml)
 }
 
-/// The files that a haproxy.cfg references.
 #[derive(Default)]
 struct ReferencedFiles {
     /// The entries for the spec's `files`.
     files: BTreeMap<String, Value>,
     /// The name of each imported file in the spec, keyed by its name in the configuration.
     names: BTreeMap<String, String>,
-    /// The files that are not imported and must exist on each node, with the reason.
+    /// The name and note of each file that is not imported and must therefore exist on each node.
     skipped: Vec<(String, ImportNote)>,
 }
 
@@ -112,10 +111,7 @@ impl ReferencedFiles {
     }
 }
 
-/// Reads `file` for inclusion in the spec.
-///
-/// # Errors
-/// Returns the reason if the file cannot be imported.
+/// Reads `file` for inclusion in the spec, or returns the reason why it cannot be imported.
 fn read_importable(file: &ReferencedFile) -> Result<String, String> {
     let certificate_hint =
         "use `hafleet certificate put` to distribute certificates and keys to all nodes";
@@ -129,7 +125,6 @@ fn read_importable(file: &ReferencedFile) -> Result<String, String> {
     }
 }
 
-/// Returns whether `content` is small enough to be inlined in the spec.
 pub(crate) fn fits_inline(content: &str) -> bool {
     let (bytes, lines) = MAX_INLINE_SIZE;
     content.len() <= bytes && content.lines().count() <= lines

@@ -27,7 +27,6 @@ use crate::{identity, prompt, systemd};
 
 /// The directory of the node's identity, in which the agent renews its certificate.
 const NODE_IDENTITY_DIR: &str = "/var/lib/hafleet/identity";
-/// The default port of the join listener.
 const JOIN_PORT: u16 = 7441;
 const SECONDS_PER_DAY: u64 = 86_400;
 /// The lifetime of certificates that the root CA issues.
@@ -71,7 +70,6 @@ struct InitOutput {
     node: String,
     fleet: String,
     address: IpAddr,
-    /// Whether the agent was started.
     started: bool,
     /// The unit or process of an HAProxy that is already running on this machine.
     serves_already: Option<String>,
@@ -106,12 +104,12 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         )));
     };
     write_public_file(Path::new(AGENT_CONFIG_PATH), &agent_config)?;
-    let serving = match args.witness {
+    let running = match args.witness {
         // A witness does not manage HAProxy, so it ignores running processes.
         true => Vec::new(),
         false => HaproxyInstance::find(),
     };
-    let existing = serving.into_iter().find(|haproxy| {
+    let existing = running.into_iter().find(|haproxy| {
         let is_unmanaged = haproxy.supervisor != Supervisor::Agent;
         is_unmanaged && !haproxy.ports().is_empty()
     });
@@ -119,6 +117,7 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         Supervisor::Unit(unit) => unit,
         _ => format!("HAProxy (process {})", haproxy.process.pid),
     });
+    // If an unmanaged HAProxy is serving, `hafleet adopt` must take it over instead.
     let started = existing_name.is_none() && !args.no_start && systemd::is_booted();
     if started {
         systemd::install_agent()?;
@@ -166,21 +165,22 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
     let Some(host) = &args.join else {
         return already_initialised("");
     };
-    let (name, join_address) = parse_join_host(host);
+    let (seed, join_address) = parse_join_host(host);
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
-        match hafleet_identity::connect(&current, &with_default_port(&name), ExpectedPeer::AnyNode)
+        match hafleet_identity::connect(&current, &with_default_port(&seed), ExpectedPeer::AnyNode)
             .await
         {
-            Ok(_) => return already_initialised(&format!(", and {name} accepts its certificate")),
+            Ok(_) => return already_initialised(&format!(", and {seed} accepts its certificate")),
+            // Only a rejected certificate needs to be replaced.
             Err(ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }) => {}
             Err(error) => return Err(connection_failure(&[error])),
         }
     }
-    let token = read_or_prompt_token(args, &name)?;
+    let token = read_or_prompt_token(args, &seed)?;
     if token.node.as_ref() != Some(node) {
         return Err(Failure::invalid(format_args!(
             "this machine is node {node}, but the token was not created for that node; run `hafleet \
-             node token {node}` on {name}"
+             node token {node}` on {seed}"
         )));
     }
     let directory = config.identity_directory();
@@ -289,12 +289,13 @@ async fn join_fleet(
     target: &Target,
 ) -> Result<(Credentials, String, Vec<String>), Failure> {
     let host = args.join.clone().unwrap_or_default();
-    let (name, join_address) = parse_join_host(&host);
+    let (seed, join_address) = parse_join_host(&host);
     let credentials = if Path::new(NODE_IDENTITY_DIR).join("cert.pem").exists() {
         load_node_credentials()?
     } else {
-        let token = read_or_prompt_token(args, &name)?;
+        let token = read_or_prompt_token(args, &seed)?;
         let node = match (&token.node, &args.node) {
+            // The token already names the node.
             (Some(_), _) => None,
             (None, Some(node)) => Some(node.clone()),
             (None, None) => Some(node_id_from_hostname()?),
@@ -323,7 +324,7 @@ async fn join_fleet(
         )
     })?;
     let mut agent_config =
-        render_agent_config(&node, &credentials.identity().fleet, address, &name);
+        render_agent_config(&node, &credentials.identity().fleet, address, &seed);
     let mut next_steps = Vec::new();
     if args.witness {
         agent_config.insert_str(0, "witness = true\n");
@@ -336,7 +337,6 @@ async fn join_fleet(
     Ok((credentials, agent_config, next_steps))
 }
 
-/// Reads the join token from `--token-file` or the environment, or prompts for it.
 fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {
     let is_given = args.token_file.is_some() || std::env::var_os(join::TOKEN_ENV_VAR).is_some();
     if is_given || !prompt::is_interactive() {
@@ -348,7 +348,7 @@ fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failur
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
 
-/// Parses `HOST[:PORT]` into a seed and the address of its join listener.
+/// Parses `HOST[:PORT]` into the host, which becomes the node's seed, and the address of its join listener.
 fn parse_join_host(text: &str) -> (String, String) {
     let is_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     match text.rsplit_once(':') {

@@ -78,6 +78,7 @@ fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> St
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let list = into_message(client.admin.list_dns(request).await)?;
+    // Without DNS names to withdraw or an HAProxy to stop, a drain has nothing to wait for.
     if list.names.is_empty() && !args.stop_haproxy {
         return Ok(());
     }
@@ -103,7 +104,6 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
     })
 }
 
-/// Removes a dead node from the fleet.
 pub(crate) async fn remove_dead_node(
     args: &RemoveNodeArgs,
     target: &Target,

@@ -9,7 +9,6 @@ use hafleet_kit::file;
 use crate::failure::Failure;
 use crate::{help, print};
 
-/// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     let mut command = without_hidden(&help::command())

@@ -16,7 +16,6 @@ use crate::prompt::ConfirmArgs;
 /// The time to wait for a node's new state to spread through gossip.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prints the details that a node reports about itself.
 pub(crate) async fn show(
     node: Option<NodeId>,
     target: &Target,
@@ -65,6 +64,7 @@ async fn confirm_discard(
     let request = client.request(v1::GetNodeRequest { node_id });
     let node = into_message(client.admin.get_node(request).await)?.node;
     let node = node.unwrap_or_default();
+    // `own_configuration` is the local configuration. `tries` is the digest of the candidate, if the node is a canary.
     if let Some(local_config) = &node.own_configuration
         && node.tries.is_empty()
     {
@@ -84,8 +84,8 @@ async fn confirm_discard(
     Ok(node.id)
 }
 
-/// Waits until the connected agent knows that `node` follows the fleet, so that a subsequent `--wait` includes that
-/// node.
+/// Waits until the connected agent knows that `node` follows the fleet, so that a later `--wait` includes the node.
+/// Errors are ignored, because the change itself has succeeded.
 async fn wait_for_gossip(client: &mut Client, node: &str) {
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, GOSSIP_TIMEOUT);
     let Ok(updates) = client.admin.watch_status(request).await else {
@@ -115,6 +115,7 @@ pub(crate) async fn reload(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let node_ids = match nodes {
+        // An empty ID selects the node that the client is connected to.
         [] => vec![String::new()],
         nodes => nodes.iter().map(ToString::to_string).collect(),
     };
@@ -203,7 +204,6 @@ fn format_node(detail: &v1::NodeDetail) -> String {
     sections.join("\n\n")
 }
 
-/// Returns the label for the revision with which a process was started.
 fn revision_label(revision: &str) -> &str {
     let is_local = revision.parse() == Ok(Revision::LOCAL);
     if is_local { "local" } else { revision }

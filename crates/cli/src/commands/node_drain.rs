@@ -28,7 +28,6 @@ pub(crate) struct NodeDrainOptions {
     pub wait: Option<Duration>,
 }
 
-/// Drains a node, and optionally waits until it is safe to stop.
 pub(crate) async fn drain(
     options: &NodeDrainOptions,
     target: &Target,
@@ -99,7 +98,7 @@ pub(crate) async fn wait(
     ))
 }
 
-/// Streams the drain's progress to `on_progress` until it reaches `stage`. Returns the final status message.
+/// Streams the drain's status messages (`words`) to `on_progress` until `stage`. Returns the final message.
 async fn watch(
     client: &mut Client,
     node: &NodeId,
@@ -125,7 +124,6 @@ async fn watch(
     ))
 }
 
-/// Returns a drained node to service.
 pub(crate) async fn undrain(
     node: &NodeId,
     write: &BasicWriteArgs,

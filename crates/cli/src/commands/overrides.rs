@@ -11,7 +11,6 @@ use crate::options::BasicWriteArgs;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Lists the active overrides.
 pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::ListOverridesRequest {});
@@ -133,7 +132,6 @@ fn row(
     ]
 }
 
-/// Formats an expiry time together with the time remaining.
 pub(super) fn format_expiry_countdown(
     until: Option<&pbjson_types::Timestamp>,
     now: Timestamp,

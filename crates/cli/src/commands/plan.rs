@@ -128,7 +128,6 @@ fn group_nodes<K: PartialEq>(
     groups
 }
 
-/// Returns the table cells with the node's action and its reason.
 fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
     if !node.error.is_empty() {
         return vec![("rejected".to_owned(), Tone::Bad), plain(&node.error)];

@@ -38,10 +38,10 @@ pub(crate) struct Entry {
     text: String,
 }
 
-/// Prints the requested entries, or lists all problems.
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     let all = entries(PAGE);
     if args.ids.is_empty() {
+        // A problem's heading is its ID. Other headings are general sections.
         let problems: Vec<_> = all
             .into_iter()
             .filter(|entry| entry.id == entry.title)
@@ -111,7 +111,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
     let mut entries: Vec<Entry> = Vec::new();
     // An anchor precedes its heading, or lies between the heading and the body.
     let mut pending_aliases: Vec<String> = Vec::new();
-    let (mut is_title, mut has_text) = (false, true);
+    let (mut in_heading, mut body_has_started) = (false, true);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
         match (event, entries.last_mut()) {
             (Event::Start(Tag::Heading { level, .. }), _) => {
@@ -120,22 +120,23 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
                     also: std::mem::take(&mut pending_aliases),
                     ..Entry::default()
                 });
-                (is_title, has_text) = (true, false);
+                (in_heading, body_has_started) = (true, false);
             }
-            (Event::End(TagEnd::Heading(_)), _) => is_title = false,
-            (Event::Text(text) | Event::Code(text), Some(entry)) if is_title => {
+            (Event::End(TagEnd::Heading(_)), _) => in_heading = false,
+            (Event::Text(text) | Event::Code(text), Some(entry)) if in_heading => {
                 entry.title.push_str(&text);
             }
             (Event::Text(_) | Event::Code(_), _) => {
-                has_text = true;
+                body_has_started = true;
                 pending_aliases.clear();
             }
             (Event::InlineHtml(tag), entry) => {
+                // The name in `<a id="name">`.
                 let name = tag
                     .split('"')
                     .nth(1)
                     .filter(|_| tag.starts_with(ANCHOR_PREFIX));
-                let aliases = entry.filter(|_| !has_text).map(|entry| &mut entry.also);
+                let aliases = entry.filter(|_| !body_has_started).map(|entry| &mut entry.also);
                 aliases
                     .unwrap_or(&mut pending_aliases)
                     .extend(name.map(str::to_owned));
@@ -143,6 +144,7 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
             _ => {}
         }
     }
+    // `headings` and `entries` are parallel. Each body is the text between its heading and the end of its section.
     for (index, entry) in entries.iter_mut().enumerate() {
         let mut later = headings.iter().skip(index);
         let Some((level, heading)) = later.next() else {
@@ -160,7 +162,6 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
     entries
 }
 
-/// A block-level element of a Markdown text.
 enum Block {
     Paragraph(String),
     /// Preformatted lines.
@@ -189,7 +190,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
             Event::End(TagEnd::Table) => blocks.push(Block::Table(std::mem::take(&mut rows))),
             Event::End(TagEnd::CodeBlock) => blocks.push(Block::Code(std::mem::take(&mut buffer))),
             Event::End(TagEnd::Paragraph | TagEnd::Item | TagEnd::Heading(_)) => {
-                // The next step gets its own paragraph.
+                // The line that starts with "Next: " gets its own paragraph.
                 let text = std::mem::take(&mut buffer).replace("\nNext: ", "\n\nNext: ");
                 let parts = text.split("\n\n").filter(|part| !part.is_empty());
                 blocks.extend(parts.map(|part| Block::Paragraph(part.replace('\n', " "))));

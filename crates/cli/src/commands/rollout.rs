@@ -51,7 +51,6 @@ pub(crate) struct CanaryArgs {
 }
 
 impl CanaryArgs {
-    /// Returns whether the user requested a manual canary.
     pub(crate) fn is_requested(&self) -> bool {
         self.canary || !self.nodes.is_empty()
     }
@@ -241,7 +240,7 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
     rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
 }
 
-/// Returns the rollout or canary in progress, unless its spec has become the fleet's.
+/// Returns the rollout or canary in progress, unless its candidate has already become the fleet's spec.
 pub(super) async fn before_last_wave(client: &mut Client) -> Result<Option<v1::Rollout>, Failure> {
     let rollout = fetch_rollout_if_supported(client).await?.rollout;
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
@@ -258,15 +257,15 @@ pub(super) async fn wait_for_rollback(
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
-        // Nodes may already run the candidate of the next rollout.
-        let is_next = status
+        // Nodes may already run the next rollout's candidate. `tries` is the digest of a node's candidate, if any.
+        let has_next_rollout = status
             .rollout
             .is_some_and(|next| next.digest != canary.digest);
         let mut live = status
             .nodes
             .iter()
             .filter(|node| node.liveness() == v1::node_status::Liveness::Live);
-        if is_next || live.all(|node| node.tries.is_empty()) {
+        if has_next_rollout || live.all(|node| node.tries.is_empty()) {
             drop(progress);
             return super::write_watcher::wait_for_latest_revision(
                 client,
@@ -282,7 +281,7 @@ pub(super) async fn wait_for_rollback(
     ))
 }
 
-/// Gives the nodes time to leave the spec of `rollout`, so that clients are served again when the command reports the rollback.
+/// Gives the nodes time to roll back, so that clients are served again when the command reports the rollback.
 async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
     if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
@@ -298,7 +297,8 @@ async fn follow(
     let names = canary_names(started);
     let mut progress = Progress::start(format!("waiting for {names} to apply the canary spec"));
     let mut deadline = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
-    let (mut line, mut has_alarm) = (None, false);
+    // `traffic_summary` is `None` until all canaries have been seen running the candidate.
+    let (mut traffic_summary, mut has_alarm) = (None, false);
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
         // An error may mean that a leader is being elected.
@@ -328,8 +328,8 @@ async fn follow(
                 progress.finish(&format!("the canary spec is running on {names}"));
                 return Ok(());
             }
-            if is_running || line.is_some() {
-                let text = line.insert(comparison::line(&names, &comparison));
+            if is_running || traffic_summary.is_some() {
+                let text = traffic_summary.insert(comparison::line(&names, &comparison));
                 if print::stderr_is_terminal() {
                     progress.set_message(text.clone());
                 }
@@ -340,7 +340,7 @@ async fn follow(
                     break;
                 }
             }
-            // After an alarm, the command outlasts `wait` until the retry has confirmed or cleared it.
+            // An alarm suspends the canaries until a retry confirms or clears it. Wait for that, even beyond `wait`.
             has_alarm |= !comparison.suspicion.is_empty();
             if has_alarm {
                 deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
@@ -348,17 +348,18 @@ async fn follow(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let Some(line) = line else {
+    let Some(traffic_summary) = traffic_summary else {
         let message = format!(
             "the canary spec is not running on {names} yet; follow it with `hafleet rollout`"
         );
         return Err(Failure::new(Exit::Unreachable, message));
     };
-    progress.finish(&line);
+    progress.finish(&traffic_summary);
     print::note(&verdict::describe(&analysis));
     Ok(())
 }
 
+/// Compares two times. `None` is earlier than any time.
 fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
     let key = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
     key(time) < key(other)
@@ -452,7 +453,6 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     )
 }
 
-/// Describes how the most recent rollout ended.
 fn last_outcome(response: &v1::GetRolloutResponse) -> String {
     let rolled_back_at = response.taken_back.as_ref().and_then(|last| last.at);
     match (&response.promotion, &response.taken_back) {

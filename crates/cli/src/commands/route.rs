@@ -136,6 +136,7 @@ fn format_route(
     let locate = |rule| sanitize_line(locate(rule).trim_end_matches(": "));
     let backend = sanitize_line(&route.backend);
     let location = route.headers.get("location");
+    // `served` means that a backend server would respond. Status 0 means that there is no response.
     let outcome = match (route.served, route.status) {
         (true, _) => format!("backend {backend}"),
         (false, 0) => "HAProxy closes the connection".to_owned(),
@@ -161,7 +162,6 @@ fn format_route(
     text
 }
 
-/// Formats a rule with its path and line in the fleet's spec.
 fn format_rule(rule: &v1::Finding) -> String {
     let rule = Diagnostic::from(rule.clone());
     let line = rule.line.map(|line| format!(" (line {line})"));

@@ -7,7 +7,6 @@ use crate::failure::Failure;
 use crate::options::{BasicWriteArgs, Target};
 use crate::print::Printer;
 
-/// Re-encrypts the fleet's certificates and private keys with a new key.
 pub(crate) async fn rotate_key(
     write: &BasicWriteArgs,
     target: &Target,

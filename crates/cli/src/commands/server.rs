@@ -144,6 +144,7 @@ async fn report_and_wait(
     (write, wait): (&BasicWriteArgs, &WaitArgs),
     printer: Printer,
 ) -> Result<(), Failure> {
+    // Even a write without a quorum is applied, so wait before returning its error.
     let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;
@@ -184,7 +185,7 @@ async fn wait_for_nodes(
     Err(Failure::new(Exit::Unreachable, message))
 }
 
-/// Returns the number of live load balancers, and those that have not confirmed the overrides of `revision`.
+/// Returns the number of live load balancers, and the IDs of those that have not applied the overrides of `revision`.
 async fn poll_nodes(
     client: &mut Client,
     revision: Revision,

@@ -51,7 +51,6 @@ pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
     Overview::from_evaluation(evaluation).map_err(Failure::invalid)
 }
 
-/// Lists the servers of one backend, or of all backends.
 pub(crate) async fn run(
     args: &ServersArgs,
     target: &Target,
@@ -106,10 +105,10 @@ fn unknown_backend_error(backend: &str, mut known: Vec<String>) -> Failure {
 /// Formats one row per server, or one row per state if the load balancers disagree.
 fn format_servers(reports: &[ServerReport]) -> String {
     let server_key = |report: &ServerReport| (report.backend.clone(), report.server.clone());
-    let mut counts: BTreeMap<_, usize> = BTreeMap::new();
+    let mut reports_per_server: BTreeMap<_, usize> = BTreeMap::new();
     let mut groups: BTreeMap<_, Vec<&ServerReport>> = BTreeMap::new();
     for report in reports {
-        *counts.entry(server_key(report)).or_default() += 1;
+        *reports_per_server.entry(server_key(report)).or_default() += 1;
         groups
             .entry((server_key(report), &report.status))
             .or_default()
@@ -125,7 +124,7 @@ fn format_servers(reports: &[ServerReport]) -> String {
             .iter()
             .map(|report| report.load_balancer.as_str())
             .collect();
-        let seen_by = match counts.get(&server) == Some(&group.len()) {
+        let seen_by = match reports_per_server.get(&server) == Some(&group.len()) {
             true => "all".to_owned(),
             false => seen_by.join(", "),
         };

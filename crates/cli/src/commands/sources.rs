@@ -23,6 +23,7 @@ pub(crate) async fn run(
             printer.print(&list, |list| format_sources(list, Timestamp::now()))
         }
         Some(SourcesCommand::Approve { backend, consent }) => {
+            // The agent rejects the approval if the pending servers differ from those that the user confirmed.
             let mut expected = Vec::new();
             if !consent.yes {
                 let removal = pending_removal(&mut client, &backend).await?;
@@ -52,6 +53,7 @@ async fn pending_removal(
         .into_iter()
         .find(|entry| entry.backend == backend);
     let status = status.unwrap_or_default();
+    // `held` is the pending removal, and `going` lists its servers.
     let (pending, total) = (status.held.unwrap_or_default().going, status.servers);
     Ok((!pending.is_empty()).then(|| {
         let (names, count) = (print::truncated_list(&pending), pending.len());

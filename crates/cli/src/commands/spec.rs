@@ -148,6 +148,7 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         return "the fleet has no spec yet; create one with `hafleet apply FILE`".to_owned();
     }
     let mut revisions = history.revisions.clone();
+    // Merge the rolled-back canaries (`tried`) into the history, which is sorted newest first.
     for canary in history.tried.iter().map(canary_history_entry) {
         let seconds = |info: &v1::RevisionInfo| info.written_at.as_ref().map(|at| at.seconds);
         let is_later = |info: &&v1::RevisionInfo| seconds(info) >= seconds(&canary);
@@ -158,19 +159,19 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     if history.conflicts.is_empty() {
         return table;
     }
-    let (foreign, own): (Vec<_>, Vec<_>) = history
+    let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = history
         .conflicts
         .iter()
         .cloned()
         .partition(|conflict| is_from_another_fleet(conflict, history.revisions.first()));
     let mut sections = vec![table];
-    if !own.is_empty() {
-        sections.push(format!("lost in a conflict:\n{}", revision_table(&own)));
+    if !from_this_fleet.is_empty() {
+        sections.push(format!("lost in a conflict:\n{}", revision_table(&from_this_fleet)));
     }
-    if !foreign.is_empty() {
+    if !from_other_fleets.is_empty() {
         sections.push(format!(
             "lost revisions from another fleet:\n{}",
-            revision_table(&foreign)
+            revision_table(&from_other_fleets)
         ));
     }
     sections.join("\n\n")
@@ -193,16 +194,15 @@ fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     }
 }
 
-/// Returns whether the revision `conflict` was written in a different fleet than `latest`.
+/// Returns whether `conflict` was written in a different fleet than `latest`. `origin` is the fleet ID, if known.
 pub(crate) fn is_from_another_fleet(
     conflict: &v1::RevisionInfo,
     latest: Option<&v1::RevisionInfo>,
 ) -> bool {
-    let origin = latest.map_or("", |latest| latest.origin.as_str());
-    !origin.is_empty() && !conflict.origin.is_empty() && conflict.origin != origin
+    let fleet_id = latest.map_or("", |latest| latest.origin.as_str());
+    !fleet_id.is_empty() && !conflict.origin.is_empty() && conflict.origin != fleet_id
 }
 
-/// Formats a table with one row per revision.
 pub(crate) fn revision_table(infos: &[v1::RevisionInfo]) -> String {
     let header = ["revision", "written", "author", "digest", "comment"];
     let row = |info: &v1::RevisionInfo| {

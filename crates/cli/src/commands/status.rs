@@ -57,8 +57,8 @@ pub(crate) async fn status(
 
 /// Adds a diagnosis to a connection error if the local agent is managing HAProxy without the fleet. Only that agent
 /// knows the cause.
-fn add_local_diagnosis(failure: Failure, agent_file: &Path) -> Failure {
-    let config = hafleet_agent::Config::load(agent_file).ok();
+fn add_local_diagnosis(failure: Failure, agent_config_path: &Path) -> Failure {
+    let config = hafleet_agent::Config::load(agent_config_path).ok();
     let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
     match standalone.filter(|_| failure.exit == Exit::Unreachable) {
         Some(standalone) => Failure::new(
@@ -72,7 +72,6 @@ fn add_local_diagnosis(failure: Failure, agent_file: &Path) -> Failure {
     }
 }
 
-/// Prints only the node table.
 pub(crate) async fn list_nodes(target: &Target, printer: Printer) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::GetStatusRequest {});
@@ -159,29 +158,28 @@ fn format_floating_ip(status: &v1::AddressStatus) -> String {
     format!("address {} {holders}", status.address)
 }
 
-/// The maximum number of lost revisions that are listed.
 const MAX_LISTED_CONFLICTS: usize = 5;
 
 /// Formats the revisions lost in conflicts, newest first: one line for this fleet's, and one for those that a node
 /// brought from another fleet.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
-    let (foreign, own): (Vec<_>, Vec<_>) = status
+    let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
         .iter()
         .partition(|conflict| is_from_another_fleet(conflict, status.spec.as_ref()));
-    let own = list_revisions(&own).map(|revisions| {
+    let from_this_fleet = list_revisions(&from_this_fleet).map(|revisions| {
         format!(
             "lost    {revisions}, in conflict with the current spec; see `hafleet spec conflicts` \
              for details and next steps"
         )
     });
-    let foreign = list_revisions(&foreign).map(|revisions| {
+    let from_other_fleets = list_revisions(&from_other_fleets).map(|revisions| {
         format!(
             "lost    {revisions}, from another fleet, brought by a node that joined this one; see \
              `hafleet spec conflicts` for details and next steps"
         )
     });
-    own.into_iter().chain(foreign).collect()
+    from_this_fleet.into_iter().chain(from_other_fleets).collect()
 }
 
 /// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
@@ -279,6 +277,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
+        // A canary (non-empty `tries`) has no local configuration to report, even if the field is set.
         let config = config.filter(|_| node.tries.is_empty())?;
         let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
@@ -375,7 +374,6 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
     ]
 }
 
-/// Returns the table cell with the remaining lifetime of the node's certificate.
 fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let Some(certificate) = &node.certificate else {
         return ("?".to_owned(), Tone::Plain);
@@ -386,6 +384,7 @@ fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {
         1..172_800 => format!("{} h", seconds / 3_600),
         _ => format!("{} d", seconds / 86_400),
     };
+    // `ending` means that the certificate expires soon.
     let tone = match (certificate.error.is_empty(), certificate.ending) {
         (false, _) => Tone::Bad,
         (true, true) => Tone::Warning,
@@ -417,7 +416,6 @@ fn certificate_problem(node: &v1::NodeStatus) -> Option<String> {
     })
 }
 
-/// Describes the clock skew between a node and its peers, if there is any.
 fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
     let seconds = node.clock_ahead.as_ref()?.seconds;
     let direction = if seconds < 0 { "behind" } else { "ahead of" };
@@ -431,6 +429,7 @@ fn clock_problem(node: &v1::NodeStatus) -> Option<String> {
 fn node_problem(node: &v1::NodeStatus) -> Option<String> {
     if node.liveness() != node_status::Liveness::Live {
         return Some(match node.liveness_reason.as_str() {
+            // The reason that agents report for a node that shut down cleanly.
             "it has left" => format!(
                 "{}: agent was stopped; HAProxy may still be serving",
                 node.id

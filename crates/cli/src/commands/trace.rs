@@ -8,7 +8,6 @@ use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::print::{self, Printer, plain};
 
-/// The maximum width of the timeline, in characters.
 const MAX_BAR_WIDTH: u64 = 40;
 /// The width reserved for the other columns.
 const TEXT_COLUMNS_WIDTH: u16 = 52;

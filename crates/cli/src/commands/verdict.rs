@@ -14,7 +14,7 @@ use crate::print;
 use crate::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The time that agents of release 0.3.0 take to report unanswered requests after a change.
+/// The time that legacy agents (release 0.3.0) take to report unanswered requests after a change.
 const LEGACY_WAIT: Duration = Duration::from_secs(13);
 
 pub(super) fn inconclusive(reason: &str) -> v1::TrafficAnalysis {
@@ -24,7 +24,6 @@ pub(super) fn inconclusive(reason: &str) -> v1::TrafficAnalysis {
     }
 }
 
-/// Returns the verdict and its reason in one line.
 pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
     let verdict = match analysis.verdict() {
         Verdict::Unspecified => "in progress",
@@ -41,10 +40,7 @@ pub(super) fn describe(analysis: &v1::TrafficAnalysis) -> String {
     }
 }
 
-/// Prints the verdict.
-///
-/// # Errors
-/// Fails if the analysis failed, or if it did not pass and `write` requires a pass.
+/// Prints the verdict. Fails if the analysis failed, or if it did not pass and `write` requires a pass.
 pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Result<(), Failure> {
     let text = describe(analysis);
     match analysis.verdict() {
@@ -71,6 +67,7 @@ pub(super) async fn wait(
             revision: revision.to_string(),
             accept: accept.to_vec(),
         });
+        // `None` means that the leader cannot analyse traffic. The default analysis means that there is no verdict yet.
         let analysis = match client.admin.get_rollout(request).await {
             Ok(response) => response.into_inner().analysis,
             Err(status) if status.code() == tonic::Code::Unimplemented => None,
@@ -82,6 +79,7 @@ pub(super) async fn wait(
             .is_none_or(|analysis| analysis.verdict() != Verdict::Unspecified);
         match (analysis, is_final) {
             (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
+            // Any other result stands only if the legacy check also finds no failure.
             (analysis, true) => match legacy_analysis(client, revision, accept).await {
                 LegacyAnalysis::Failed(reason) => {
                     let verdict = Verdict::Failed.into();

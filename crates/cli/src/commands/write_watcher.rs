@@ -75,6 +75,7 @@ impl WriteWatcher {
             self.watch_health_checks(client, &changes, revision, deadline)
                 .await?;
         }
+        // The leader may analyse the write automatically. Otherwise, a verdict is needed only if `write` asks for it.
         let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
             Some(analysis) => analysis,
             None if write.rollback_on_failure || write.require_pass => {
@@ -143,7 +144,6 @@ fn backend_outages(status: &v1::FleetStatus) -> impl Iterator<Item = &v1::Proble
     problems.filter(|problem| problem.id.starts_with("backend-down"))
 }
 
-/// The effect of a spec change on the backends.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct BackendChanges {
     /// The longest time that the health checks of a changed backend need to mark a server down.
@@ -303,7 +303,7 @@ async fn wait_for_revision(
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, timeout);
     let mut updates = into_message(client.admin.watch_status(request).await)?;
     let deadline = tokio::time::Instant::now() + timeout;
-    let mut last = None;
+    let mut last_progress = None;
     loop {
         match tokio::time::timeout_at(deadline, updates.next()).await {
             Ok(Some(Ok(status))) => {
@@ -316,12 +316,13 @@ async fn wait_for_revision(
                     nodes.applied,
                     nodes.pending.join(", ")
                 ));
-                last = Some(nodes);
+                last_progress = Some(nodes);
             }
             Ok(Some(Err(status))) if status.code() != tonic::Code::DeadlineExceeded => {
                 return Err(status.into());
             }
-            Ok(Some(Err(_)) | None) | Err(_) => return Err(timeout_error(last, revision, timeout)),
+            // The stream ended, or the RPC's deadline or the local deadline passed.
+            Ok(Some(Err(_)) | None) | Err(_) => return Err(timeout_error(last_progress, revision, timeout)),
         }
     }
 }
@@ -355,8 +356,8 @@ fn report_applied(
     ))
 }
 
-fn timeout_error(last: Option<ApplyProgress>, revision: Revision, timeout: Duration) -> Failure {
-    let pending = last.map_or_else(|| "every node".to_owned(), |nodes| nodes.pending.join(", "));
+fn timeout_error(last_progress: Option<ApplyProgress>, revision: Revision, timeout: Duration) -> Failure {
+    let pending = last_progress.map_or_else(|| "every node".to_owned(), |nodes| nodes.pending.join(", "));
     let message =
         format!("{revision} is stored, but after {timeout:?} it is still unconfirmed on {pending}");
     Failure::new(Exit::Unreachable, message)
@@ -386,6 +387,7 @@ mod tests {
         );
         let changes_to = |after: &str| diff_backends(Some(&before), &spec_with_backends(after));
         let moved = changes_to(&format!("[{}]", backend(81, "/")));
+        // Three failed checks (the default `fall`) at 1 s intervals, plus `REPORT_DELAY`.
         assert_eq!((moved.watch_time.as_secs(), moved.added.len()), (5, 0));
         assert_eq!(
             changes_to(&format!("[{}]", backend(80, "/up")))
