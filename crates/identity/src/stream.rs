@@ -52,11 +52,11 @@ impl<S, P> PeerStream<S, P> {
     /// Makes reads fail unless the first `bytes` bytes arrive within `timeout`.
     pub(crate) fn with_read_deadline(self, timeout: Duration, bytes: usize) -> Self {
         let deadline = Box::pin(tokio::time::sleep(timeout));
-        let limit = Some(ReadDeadline {
+        let read_deadline = Some(ReadDeadline {
             deadline,
             remaining_bytes: bytes,
         });
-        Self { limit, ..self }
+        Self { limit: read_deadline, ..self }
     }
 
     pub(crate) fn with_permit(self, permit: ConnectionPermit) -> Self {
@@ -102,15 +102,15 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         }
         let before = buffer.filled().len();
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let Some(limit) = &mut this.limit else {
+        let Some(read_deadline) = &mut this.limit else {
             return result;
         };
-        limit.remaining_bytes = limit
+        read_deadline.remaining_bytes = read_deadline
             .remaining_bytes
             .saturating_sub(buffer.filled().len() - before);
-        if limit.remaining_bytes == 0 {
+        if read_deadline.remaining_bytes == 0 {
             this.limit = None;
-        } else if limit.deadline.as_mut().poll(context).is_ready() {
+        } else if read_deadline.deadline.as_mut().poll(context).is_ready() {
             let error = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");
             return Poll::Ready(Err(error));
         }

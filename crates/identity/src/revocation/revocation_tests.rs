@@ -50,7 +50,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
             "{age:?}"
         );
     }
-    // A CA without the CRL issues later. Certificates are backdated by 5 minutes, so the cutoff still covers 4.
+    // A CA without the CRL issues later. Certificates are backdated, so they are revoked for another 5 minutes.
     assert!(is_revoked(&issue_details(
         &shop,
         &request,
