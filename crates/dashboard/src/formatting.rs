@@ -2,7 +2,7 @@
 
 pub(crate) use hafleet_kit::display::format_seconds;
 use jiff::Timestamp;
-use pbjson_types::Timestamp as Stamp;
+use pbjson_types::Timestamp as ProtoTimestamp;
 
 /// Formats an integer with thousands separators: `1,204`.
 pub(crate) fn count(number: u64) -> String {
@@ -53,7 +53,7 @@ pub(crate) fn names<'n>(items: impl Iterator<Item = &'n str>) -> String {
     }
 }
 
-pub(crate) fn elapsed(at: Option<&Stamp>) -> Option<String> {
+pub(crate) fn elapsed(at: Option<&ProtoTimestamp>) -> Option<String> {
     let seconds = Timestamp::now().as_second().saturating_sub(at?.seconds);
     Some(format_seconds(seconds.max(0).unsigned_abs()))
 }
@@ -62,7 +62,7 @@ pub(crate) fn elapsed(at: Option<&Stamp>) -> Option<String> {
 const OMIT_YEAR_WITHIN_SECS: i64 = 120 * 86_400;
 
 /// Formats a UTC time: `14:24` for today, or `19 Nov 16:02` for another day, with the year if it would be ambiguous.
-pub(crate) fn time(at: Option<&Stamp>) -> String {
+pub(crate) fn time(at: Option<&ProtoTimestamp>) -> String {
     let at = at.and_then(|at| Timestamp::from_second(at.seconds).ok());
     at.map_or_else(|| "–".to_owned(), |at| format_time(at, Timestamp::now()))
 }

@@ -69,7 +69,8 @@ pub(super) fn modify(
 ) -> Result<Value, ElbError> {
     let form = form.nested("LoadBalancerAttributes");
     let attributes = &mut balancer.attributes;
-    let set_flag = |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
+    let set_flag =
+        |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
     // Only values in the request are checked, so an out-of-range value in the stored spec does not block other changes.
     let set_number = |value: &mut u16, name, allowed| -> Result<(), ElbError> {
         if let Some(new) = form.value(name)? {

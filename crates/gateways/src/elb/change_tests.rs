@@ -1,7 +1,7 @@
 //! Tests of the ELB actions against a snapshot that has the certificate `www.pem` and the address 192.0.2.1.
 use std::sync::Arc;
 
-use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_model::Endpoints;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::spec::load;
@@ -205,7 +205,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         "version: 1\nbackends: [{name: app, servers: [{name: web1, address: 127.0.0.21, port: 9000}]}]",
     );
     let agent = ("lb1".parse().unwrap(), "127.0.0.11:6666".parse().unwrap());
-    let addresses = Places {
+    let addresses = AddressContext {
         agents: [agent].into_iter().collect(),
         names: [("here.example.com".to_owned(), Some([127, 0, 0, 1].into()))].into(),
     };

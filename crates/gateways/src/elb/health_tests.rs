@@ -3,7 +3,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use hafleet_api::{Failure, v1};
-use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
 use hafleet_model::spec::load;
@@ -62,8 +62,8 @@ impl Elb for MockAgent {
         })
     }
 
-    async fn address_context(&self, _: &[LoadBalancer]) -> Places {
-        Places::default()
+    async fn address_context(&self, _: &[LoadBalancer]) -> AddressContext {
+        AddressContext::default()
     }
 
     async fn edit(

@@ -2,9 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use hafleet_haproxy::elb::instances::{
-    AddressContext as Places, InstanceAddressError, invalid_instances,
-};
+use hafleet_haproxy::elb::instances::{AddressContext, InstanceAddressError, invalid_instances};
 use hafleet_model::Spec;
 use hafleet_model::spec::LoadBalancer;
 use hafleet_model::spec::load_balancer::Instance;
@@ -170,7 +168,7 @@ pub(super) fn disable_zones(
 /// Existing violations do not block other changes.
 pub(super) fn check_addresses(
     fleet: &FleetSnapshot,
-    addresses: &Places,
+    addresses: &AddressContext,
     balancers: Vec<LoadBalancer>,
 ) -> Result<(), ElbError> {
     let ports = |balancers: &[LoadBalancer]| -> BTreeSet<u16> {

@@ -39,7 +39,7 @@ use axum::body::Body;
 use axum::extract::{Extension, Request, State};
 use hafleet_api::gate::{AuditContext, Gate};
 use hafleet_api::{Failure, access, v1};
-use hafleet_haproxy::elb::instances::AddressContext as Places;
+use hafleet_haproxy::elb::instances::AddressContext;
 use hafleet_identity::{Caller, HttpIncoming, HttpPeer, certificate};
 use hafleet_model::endpoints::Endpoint;
 use hafleet_model::secrets::{AccessKey, Confidential};
@@ -77,7 +77,7 @@ pub trait Elb: Send + Sync + 'static {
     fn snapshot(&self) -> Result<FleetSnapshot, Failure>;
 
     /// Returns the agents' addresses and the resolved hostnames, including those in `balancers`.
-    async fn address_context(&self, balancers: &[LoadBalancer]) -> Places;
+    async fn address_context(&self, balancers: &[LoadBalancer]) -> AddressContext;
 
     /// Applies `edits` to revision `base` of the spec on behalf of the caller, and waits until this node has the new
     /// revision. Returns `false`, without writing, if another write replaced `base` first.

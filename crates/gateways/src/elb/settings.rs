@@ -9,7 +9,7 @@ use serde::Deserialize;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    #[serde(default = "usual_listen")]
+    #[serde(default = "default_listen")]
     pub listen: SocketAddr,
     /// Whether to use TLS. By default, TLS is used unless `listen` is a loopback address.
     tls: Option<bool>,
@@ -17,7 +17,7 @@ pub struct Settings {
     pub access_logs: Option<PathBuf>,
 }
 
-fn usual_listen() -> SocketAddr {
+fn default_listen() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7442)
 }
 

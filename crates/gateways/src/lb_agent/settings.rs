@@ -13,7 +13,7 @@ use super::{AuthConfig, LocalUsers, LoopbackIdentity, Scope, StateFormat, TokenF
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    #[serde(default = "usual_listen")]
+    #[serde(default = "default_listen")]
     pub listen: SocketAddr,
     /// Whether the listener uses TLS, with the node's certificate.
     #[serde(default)]
@@ -39,7 +39,7 @@ pub struct Settings {
 }
 
 /// Returns lb-agent's default address.
-fn usual_listen() -> SocketAddr {
+fn default_listen() -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6666)
 }
 

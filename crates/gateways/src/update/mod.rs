@@ -80,17 +80,17 @@ pub enum UpdateErrorKind {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("{words}")]
+#[error("{message}")]
 pub struct UpdateError {
     pub kind: UpdateErrorKind,
-    words: String,
+    message: String,
 }
 
 impl UpdateError {
     fn new(kind: UpdateErrorKind, message: impl fmt::Display) -> Self {
         Self {
             kind,
-            words: message.to_string(),
+            message: message.to_string(),
         }
     }
 
@@ -122,8 +122,10 @@ impl Updater {
 
         let recorded_regions = target.regions()?;
         let previous_regions = recorded_regions.clone().unwrap_or_default();
-        let inventory =
-            tokio::time::timeout(settings.timeout, inventory::instances(settings, &previous_regions));
+        let inventory = tokio::time::timeout(
+            settings.timeout,
+            inventory::instances(settings, &previous_regions),
+        );
         let inventory = inventory.await.map_err(|_| {
             let message = format!(
                 "EC2 gave no whole answer within {:?} (--timeout)",

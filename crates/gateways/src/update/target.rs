@@ -224,7 +224,7 @@ impl Candidate {
 /// Returns a command's standard error and standard output. HAProxy prints some errors to standard output.
 pub(super) fn combined_output(output: &Output) -> String {
     let streams = [&output.stderr, &output.stdout].map(|stream| String::from_utf8_lossy(stream));
-    let texts: Vec<_> = streams.iter().map(|texts| texts.trim()).collect();
+    let texts: Vec<_> = streams.iter().map(|text| text.trim()).collect();
     match texts.concat().is_empty() {
         true => format!("it said nothing, and ended with {}", output.status),
         false => texts.join("\n").trim().to_owned(),

@@ -192,11 +192,11 @@ impl Fixture {
     /// Returns the caller, method and outcome of each audit record.
     fn audit_records(&self) -> Vec<(String, String, Outcome)> {
         let audit = self.audit.0.lock().unwrap();
-        let summarize = |summarize: &AuditRecord| {
+        let summarize = |record: &AuditRecord| {
             (
-                summarize.caller.clone(),
-                summarize.method.clone(),
-                summarize.outcome(),
+                record.caller.clone(),
+                record.method.clone(),
+                record.outcome(),
             )
         };
         audit.iter().map(summarize).collect()
