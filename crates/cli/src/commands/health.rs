@@ -86,7 +86,7 @@ fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<St
         Level::Critical => "CRITICAL",
         _ => "WARNING",
     };
-    let since = problem.since.as_ref().map(|since| {
+    let age = problem.since.as_ref().map(|since| {
         let seconds = now.saturating_sub(since.seconds).max(0);
         format!("for {}", display::format_seconds(seconds.unsigned_abs()))
     });
@@ -95,7 +95,7 @@ fn format_problem(problem: &v1::Problem, now: i64, width: Option<u16>) -> Vec<St
         usize::from(width).saturating_sub(MAX_AGE_WIDTH)
     });
     let age_column = age_column.min(AGE_COLUMN);
-    let headline = match since {
+    let headline = match age {
         Some(age) => format!("{headline:<age_column$}  {age}"),
         None => headline,
     };

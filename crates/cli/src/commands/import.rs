@@ -18,8 +18,8 @@ use crate::failure::Failure;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// The maximum size of a file that is inlined in the spec, in bytes and lines.
-const MAX_INLINE_SIZE: (usize, usize) = (4096, 100);
+const MAX_INLINE_BYTES: usize = 4096;
+const MAX_INLINE_LINES: usize = 100;
 
 /// Prints the spec that is equivalent to a haproxy.cfg. Parts that remain raw text are reported on standard error.
 pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
@@ -38,19 +38,19 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     let text = rename_files(&text, &referenced.names);
     let Import {
         mut spec,
-        notes: mut kept,
+        mut notes,
     } = import(&text, &node, &Sandbox::current_exe());
     if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
         spec.insert("files".to_owned(), json!(referenced.files));
     }
     // Do not report a file twice. The importer already reports the certificates of binds.
     let mut skipped = referenced.skipped;
-    let mentions = |kept: &ImportNote, file: &str| kept.message.split(' ').any(|word| word == file);
-    skipped.retain(|(file, _)| !kept.iter().any(|kept| mentions(kept, file)));
-    kept.extend(skipped.into_iter().map(|(_, kept)| kept));
-    kept.sort_by_key(|kept| kept.line);
-    for part in kept {
-        let message = format!("line {}: {}", part.line, part.message);
+    let mentions = |note: &ImportNote, file: &str| note.message.split(' ').any(|word| word == file);
+    skipped.retain(|(file, _)| !notes.iter().any(|note| mentions(note, file)));
+    notes.extend(skipped.into_iter().map(|(_, note)| note));
+    notes.sort_by_key(|note| note.line);
+    for note in notes {
+        let message = format!("line {}: {}", note.line, note.message);
         print::note(&file.format_diagnostic(&Diagnostic::new("haproxy_cfg", message)));
     }
     let yaml = serde_saphyr::to_string(&spec).map_err(anyhow::Error::from)?;
@@ -126,8 +126,7 @@ fn read_importable(file: &ReferencedFile) -> Result<String, String> {
 }
 
 pub(crate) fn fits_inline(content: &str) -> bool {
-    let (bytes, lines) = MAX_INLINE_SIZE;
-    content.len() <= bytes && content.lines().count() <= lines
+    content.len() <= MAX_INLINE_BYTES && content.lines().count() <= MAX_INLINE_LINES
 }
 
 /// Builds an entry of the spec's `files`: the content of a small file, or otherwise its path relative to `spec_dir`.

@@ -80,6 +80,14 @@ struct InitOutput {
     next: Vec<String>,
 }
 
+/// The result of creating or joining a fleet.
+struct NodeSetup {
+    credentials: Credentials,
+    /// The contents of `agent.toml`.
+    agent_config: String,
+    next_steps: Vec<String>,
+}
+
 pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(Failure::invalid(
@@ -93,7 +101,11 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         // Fail before anything is written if the binary cannot be used in a unit.
         systemd::binary_for_new_unit()?;
     }
-    let (credentials, agent_config, mut next_steps) = match &args.join {
+    let NodeSetup {
+        credentials,
+        agent_config,
+        mut next_steps,
+    } = match &args.join {
         Some(_) => join_fleet(args, target).await?,
         None => create_fleet(&args.fleet, args)?,
     };
@@ -219,12 +231,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
 }
 
 /// Creates a fleet's root CA and intermediate CA, and the identities of its first node and admin.
-///
-/// Returns the node's credentials, the agent configuration and the next steps for the user.
-fn create_fleet(
-    fleet: &FleetName,
-    args: &InitArgs,
-) -> Result<(Credentials, String, Vec<String>), Failure> {
+fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure> {
     let node = args.node.clone().map_or_else(node_id_from_hostname, Ok)?;
     let address = match args.address {
         Some(address) => address,
@@ -279,15 +286,15 @@ fn create_fleet(
     ));
     next_steps.push("To add a node: hafleet node token".to_owned());
     let agent_config = render_agent_config(&node, fleet, address, &address.to_string());
-    Ok((load_node_credentials()?, agent_config, next_steps))
+    Ok(NodeSetup {
+        credentials: load_node_credentials()?,
+        agent_config,
+        next_steps,
+    })
 }
 
-/// Joins a fleet with a token, or reuses the identity that an interrupted attempt left behind. Returns the same as
-/// [`create_fleet`].
-async fn join_fleet(
-    args: &InitArgs,
-    target: &Target,
-) -> Result<(Credentials, String, Vec<String>), Failure> {
+/// Joins a fleet with a token, or reuses the identity that an interrupted attempt left behind.
+async fn join_fleet(args: &InitArgs, target: &Target) -> Result<NodeSetup, Failure> {
     let host = args.join.clone().unwrap_or_default();
     let (seed, join_address) = parse_join_host(&host);
     let credentials = if Path::new(NODE_IDENTITY_DIR).join("cert.pem").exists() {
@@ -334,7 +341,11 @@ async fn join_fleet(
                 .to_owned(),
         );
     }
-    Ok((credentials, agent_config, next_steps))
+    Ok(NodeSetup {
+        credentials,
+        agent_config,
+        next_steps,
+    })
 }
 
 fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failure> {

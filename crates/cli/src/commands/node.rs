@@ -15,6 +15,8 @@ use crate::prompt::ConfirmArgs;
 
 /// The time to wait for a node's new state to spread through gossip.
 const GOSSIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The width of the label column in `node show`.
+const LABEL_WIDTH: usize = 13;
 
 pub(crate) async fn show(
     node: Option<NodeId>,
@@ -169,7 +171,7 @@ fn format_node(detail: &v1::NodeDetail) -> String {
     ];
     let mut sections = vec![
         node_table(std::slice::from_ref(&node)),
-        lines.map(|line| print::wrap(&line, 13)).join("\n"),
+        lines.map(|line| print::wrap(&line, LABEL_WIDTH)).join("\n"),
     ];
     if node.witness {
         sections.push(

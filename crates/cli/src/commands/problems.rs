@@ -17,6 +17,7 @@ const ANCHOR_PREFIX: &str = "<a id=";
 
 /// The Jaro-Winkler similarity, from 0 to 1, above which an ID is suggested.
 const SUGGESTION_THRESHOLD: f64 = 0.75;
+const MAX_SUGGESTIONS: usize = 3;
 
 /// Options of `explain`.
 #[derive(Debug, Args)]
@@ -85,7 +86,7 @@ fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
         })
         .collect();
     suggestions.sort_by(|(a, _), (b, _)| b.total_cmp(a));
-    suggestions.truncate(3);
+    suggestions.truncate(MAX_SUGGESTIONS);
     let suggestions: Vec<_> = suggestions.into_iter().map(|(_, name)| name).collect();
     let hint = match suggestions.as_slice() {
         [] => "run `hafleet explain` to list all problems".to_owned(),
@@ -136,7 +137,9 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
                     .split('"')
                     .nth(1)
                     .filter(|_| tag.starts_with(ANCHOR_PREFIX));
-                let aliases = entry.filter(|_| !body_has_started).map(|entry| &mut entry.also);
+                let aliases = entry
+                    .filter(|_| !body_has_started)
+                    .map(|entry| &mut entry.also);
                 aliases
                     .unwrap_or(&mut pending_aliases)
                     .extend(name.map(str::to_owned));

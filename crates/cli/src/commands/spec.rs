@@ -166,7 +166,10 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
         .partition(|conflict| is_from_another_fleet(conflict, history.revisions.first()));
     let mut sections = vec![table];
     if !from_this_fleet.is_empty() {
-        sections.push(format!("lost in a conflict:\n{}", revision_table(&from_this_fleet)));
+        sections.push(format!(
+            "lost in a conflict:\n{}",
+            revision_table(&from_this_fleet)
+        ));
     }
     if !from_other_fleets.is_empty() {
         sections.push(format!(

@@ -15,6 +15,11 @@ use crate::failure::{Exit, Failure};
 use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::{self, Printer, Tone, plain};
 
+/// The width of the label column in the summary of the fleet.
+const LABEL_WIDTH: usize = 8;
+const SECONDS_PER_HOUR: i64 = 3_600;
+const SECONDS_PER_DAY: i64 = 86_400;
+
 /// Prints the fleet's status once, or after every change with `--watch`.
 pub(crate) async fn status(
     args: &StatusArgs,
@@ -132,7 +137,10 @@ pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     lines.extend(format_removed_nodes(status));
     lines.extend(format_discovery(status));
     lines.extend(format_conflicts(status));
-    let lines: Vec<_> = lines.iter().map(|line| print::wrap(line, 8)).collect();
+    let lines: Vec<_> = lines
+        .iter()
+        .map(|line| print::wrap(line, LABEL_WIDTH))
+        .collect();
     let health_summary = health::format_health(status, print::terminal_width());
     let nodes = node_table(&status.nodes);
     format!("{health_summary}\n\n{}\n\n{nodes}", lines.join("\n"))
@@ -179,7 +187,10 @@ fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
              `hafleet spec conflicts` for details and next steps"
         )
     });
-    from_this_fleet.into_iter().chain(from_other_fleets).collect()
+    from_this_fleet
+        .into_iter()
+        .chain(from_other_fleets)
+        .collect()
 }
 
 /// Lists the first revisions in `conflicts` and counts the rest. Returns `None` if there are none.
@@ -381,8 +392,8 @@ fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let seconds = seconds_left(certificate);
     let label = match seconds {
         ..=0 => "expired".to_owned(),
-        1..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} d", seconds / 86_400),
+        _ if seconds < 2 * SECONDS_PER_DAY => format!("{} h", seconds / SECONDS_PER_HOUR),
+        _ => format!("{} d", seconds / SECONDS_PER_DAY),
     };
     // `ending` means that the certificate expires soon.
     let tone = match (certificate.error.is_empty(), certificate.ending) {

@@ -9,6 +9,7 @@ use crate::failure::Failure;
 use crate::print::{self, Printer, plain};
 
 const MAX_BAR_WIDTH: u64 = 40;
+const MIN_BAR_WIDTH: u64 = 8;
 /// The width reserved for the other columns.
 const TEXT_COLUMNS_WIDTH: u16 = 52;
 
@@ -40,7 +41,7 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
         .map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
     let width = available_width
         .unwrap_or(MAX_BAR_WIDTH)
-        .clamp(8, MAX_BAR_WIDTH);
+        .clamp(MIN_BAR_WIDTH, MAX_BAR_WIDTH);
     let mut rows = Vec::new();
     for part in &trace.parts {
         let phase = match part.work() {
@@ -65,12 +66,12 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
             ]);
         }
     }
-    let Some(_) = rows.first() else {
+    if rows.is_empty() {
         return format!(
             "no trace of revision {}: agents keep traces only for their last 100 revisions, and lose them on restart",
             trace.revision
         );
-    };
+    }
     let headline = format!(
         "revision {} took {} to reach the last node (trace {})",
         trace.revision,

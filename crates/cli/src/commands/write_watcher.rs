@@ -322,7 +322,9 @@ async fn wait_for_revision(
                 return Err(status.into());
             }
             // The stream ended, or the RPC's deadline or the local deadline passed.
-            Ok(Some(Err(_)) | None) | Err(_) => return Err(timeout_error(last_progress, revision, timeout)),
+            Ok(Some(Err(_)) | None) | Err(_) => {
+                return Err(timeout_error(last_progress, revision, timeout));
+            }
         }
     }
 }
@@ -356,8 +358,13 @@ fn report_applied(
     ))
 }
 
-fn timeout_error(last_progress: Option<ApplyProgress>, revision: Revision, timeout: Duration) -> Failure {
-    let pending = last_progress.map_or_else(|| "every node".to_owned(), |nodes| nodes.pending.join(", "));
+fn timeout_error(
+    last_progress: Option<ApplyProgress>,
+    revision: Revision,
+    timeout: Duration,
+) -> Failure {
+    let pending =
+        last_progress.map_or_else(|| "every node".to_owned(), |nodes| nodes.pending.join(", "));
     let message =
         format!("{revision} is stored, but after {timeout:?} it is still unconfirmed on {pending}");
     Failure::new(Exit::Unreachable, message)
