@@ -1,4 +1,5 @@
 //! Tests of login links, session expiry and cross-site protection, against a router without an agent.
+
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
@@ -162,7 +163,10 @@ async fn requests_need_session_and_same_origin() {
     assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
     let dns_rebinding = [("cookie", &*cookie), ("host", "evil.example:80")];
     assert_eq!(
-        browser.send(Method::GET, &fleet, &dns_rebinding).await.status,
+        browser
+            .send(Method::GET, &fleet, &dns_rebinding)
+            .await
+            .status,
         403
     );
     // The path secret and the cookie are both required.

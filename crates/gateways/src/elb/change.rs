@@ -75,8 +75,7 @@ pub(super) fn validate_changed(
     })
 }
 
-/// Rejects the first use of an `except_*` field while an outdated agent is live, which would reject all specs from then
-/// on.
+/// Rejects the first use of an `except_*` field while an outdated agent is live, which would reject all later specs.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
     after: &[LoadBalancer],

@@ -1,4 +1,5 @@
 //! Tests of the ELB actions against a snapshot that has the certificate `www.pem` and the address 192.0.2.1.
+
 use std::sync::Arc;
 
 use hafleet_haproxy::elb::instances::AddressContext;

@@ -1,4 +1,5 @@
 //! Tests of `DescribeInstanceHealth`. Instances a1 to a6 are registered, b1 to b3 were deregistered, and c1 never was.
+
 use std::sync::Arc;
 
 use async_trait::async_trait;

@@ -1,6 +1,5 @@
 //! Authentication by client certificate, bearer token or loopback connection. Of the loopback callers, only root and
-//! the users in `lb_agent.users` may make changes. Responses keep their released wording, in which a "person" is a
-//! user.
+//! the users in `lb_agent.users` may make changes. Responses keep their released wording ("person" means user).
 //!
 //! Each token is tied to a user certificate and has that certificate's role for as long as it is valid. Roles therefore
 //! always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.

@@ -194,7 +194,9 @@ impl Shared {
             configuration: self.read_config(headers, body).await?,
             author: caller.identity.principal.to_string(),
             comment: match local_user {
-                Some(local_user) => format!("POST {} from {} by {local_user}", uri.path(), caller.remote),
+                Some(local_user) => {
+                    format!("POST {} from {} by {local_user}", uri.path(), caller.remote)
+                }
                 None => format!("POST {} from {}", uri.path(), caller.remote),
             },
         };

@@ -1,4 +1,5 @@
 //! Tests of locking and replacing the configuration file, and of its pending-reload marker.
+
 use super::*;
 
 #[test]

@@ -1,4 +1,5 @@
 //! Tests of native, Mako, built-in and documented templates, with all instances in the group `web`.
+
 use hafleet_aws::SecurityGroup;
 
 use super::*;

@@ -1,5 +1,4 @@
-//! A recursive-descent parser that translates a subset of Python expressions to the syntax of the template engine
-//! (Jinja).
+//! A recursive-descent parser that translates a subset of Python expressions to the template engine's Jinja syntax.
 //! Anything else is rejected, and no Python is ever executed. Error messages keep their released wording.
 
 use super::attributes;

@@ -1,4 +1,5 @@
 //! Tests of Mako detection and translation errors. `template_tests.rs` tests the rendered output.
+
 use proptest::prelude::*;
 
 use super::*;

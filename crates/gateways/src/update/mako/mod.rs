@@ -1,8 +1,7 @@
 //! Translates the Mako templates of haproxy-autoscale to the syntax of hafleet's template engine (Jinja).
 //!
 //! Templates are data: [`lexer`] and [`expression`] parse the small subset of Python that they use, and the result runs
-//! in
-//! the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion, in the released wording.
+//! in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion, worded as released.
 //! Empty `{% if true %}` blocks preserve line numbers, so that the engine's errors point at the original line.
 
 mod attributes;
