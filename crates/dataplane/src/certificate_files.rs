@@ -87,8 +87,7 @@ impl CertificateFiles {
             .and_then(|parsed| parsed.thumbprint.as_deref());
         self.certificates.set_acme_thumbprint(account_thumbprint);
         let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
-        let result = self.certificates.store(parsed.unwrap_or_default());
-        result?;
+        self.certificates.store(parsed.unwrap_or_default())?;
         Ok(Some(document.revision_id()))
     }
 }

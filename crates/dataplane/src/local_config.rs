@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     fn local_config(text: &str) -> LocalConfig {
-        LocalConfig::new(text.into(), "ada (admin)".into(), "by hand".into())
+        LocalConfig::new(text.into(), "ada (admin)".into(), "manual change".into())
     }
 
     /// Spawns a fake control loop that reports `outcome` for the next configuration.
@@ -254,7 +254,7 @@ mod tests {
     #[tokio::test]
     async fn local_config_survives_restart_until_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("own.json");
+        let path = dir.path().join("local.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
         assert!(store.current().is_none());
         let fake_loop = spawn_fake_loop(&store, Ok(()));
@@ -276,7 +276,7 @@ mod tests {
     #[tokio::test]
     async fn rejected_config_restores_previous_one() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("own.json");
+        let path = dir.path().join("local.json");
         let store = LocalConfigStore::open(path.clone()).unwrap();
         let fake_loop = spawn_fake_loop(&store, Ok(()));
         store.apply(local_config("version: 1")).await.unwrap();
@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn corrupt_file_fails_instead_of_following_fleet() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("own.json");
+        let path = dir.path().join("local.json");
         for text in [
             "",
             "{}",

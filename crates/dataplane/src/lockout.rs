@@ -10,7 +10,7 @@ use hafleet_model::{NodeId, Spec};
 
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: (u8, u8) = (8, 32);
-/// The shortest IPv4 and IPv6 prefixes in deny lists. Lists of countries contain whole allocations, which are wide.
+/// The same limits for deny lists. Lists of countries and hijacked networks contain whole, much wider allocations.
 const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
 
 /// The addresses that must not be denied by accident.

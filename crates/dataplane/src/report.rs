@@ -59,7 +59,7 @@ pub type RunningState = (
 
 /// Returns the running state from this node's own report.
 pub fn running_state(view: &View) -> RunningState {
-    let report = view.local_member().map(|report| &report.report);
+    let report = view.local_member().map(|member| &member.report);
     report.map_or_else(RunningState::default, |report| {
         let pid = report.data_plane.pid;
         (
@@ -90,7 +90,10 @@ mod tests {
             error: "no".into(),
             running,
         };
-        assert_eq!(reported_apply_state(&applied(fleet_revision)), applied(fleet_revision));
+        assert_eq!(
+            reported_apply_state(&applied(fleet_revision)),
+            applied(fleet_revision)
+        );
         assert_eq!(
             reported_apply_state(&applied(Revision::LOCAL)),
             ApplyState::Waiting

@@ -20,7 +20,7 @@ pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
 ) -> RpcResult<v1::ReloadNodeResponse> {
-    // Rejects a request that is addressed to another node.
+    // Only validates the ID, because requests for other nodes have already been forwarded.
     this_node(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
     audit_context(&request).set_subject(node.as_str());

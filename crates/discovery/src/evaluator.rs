@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::endpoints::{Endpoint, STATIC_SOURCE, Service, skipped_services};
 use hafleet_model::secrets::{CertificateName, Confidential};
-use hafleet_model::spec::Backend;
+use hafleet_model::spec::{Backend, Server};
 use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 use tokio::time::Instant;
 
@@ -126,7 +126,12 @@ impl Evaluator {
                 (Some(service), Some(query)) => {
                     let (source_name, allow_loopback) =
                         (query.to_string(), services_allow_loopback(spec));
-                    evaluation.filter_allowed(&source_name, upstreams(service), &policy, allow_loopback)
+                    evaluation.filter_allowed(
+                        &source_name,
+                        upstreams(service),
+                        &policy,
+                        allow_loopback,
+                    )
                 }
                 _ => Vec::new(),
             };
@@ -276,7 +281,9 @@ fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
     let progress = |state: &SourceState| (state.count, state.error.is_some());
     if *query == Query::Docker {
         let per_node = states.containers.values().map(progress);
-        return per_node.fold((0, false), |sum, state| (sum.0 + state.0, sum.1 || state.1));
+        return per_node.fold((0, false), |(total, any_failed), (count, has_failed)| {
+            (total + count, any_failed || has_failed)
+        });
     }
     states.by_query.get(query).map(progress).unwrap_or_default()
 }
@@ -404,7 +411,7 @@ fn upstreams(service: &Service) -> MappedServers {
         name: mapping::sanitize_name(&upstream.to_string()),
         address: upstream.ip(),
         port: upstream.port(),
-        weight: 100,
+        weight: Server::DEFAULT_WEIGHT,
         zone: None,
         source: SERVICES.to_owned(),
     });
@@ -429,9 +436,18 @@ fn desired_servers(
         let mut map = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(source_name, response.skipped.iter().cloned());
-            let mapped =
-                mapping::endpoints(&binding.source, &binding.backend, source_name, &response.servers);
-            Some(evaluation.filter_allowed(source_name, mapped, policy, binding.source.allows_loopback()))
+            let mapped = mapping::endpoints(
+                &binding.source,
+                &binding.backend,
+                source_name,
+                &response.servers,
+            );
+            Some(evaluation.filter_allowed(
+                source_name,
+                mapped,
+                policy,
+                binding.source.allows_loopback(),
+            ))
         };
         if binding.query == Query::Docker {
             servers.extend(containers(states, current, map));

@@ -49,7 +49,7 @@ fn ok_response(ids: &[u8]) -> Result<SourceResponse, SourceError> {
 }
 
 fn failure() -> Result<SourceResponse, SourceError> {
-    Err(SourceError::unreachable("it", "no"))
+    Err(SourceError::unreachable("the source", "timed out"))
 }
 
 /// A simulated leader with its recorded source states, endpoints document and clock.

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 /// How often an item may reappear within [`GuardLimits::flap_window`] before it counts as flapping.
 const MAX_REAPPEARANCES: usize = 2;
+const FLAP_WINDOW_INTERVALS: u32 = 30;
 
 /// The thresholds that determine whether a removal is deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +27,7 @@ pub struct GuardLimits {
 impl GuardLimits {
     /// Returns how long removals and reappearances are remembered.
     fn flap_window(&self) -> Duration {
-        self.interval.saturating_mul(30)
+        self.interval.saturating_mul(FLAP_WINDOW_INTERVALS)
     }
 
     /// Returns the minimum time between counted polls: an interval less jitter. A burst of responses counts once.

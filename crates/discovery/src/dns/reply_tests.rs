@@ -23,7 +23,7 @@ fn reply(code: ResponseCode, records: &[Record]) -> Result<Reply, SourceError> {
     message.add_query(Query::query(name("app.test."), RecordType::A));
     message.add_answers(records.iter().cloned());
     message.metadata.response_code = code;
-    interpret(Ok(message), "it", &name("app.test."), RecordType::A)
+    interpret(Ok(message), "ns1", &name("app.test."), RecordType::A)
 }
 
 fn count_and_ttl(reply: Result<Reply, SourceError>) -> (usize, Option<u64>) {

@@ -5,7 +5,7 @@
 //! connection and fail over together ([`cluster`]).
 //!
 //! A closed watch is never resumed at its old revision, because the history may have been compacted, and a cluster that
-//! was restored from a backup reuses revision numbers. Rereading all keys is correct in both cases.
+//! was restored from a backup reuses revision numbers. Rereading all keys handles both with one read.
 //!
 //! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
 

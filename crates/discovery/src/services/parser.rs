@@ -77,11 +77,11 @@ impl<'a> ServiceParser<'a> {
 
     fn service(
         &mut self,
-        port: &str,
+        port_key: &str,
         balance: fn(&str) -> Result<String, String>,
         kind: ServiceKind,
     ) -> Service {
-        let port = self.port(port);
+        let port = self.port(port_key);
         Service {
             name: self.raw.name.to_owned(),
             port,

@@ -14,12 +14,12 @@ impl CertificateStore for FakeStore {
     fn validate(&self, pem: &Confidential) -> Result<Confidential, String> {
         let is_good = pem.expose().contains("good");
         is_good
-            .then(|| Confidential::new("in order"))
+            .then(|| Confidential::new("normalized"))
             .ok_or_else(|| "missing private key".to_owned())
     }
 
     fn contains(&self, name: &CertificateName) -> bool {
-        ["www.pem", "etcd-held.pem"].contains(&name.as_str())
+        ["www.pem", "etcd-stored.pem"].contains(&name.as_str())
     }
 }
 
@@ -151,18 +151,18 @@ fn certificates_are_validated() {
         .map(|(key, value)| (format!("{PREFIX}services/{name}/{key}"), value))
     };
     // A valid bundle, an invalid one, an invalid one whose predecessor is in the store, and an unknown name.
-    let keys = ["a:b", "broken", "held", "other"]
+    let keys = ["a:b", "broken", "stored", "other"]
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])
         .flat_map(|(name, cert)| service(name, cert));
     let response = parse_keys(PREFIX, &keys.collect(), &FakeStore);
-    assert_eq!(names(&response), ["a:b", "held"]);
+    assert_eq!(names(&response), ["a:b", "stored"]);
     let certificates: Vec<_> = response.certificates.iter().collect();
     let name = CertificateName::new("etcd-a@b.pem").unwrap();
-    assert_eq!(certificates, [(&name, &Confidential::new("in order"))]);
+    assert_eq!(certificates, [(&name, &Confidential::new("normalized"))]);
     assert!(skip_reason(&response, "services/broken").contains("`cert`: missing private key"));
     assert!(
-        skip_reason(&response, "services/held/cert").contains("keeping the previous certificate")
+        skip_reason(&response, "services/stored/cert").contains("keeping the previous certificate")
     );
     assert!(skip_reason(&response, "services/other").contains("no certificate unknown.pem"));
 }

@@ -63,15 +63,15 @@ pub(crate) trait Fixture: Sized {
 }
 
 /// Starts a fixture. If this machine cannot run it, prints the reason and returns `None`, so that the test is skipped.
-pub(crate) async fn start<W: Fixture>() -> Option<W> {
-    match W::start().await {
+pub(crate) async fn start<F: Fixture>() -> Option<F> {
+    match F::start().await {
         Ok(fixture) => Some(fixture),
         Err(reason) => {
             // Write to stderr directly, because the test harness captures `println!` in passing tests.
             let _ = writeln!(
                 std::io::stderr(),
                 "skipped, {} is unavailable: {reason}",
-                W::NAME
+                F::NAME
             );
             None
         }

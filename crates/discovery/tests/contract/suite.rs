@@ -52,36 +52,36 @@ contract!(
     ] for file: FileFixture, dns: DnsFixture, docker: DockerFixture, etcd: EtcdFixture, ec2: Ec2Fixture,
 );
 
-async fn first_response_is_complete<W: Fixture>(mut fixture: W) {
+async fn first_response_is_complete<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     fixture.add(2).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
     assert_eq!(first.count, 1);
-    assert!(has_servers::<W>(&first, &[1, 2]), "{first:?}");
+    assert!(has_servers::<F>(&first, &[1, 2]), "{first:?}");
     watcher.stop().await;
 }
 
-async fn empty_result_is_not_an_error<W: Fixture>(mut fixture: W) {
+async fn empty_result_is_not_an_error<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     fixture.remove(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
-    assert!(has_servers::<W>(&first, &[]), "{first:?}");
+    assert!(has_servers::<F>(&first, &[]), "{first:?}");
     watcher.stop().await;
 }
 
-async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
+async fn detects_added_and_changed_servers<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<W>(&[1]).await;
+    watcher.wait_for_servers::<F>(&[1]).await;
     fixture.add(2).await;
-    let before = watcher.wait_for_servers::<W>(&[1, 2]).await;
+    let before = watcher.wait_for_servers::<F>(&[1, 2]).await;
     fixture.change(1).await;
     let find_server = |servers: &[_], number| {
         servers
             .iter()
-            .find(|server| W::number(server) == number)
+            .find(|server| F::number(server) == number)
             .cloned()
     };
     let changed = watcher.wait_for(|update| {
@@ -89,7 +89,7 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
             .result
             .as_ref()
             .map(|response| response.servers.as_slice());
-        has_servers::<W>(update, &[1, 2])
+        has_servers::<F>(update, &[1, 2])
             && find_server(servers.unwrap(), 1) != find_server(&before, 1)
     });
     let after = changed.await.result.unwrap().servers;
@@ -97,22 +97,22 @@ async fn detects_added_and_changed_servers<W: Fixture>(mut fixture: W) {
     watcher.stop().await;
 }
 
-async fn detects_removed_servers<W: Fixture>(mut fixture: W) {
+async fn detects_removed_servers<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     fixture.add(2).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<W>(&[1, 2]).await;
+    watcher.wait_for_servers::<F>(&[1, 2]).await;
     fixture.remove(1).await;
-    watcher.wait_for_servers::<W>(&[2]).await;
+    watcher.wait_for_servers::<F>(&[2]).await;
     fixture.remove(2).await;
-    watcher.wait_for_servers::<W>(&[]).await;
+    watcher.wait_for_servers::<F>(&[]).await;
     watcher.stop().await;
 }
 
-async fn reports_an_outage_and_recovers<W: Fixture>(mut fixture: W) {
+async fn reports_an_outage_and_recovers<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<W>(&[1]).await;
+    watcher.wait_for_servers::<F>(&[1]).await;
     fixture.start_outage().await;
     watcher.wait_for_error().await;
     for _ in 0..3 {
@@ -120,60 +120,60 @@ async fn reports_an_outage_and_recovers<W: Fixture>(mut fixture: W) {
         assert!(update.result.is_err(), "{update:?}");
     }
     fixture.recover().await;
-    watcher.wait_for_servers::<W>(&[1]).await;
+    watcher.wait_for_servers::<F>(&[1]).await;
     fixture.add(2).await;
-    watcher.wait_for_servers::<W>(&[1, 2]).await;
+    watcher.wait_for_servers::<F>(&[1, 2]).await;
     watcher.stop().await;
 }
 
-async fn reports_an_outage_at_startup<W: Fixture>(mut fixture: W) {
+async fn reports_an_outage_at_startup<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     fixture.start_outage().await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     let first = watcher.next().await;
     assert!(first.result.is_err(), "{first:?}");
     fixture.recover().await;
-    watcher.wait_for_servers::<W>(&[1]).await;
+    watcher.wait_for_servers::<F>(&[1]).await;
     watcher.stop().await;
 }
 
-async fn restores_a_lost_watch<W: Fixture>(mut fixture: W) {
+async fn restores_a_lost_watch<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<W>(&[1]).await;
+    watcher.wait_for_servers::<F>(&[1]).await;
     for number in 2..=3 {
         fixture.interrupt().await;
         fixture.add(number).await;
         let all: Vec<_> = (1..=number).collect();
-        watcher.wait_for_servers::<W>(&all).await;
+        watcher.wait_for_servers::<F>(&all).await;
     }
     watcher.stop().await;
 }
 
-async fn never_sends_a_partial_response<W: Fixture>(mut fixture: W) {
-    let all: Vec<_> = (1..=W::LARGE_SERVER_COUNT).collect();
+async fn never_sends_a_partial_response<F: Fixture>(mut fixture: F) {
+    let all: Vec<_> = (1..=F::LARGE_SERVER_COUNT).collect();
     for number in &all {
         fixture.add(*number).await;
     }
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<W>(&all).await;
+    watcher.wait_for_servers::<F>(&all).await;
     for _ in 0..3 {
         fixture.start_outage().await;
         watcher.wait_for_error().await;
         fixture.recover().await;
-        watcher.wait_for_servers::<W>(&all).await;
+        watcher.wait_for_servers::<F>(&all).await;
         fixture.interrupt().await;
     }
     for update in &watcher.history {
         assert!(
-            update.result.is_err() || has_servers::<W>(update, &all),
+            update.result.is_err() || has_servers::<F>(update, &all),
             "{update:?}"
         );
     }
     watcher.stop().await;
 }
 
-async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
+async fn sends_an_update_every_interval<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     for _ in 0..6 {
@@ -188,7 +188,7 @@ async fn sends_an_update_every_interval<W: Fixture>(mut fixture: W) {
     watcher.stop().await;
 }
 
-async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
+async fn stops_when_cancelled_or_abandoned<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     for has_outage in [false, true] {
         if has_outage {
@@ -206,10 +206,10 @@ async fn stops_when_cancelled_or_abandoned<W: Fixture>(mut fixture: W) {
     }
 }
 
-async fn rejects_servers_at_agent_ports<W: Fixture>(mut fixture: W) {
+async fn rejects_servers_at_agent_ports<F: Fixture>(mut fixture: F) {
     fixture.add(1).await;
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    let servers = watcher.wait_for_servers::<W>(&[1]).await;
+    let servers = watcher.wait_for_servers::<F>(&[1]).await;
     watcher.stop().await;
-    assert_agent_port_is_rejected(W::SOURCE_YAML, servers).await;
+    assert_agent_port_is_rejected(F::SOURCE_YAML, servers).await;
 }

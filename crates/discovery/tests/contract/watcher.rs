@@ -21,7 +21,7 @@ pub(crate) struct SourceWatcher {
 
 impl SourceWatcher {
     /// Starts the source of `fixture` with the default test settings.
-    pub(crate) fn for_fixture<W: Fixture>(fixture: &W) -> Self {
+    pub(crate) fn for_fixture<F: Fixture>(fixture: &F) -> Self {
         Self::spawn(fixture.source(SETTINGS))
     }
 
@@ -71,12 +71,12 @@ impl SourceWatcher {
     }
 
     /// Waits for a response with exactly these servers.
-    pub(crate) async fn wait_for_servers<W: Fixture>(
+    pub(crate) async fn wait_for_servers<F: Fixture>(
         &mut self,
         numbers: &[u8],
     ) -> Vec<DiscoveredServer> {
         let update = self
-            .wait_for(|update| has_servers::<W>(update, numbers))
+            .wait_for(|update| has_servers::<F>(update, numbers))
             .await;
         update.result.unwrap().servers
     }
@@ -111,9 +111,9 @@ impl SourceWatcher {
 }
 
 /// Returns whether `update` is a response with exactly these servers.
-pub(crate) fn has_servers<W: Fixture>(update: &SourceUpdate, numbers: &[u8]) -> bool {
+pub(crate) fn has_servers<F: Fixture>(update: &SourceUpdate, numbers: &[u8]) -> bool {
     let response = update.result.as_ref();
-    response.is_ok_and(|response| W::numbers(response) == numbers)
+    response.is_ok_and(|response| F::numbers(response) == numbers)
 }
 
 fn alive_tasks() -> usize {

@@ -13,9 +13,7 @@ async fn survives_a_leader_crash() {
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
     for server in ["b", "c"] {
         fixture.kill_leader().await;
-        fixture
-            .change("a", &format!("192.0.2.{}:80", server.len()))
-            .await;
+        fixture.change("a", "192.0.2.1:80").await;
         fixture.add(server, "192.0.2.7:80").await;
         let expected = format!("{server}=192.0.2.7:80");
         watcher.wait_for_server(&expected).await;

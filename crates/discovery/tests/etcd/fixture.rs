@@ -24,8 +24,9 @@ pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// The prefix under which [`EtcdFixture::add`] writes servers.
 pub(crate) const PREFIX: &str = "/hafleet/test/backends/web/";
 
-/// The agent's user name and password.
-const USER: (&str, &str) = ("agent", "a word of its own");
+const USERNAME: &str = "agent";
+pub(crate) const PASSWORD: &str = "initial password";
+pub(crate) const NEW_PASSWORD: &str = "new password";
 
 /// An etcd cluster whose members each have their own address in 127.0.0.0/8. Dropping it kills the members.
 pub(crate) struct EtcdFixture {
@@ -169,8 +170,8 @@ impl EtcdFixture {
             settings.key = file("client.key");
         }
         if self.is_auth_enabled {
-            std::fs::write(self.dir.path().join("password"), USER.1).unwrap();
-            settings.username = Some(USER.0.to_owned());
+            std::fs::write(self.dir.path().join("password"), PASSWORD).unwrap();
+            settings.username = Some(USERNAME.to_owned());
             settings.password_file = file("password");
         }
         settings
@@ -243,7 +244,7 @@ impl EtcdFixture {
             .role_grant_permission("reader", permission)
             .await
             .unwrap();
-        for (user, password, role) in [("root", "root", "root"), (USER.0, USER.1, "reader")] {
+        for (user, password, role) in [("root", "root", "root"), (USERNAME, PASSWORD, "reader")] {
             client.user_add(user, password, None).await.unwrap();
             client.user_grant_role(user, role).await.unwrap();
         }
@@ -251,11 +252,11 @@ impl EtcdFixture {
         self.is_auth_enabled = true;
     }
 
-    /// Changes the agent's password in etcd, but not in its password file.
+    /// Sets the agent's password to [`NEW_PASSWORD`] in etcd, but not in its password file.
     pub(crate) async fn change_password(&self) {
         let mut client = self.client().await;
         client
-            .user_change_password(USER.0, "another")
+            .user_change_password(USERNAME, NEW_PASSWORD)
             .await
             .unwrap();
     }

@@ -3,7 +3,7 @@
 use hafleet_discovery::SourceError;
 use hafleet_discovery::etcd::{Etcd, EtcdSettings};
 
-use crate::fixture::{EtcdFixture, PREFIX};
+use crate::fixture::{EtcdFixture, NEW_PASSWORD, PASSWORD, PREFIX};
 use crate::watcher::{SETTINGS, SourceWatcher};
 
 #[tokio::test]
@@ -47,8 +47,11 @@ async fn new_password_is_read_from_its_file() {
     let error = watcher
         .wait_for(|result| matches!(result, Err(SourceError::Denied { .. })))
         .await;
-    assert!(!format!("{error:?}").contains("a word of its own"));
-    std::fs::write(settings.password_file.unwrap(), "another\n").unwrap();
+    assert!(
+        !format!("{error:?}").contains(PASSWORD),
+        "the error must not leak the password"
+    );
+    std::fs::write(settings.password_file.unwrap(), format!("{NEW_PASSWORD}\n")).unwrap();
     watcher.wait_for_servers(&[]).await;
     watcher.stop().await;
 }

@@ -38,15 +38,15 @@ async fn readiness_follows_the_container_health_check() {
     std::fs::create_dir(&flags).unwrap();
     let mount = format!("--volume={}:/flags", flags.display());
     let mut watcher = watch_events(&fixture);
-    // The health check of the image `checked` passes while the file `/flags/well` exists.
+    // The health check of the image `checked` passes while the file `/flags/healthy` exists.
     fixture.run("server-1", &["hafleet.backend=web"], &[&mount], "checked");
     let has_readiness = |expected| move |update: &SourceUpdate| readiness(update) == Some(expected);
     watcher
         .wait_for(has_readiness(Readiness::OutOfService))
         .await;
-    std::fs::write(flags.join("well"), "").unwrap();
+    std::fs::write(flags.join("healthy"), "").unwrap();
     watcher.wait_for(has_readiness(Readiness::InService)).await;
-    std::fs::remove_file(flags.join("well")).unwrap();
+    std::fs::remove_file(flags.join("healthy")).unwrap();
     watcher
         .wait_for(has_readiness(Readiness::OutOfService))
         .await;

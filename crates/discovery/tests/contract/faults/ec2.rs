@@ -35,7 +35,7 @@ fn settings(cloud: &MockAws) -> Ec2Settings {
         region: Some(REGION.into()),
         key: Some(StaticKey {
             id: ACCESS_KEY_ID.into(),
-            secret: "nobody checks it".into(),
+            secret: "unchecked".into(),
         }),
         attempts: Some(1),
         ..Ec2Settings::default()
@@ -95,7 +95,7 @@ impl RunningSource {
         ids.sort_unstable();
         let has_ids = |result: &Result<SourceResponse, _>| {
             let servers = result.as_ref().map(|response| &response.servers);
-            servers.is_ok_and(|server| server.iter().map(|server| &server.id).eq(&ids))
+            servers.is_ok_and(|servers| servers.iter().map(|server| &server.id).eq(&ids))
         };
         self.wait_for(has_ids).await.unwrap()
     }
