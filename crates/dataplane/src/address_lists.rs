@@ -209,7 +209,9 @@ impl ListsCache {
         });
         let first_message = |message_of: fn(&TrackedList) -> Option<&String>| {
             let mut files = state.tracked.iter();
-            files.find_map(|(list, tracked)| Some(format!("{}: {}", list.path, message_of(tracked)?)))
+            files.find_map(|(list, tracked)| {
+                Some(format!("{}: {}", list.path, message_of(tracked)?))
+            })
         };
         let first_rejection = || {
             let (name, rejection) = state.rejected.first_key_value()?;

@@ -229,7 +229,8 @@ impl Composer {
             return false;
         };
         let without_endpoints = block_in_place(|| self.render(&EndpointsRevision::default()));
-        let (Some(revision_id), Ok(without_endpoints)) = (desired.endpoints.id, without_endpoints) else {
+        let (Some(revision_id), Ok(without_endpoints)) = (desired.endpoints.id, without_endpoints)
+        else {
             return false;
         };
         let is_caused_by_endpoints = match error {
@@ -257,7 +258,8 @@ impl Composer {
     /// Returns the applied endpoints and, if they are not the latest, the reason.
     pub(crate) fn endpoints(&self) -> (Option<&EndpointsRevision>, Option<String>) {
         let rejection = self.rejected.iter().next_back();
-        let rejection = rejection.map(|(revision_id, reason)| format!("{}: {reason}", revision_id.revision));
+        let rejection =
+            rejection.map(|(revision_id, reason)| format!("{}: {reason}", revision_id.revision));
         (
             self.applied_endpoints.as_ref(),
             self.endpoints_error.clone().or(rejection),

@@ -168,8 +168,14 @@ mod tests {
             1
         );
         // Without a leader, the previous count applies, or else the four members plus the unreached seed.
-        assert_eq!(count_in_service(&view(None, &others_dead), none_drained, 4), 4);
-        assert_eq!(count_in_service(&view(None, &others_dead), none_drained, 0), 5);
+        assert_eq!(
+            count_in_service(&view(None, &others_dead), none_drained, 4),
+            4
+        );
+        assert_eq!(
+            count_in_service(&view(None, &others_dead), none_drained, 0),
+            5
+        );
         let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
         let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
         assert_eq!(

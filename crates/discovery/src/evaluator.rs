@@ -111,9 +111,9 @@ impl Evaluator {
             by_backend
                 .entry(binding.backend.clone())
                 .or_default()
-                // A service that lists its upstreams has no source, but is still a backend.
                 .push(binding);
         }
+        // A service that lists its upstreams has no source, but is still a backend.
         for service in bindings::usable_services(spec, &services) {
             by_backend.entry(service.name.clone()).or_default();
         }
@@ -276,7 +276,7 @@ impl BackendGuard {
     }
 }
 
-/// Returns a source's update count and whether its latest update was an error. Docker's cover all nodes.
+/// Returns a source's update count and whether its latest update was an error. For Docker, both span all nodes.
 fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
     let progress = |state: &SourceState| (state.count, state.error.is_some());
     if *query == Query::Docker {

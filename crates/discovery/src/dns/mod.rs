@@ -166,7 +166,10 @@ async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, 
 type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
 
 /// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
-async fn resolve_target(name_servers: &NameServers, target: &Name) -> Result<Addresses, SourceError> {
+async fn resolve_target(
+    name_servers: &NameServers,
+    target: &Name,
+) -> Result<Addresses, SourceError> {
     let mut ttls = Vec::new();
     for record_type in [RecordType::A, RecordType::AAAA] {
         let records = name_servers.resolve(target, record_type).await?;
