@@ -27,7 +27,7 @@ mod applied;
 #[path = "../../crates/haproxy/src/process/identity.rs"]
 #[allow(dead_code)]
 mod identity;
-#[path = "../../crates/cli/src/commands/questions/netrc.rs"]
+#[path = "../../crates/cli/src/commands/queries/netrc.rs"]
 mod netrc;
 
 use identity::{ProcessId, all};
@@ -60,7 +60,7 @@ mod binary {
     pub(crate) use hafleet_haproxy::Version;
 }
 mod plan {
-    pub(crate) use hafleet_haproxy::plan::Known;
+    pub(crate) use hafleet_haproxy::plan::AppliedConfig;
 }
 mod render {
     pub(crate) use hafleet_haproxy::Listener;
@@ -79,7 +79,7 @@ mod files {
     pub(crate) struct Files(pub(crate) PathBuf);
 
     impl Files {
-        pub(crate) fn applied(&self) -> PathBuf {
+        pub(crate) fn applied_state_path(&self) -> PathBuf {
             self.0.clone()
         }
 
@@ -116,8 +116,9 @@ fuzz_target!(|input: &[u8]| -> Corpus {
         return Corpus::Reject;
     };
     DIRECTORY.with(|directory| {
-        let directory = directory.get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"));
-        match read(name, content, directory.path()) {
+        let directory = directory
+            .get_or_init(|| tempfile::tempdir().expect("failed to create a temporary directory"));
+        match parse_file(name, content, directory.path()) {
             Some(()) => Corpus::Keep,
             None => Corpus::Reject,
         }
@@ -125,21 +126,21 @@ fuzz_target!(|input: &[u8]| -> Corpus {
 });
 
 /// Parses `content` as the file `name`. Returns `None` for an unknown name.
-fn read(name: &str, content: &[u8], directory: &Path) -> Option<()> {
+fn parse_file(name: &str, content: &[u8], directory: &Path) -> Option<()> {
     let path = directory.join("file");
-    let write_input = || write_for_oneself(&path, content).expect("failed to write the input");
+    let write_input = || write_private(&path, content).expect("failed to write the input");
     match name {
         "agent.toml" => {
             write_input();
-            fuzzing::agent_file(&path);
+            fuzzing::agent_config(&path);
         }
         "own-configuration.json" => {
             write_input();
-            fuzzing::own_configuration(&path);
+            fuzzing::local_config(&path);
         }
         "reloads.json" => {
             write_input();
-            fuzzing::log_of_reloads(&path);
+            fuzzing::reload_log(&path);
         }
         "join-tokens.json" => {
             write_input();
@@ -147,7 +148,7 @@ fn read(name: &str, content: &[u8], directory: &Path) -> Option<()> {
         }
         "applied.json" => {
             write_input();
-            notes(&path);
+            check_applied_state(&path);
         }
         "node.key" => {
             write_input();
@@ -155,19 +156,25 @@ fn read(name: &str, content: &[u8], directory: &Path) -> Option<()> {
         }
         "fleet-keys.json" => {
             write_input();
-            fleet_keys(&path, directory);
+            open_keyring(&path, directory);
         }
         "lb-agent.token" => {
             write_input();
             if let Err(error) = read_token(&path) {
-                assert!(error.contains("/file: "), "error does not name the file: {error}");
+                assert!(
+                    error.contains("/file: "),
+                    "error does not name the file: {error}"
+                );
             }
         }
         ".netrc" => {
             let text = String::from_utf8_lossy(content);
             if let Some((user, password)) = netrc::login(&text, "lb1") {
                 let tokens: Vec<_> = text.split_whitespace().collect();
-                assert!(tokens.contains(&user.as_str()), "user {user:?} is not in the input");
+                assert!(
+                    tokens.contains(&user.as_str()),
+                    "user {user:?} is not in the input"
+                );
                 assert!(password.is_empty() || tokens.contains(&password.as_str()));
             }
         }
@@ -177,7 +184,7 @@ fn read(name: &str, content: &[u8], directory: &Path) -> Option<()> {
 }
 
 /// Writes a file with mode 0600, because some files are rejected if other users can read them.
-fn write_for_oneself(path: &Path, content: &[u8]) -> std::io::Result<()> {
+fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
     let mut options = std::fs::OpenOptions::new();
     let file = options
         .write(true)
@@ -188,7 +195,7 @@ fn write_for_oneself(path: &Path, content: &[u8]) -> std::io::Result<()> {
     file?.write_all(content)
 }
 
-fn notes(path: &Path) {
+fn check_applied_state(path: &Path) {
     let files = files::Files(path.to_owned());
     if let Ok(applied::Restored::Applied(state)) = applied::read_applied(&files) {
         applied::write_applied(&files, &state).expect("failed to write the applied state");
@@ -199,8 +206,9 @@ fn notes(path: &Path) {
     }
 }
 
-fn fleet_keys(path: &Path, directory: &Path) {
-    let node_key = NodeKey::load_or_create(&directory.join("own.key")).expect("failed to create the node key");
+fn open_keyring(path: &Path, directory: &Path) {
+    let node_key =
+        NodeKey::load_or_create(&directory.join("own.key")).expect("failed to create the node key");
     let fleet = FleetName::new("shop").expect("invalid fleet name");
     let _ = Keyring::open(node_key, fleet, path.to_owned());
 }

@@ -21,8 +21,8 @@ use hafleet_api::query::QueryService;
 use hafleet_api::{Gate, access, failure, v1};
 use hafleet_gateways::lb_agent;
 use hafleet_identity::{
-    Authority, Caller, ConnectionLimits, Credentials, Identity, IdentityFiles, IssueRequest,
-    PersonName, Principal, Role, Visitors, WhichUser,
+    Caller, ConnectionLimits, Credentials, HttpIncoming, Identity, IdentityFiles, IssueRequest,
+    Principal, Role, RootCa, UidLookup, UserName,
 };
 use hafleet_model::{FleetName, NodeId};
 use hafleet_query::{Evaluation, Part};
@@ -45,19 +45,19 @@ mod stub_agent;
 const ON_BEHALF: &str = hafleet_api::vouching::ON_BEHALF_OF_BIN;
 
 /// The state that is reused across inputs.
-struct Stage {
+struct Harness {
     runtime: Runtime,
     services: Gated<Routes>,
-    old_callers: SocketAddr,
+    lb_agent_address: SocketAddr,
 }
 
 thread_local! {
-    static HARNESS: OnceCell<Stage> = const { OnceCell::new() };
+    static HARNESS: OnceCell<Harness> = const { OnceCell::new() };
 }
 
 fuzz_target!(|input: &[u8]| -> Corpus {
     HARNESS.with(|harness| {
-        let harness = harness.get_or_init(Stage::new);
+        let harness = harness.get_or_init(Harness::new);
         let end = input.iter().position(|byte| *byte == b'\n');
         let (first, rest) = input.split_at(end.unwrap_or(0));
         let rest = rest.get(1..).unwrap_or_default();
@@ -65,58 +65,61 @@ fuzz_target!(|input: &[u8]| -> Corpus {
             return Corpus::Reject;
         };
         if first == "vouched" {
-            harness.runtime.block_on(harness.hand_on(rest));
+            harness.runtime.block_on(harness.forward_call(rest));
             Corpus::Keep
         } else if access::method(first).is_some() {
             harness.runtime.block_on(harness.call(first, rest));
             Corpus::Keep
-        } else if answer(first, rest) {
+        } else if check_response(first, rest) {
             Corpus::Keep
         } else {
-            harness.runtime.block_on(harness.old_call(input))
+            harness.runtime.block_on(harness.call_lb_agent(input))
         }
     })
 });
 
-impl Stage {
+impl Harness {
     fn new() -> Self {
         let runtime = Builder::new_current_thread().enable_all().build();
         let runtime = runtime.expect("failed to build the runtime");
         let gate = gate();
-        let lb_agent_address = runtime.block_on(serve_old_callers(gate.clone()));
-        let services = Routes::new(hafleet_api::server(stub_agent::Silent))
+        let lb_agent_address = runtime.block_on(serve_lb_agent(gate.clone()));
+        let services = Routes::new(hafleet_api::server(stub_agent::StubAgent))
             .add_service(QueryService::server(stub_agent::shared()));
         Self {
             runtime,
             services: gate.layer(services),
-            old_callers: lb_agent_address,
+            lb_agent_address,
         }
     }
 
     /// Calls the method at `path` as an administrator.
     async fn call(&self, path: &str, message: &[u8]) {
         let (status, body) = self
-            .answered(request(path, message, caller(person())))
+            .send(request(path, message, caller(admin_user())))
             .await;
         assert!(
             !matches!(status.code(), Code::Unknown | Code::DataLoss),
             "{status:?}"
         );
         if status.code() == Code::Ok && !body.is_empty() {
-            assert!(body.len() >= 5, "response is shorter than a gRPC frame header");
+            assert!(
+                body.len() >= 5,
+                "response is shorter than a gRPC frame header"
+            );
         }
-        let _ = failure::findings(&status);
+        let _ = failure::diagnostics(&status);
     }
 
     /// Sends a forwarded call with a forged user certificate, which must be rejected.
-    async fn hand_on(&self, certificate: &[u8]) {
+    async fn forward_call(&self, certificate: &[u8]) {
         let node = Principal::Node(NodeId::new("lb2").expect("invalid node ID"));
         let mut request = request("/hafleet.v1.Admin/GetStatus", b"", caller(node));
         let Ok(header) = http::HeaderValue::from_bytes(certificate) else {
             return;
         };
         request.headers_mut().insert(ON_BEHALF, header);
-        let (status, _) = self.answered(request).await;
+        let (status, _) = self.send(request).await;
         assert_ne!(
             status.code(),
             Code::Ok,
@@ -124,11 +127,15 @@ impl Stage {
         );
     }
 
-    async fn answered(&self, request: http::Request<Body>) -> (Status, Vec<u8>) {
+    async fn send(&self, request: http::Request<Body>) -> (Status, Vec<u8>) {
         let response = self.services.clone().call(request).await;
         let Ok(response) = response;
         let header_status = Status::from_header_map(response.headers());
-        let body = response.into_body().collect().await.expect("failed to read the response body");
+        let body = response
+            .into_body()
+            .collect()
+            .await
+            .expect("failed to read the response body");
         let trailer_status = body.trailers().and_then(Status::from_header_map);
         let status = header_status
             .or(trailer_status)
@@ -137,16 +144,22 @@ impl Stage {
     }
 
     /// Sends `bytes` to the lb-agent listener on a new connection, and reads the response until the connection closes.
-    async fn old_call(&self, bytes: &[u8]) -> Corpus {
+    async fn call_lb_agent(&self, bytes: &[u8]) -> Corpus {
         let socket = TcpSocket::new_v4().expect("failed to create a socket");
         // Avoid TIME_WAIT, because the fuzzer opens thousands of connections per second.
         socket.set_zero_linger().expect("failed to set SO_LINGER");
-        let mut stream = socket.connect(self.old_callers).await.expect("failed to connect");
+        let mut stream = socket
+            .connect(self.lb_agent_address)
+            .await
+            .expect("failed to connect");
         let mut response = Vec::new();
         if stream.write_all(bytes).await.is_ok() && stream.shutdown().await.is_ok() {
             let read = stream.read_to_end(&mut response);
             let read = tokio::time::timeout(Duration::from_secs(5), read).await;
-            assert!(read.is_ok(), "the server kept a half-closed connection open");
+            assert!(
+                read.is_ok(),
+                "the server kept a half-closed connection open"
+            );
         }
         assert!(
             response.is_empty() || response.starts_with(b"HTTP/1."),
@@ -158,36 +171,39 @@ impl Stage {
 }
 
 /// Decodes `bytes` as the response type `name` and converts it back. Returns false for an unknown name.
-fn answer(name: &str, bytes: &[u8]) -> bool {
+fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {
-            if let Some(part) = read::<v1::NodePart, Part>(bytes) {
+            if let Some(part) = decode_as::<v1::NodePart, Part>(bytes) {
                 let converted = v1::NodePart::from(part.clone());
                 let converted = Part::try_from(converted).expect("NodePart does not round-trip");
                 assert_eq!(converted.message, part.message);
             }
         }
         "EvaluateAnswer" => {
-            if let Some(evaluation) = read::<v1::EvaluateAnswer, Evaluation>(bytes) {
+            if let Some(evaluation) = decode_as::<v1::EvaluateAnswer, Evaluation>(bytes) {
                 let _ = v1::EvaluateAnswer::from(evaluation);
             }
         }
         "CheckAnswer" => {
             if let Ok(response) = v1::CheckAnswer::decode(bytes) {
-                let _ = response.lines();
+                let _ = response.plugin_output();
             }
         }
         "refusal" => {
             let details = bytes::Bytes::copy_from_slice(bytes);
             let status = Status::with_details(Code::InvalidArgument, "no", details);
-            let _ = (failure::findings(&status), failure::is_no_leader(&status));
+            let _ = (
+                failure::diagnostics(&status),
+                failure::is_no_leader(&status),
+            );
         }
         _ => return false,
     }
     true
 }
 
-fn read<M, V>(bytes: &[u8]) -> Option<V>
+fn decode_as<M, V>(bytes: &[u8]) -> Option<V>
 where
     M: Message + Default,
     V: TryFrom<M>,
@@ -195,9 +211,9 @@ where
     V::try_from(M::decode(bytes).ok()?).ok()
 }
 
-fn person() -> Principal {
-    let name = PersonName::new("ada").expect("invalid user name");
-    Principal::Person {
+fn admin_user() -> Principal {
+    let name = UserName::new("ada").expect("invalid user name");
+    Principal::User {
         name,
         role: Role::Admin,
     }
@@ -228,10 +244,15 @@ fn request(path: &str, message: &[u8], caller: Caller) -> http::Request<Body> {
 
 /// Returns a gate that trusts only a newly generated root CA, so no input can contain a valid certificate.
 fn gate() -> Gate {
-    let root_ca = Authority::create(FleetName::new("shop").expect("invalid fleet name")).expect("failed to create the root CA");
-    let node = IssueRequest::new(Principal::Node(NodeId::new("lb1").expect("invalid node ID")));
+    let root_ca = RootCa::create(FleetName::new("shop").expect("invalid fleet name"))
+        .expect("failed to create the root CA");
+    let node = IssueRequest::new(Principal::Node(
+        NodeId::new("lb1").expect("invalid node ID"),
+    ));
     let now = SystemTime::now();
-    let issued = root_ca.issue_at(&node, now).expect("failed to issue a certificate");
+    let issued = root_ca
+        .issue_at(&node, now)
+        .expect("failed to issue a certificate");
     let pem = [
         root_ca.certificate_pem().as_bytes(),
         issued.certificate_pem.as_bytes(),
@@ -243,8 +264,10 @@ fn gate() -> Gate {
 }
 
 /// Starts the lb-agent listener, which treats every client as local root, and returns its address.
-async fn serve_old_callers(gate: Gate) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("failed to bind");
+async fn serve_lb_agent(gate: Gate) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0")
+        .await
+        .expect("failed to bind");
     let address = listener.local_addr().expect("no local address");
     let limits = ConnectionLimits {
         handshakes_per_second: NonZeroU32::MAX,
@@ -252,8 +275,9 @@ async fn serve_old_callers(gate: Gate) -> SocketAddr {
     };
     let settings = r#"{"default_backend": "app", "scope": "node"}"#;
     let settings = serde_json::from_str(settings).expect("invalid settings");
-    let always_root = Some(Arc::new(|_: &TcpStream| Some(0_u32)) as WhichUser);
-    let clients = Visitors::listen(listener, None, limits, always_root).expect("failed to listen");
+    let always_root = Some(Arc::new(|_: &TcpStream| Some(0_u32)) as UidLookup);
+    let clients =
+        HttpIncoming::listen(listener, None, limits, always_root).expect("failed to listen");
     let stop = CancellationToken::new();
     tokio::spawn(lb_agent::serve(
         clients,

@@ -10,16 +10,16 @@ use std::time::{Duration, SystemTime};
 use hafleet_identity::certificate::{self, Serial};
 use hafleet_identity::revocation::RevocationList;
 use hafleet_identity::sealing::{KeyId, Recipient, SealedKey, SealedText};
-use hafleet_identity::{Authority, Bundle, Identity, IssueRequest, Issuer, JoinToken};
+use hafleet_identity::{Bundle, Identity, IntermediateCa, IssueRequest, JoinToken, RootCa};
 use hafleet_model::{FleetName, NodeId};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
-    static PKI: OnceLock<Ours> = OnceLock::new();
-    let pki = PKI.get_or_init(Ours::new);
-    pki.lists(bytes);
-    pki.requests(bytes);
-    let _ = certificate::facts(&bytes.into());
+    static PKI: OnceLock<TestPki> = OnceLock::new();
+    let pki = PKI.get_or_init(TestPki::new);
+    pki.check_revocation_list(bytes);
+    pki.check_csr(bytes);
+    let _ = certificate::parse_der(&bytes.into());
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
@@ -27,68 +27,75 @@ fuzz_target!(|bytes: &[u8]| {
         let reparsed = Bundle::read([bundle.pem().expose()]).expect("bundle does not round-trip");
         assert_eq!(reparsed.pem(), bundle.pem());
     }
-    let _ = certificate::describe(text);
-    sealed(text);
-    words(text);
+    let _ = certificate::parse_pem(text);
+    check_sealed_values(text);
+    check_identifiers(text);
 });
 
 /// A root CA and an intermediate CA with new keys, which cannot have signed any input.
-struct Ours {
-    authority: Authority,
-    issuer: Issuer,
+struct TestPki {
+    root_ca: RootCa,
+    intermediate_ca: IntermediateCa,
 }
 
-impl Ours {
+impl TestPki {
     fn new() -> Self {
         let fleet = FleetName::new("shop").expect("invalid fleet name");
-        let root_ca = Authority::create(fleet.clone()).expect("failed to create the root CA");
+        let root_ca = RootCa::create(fleet.clone()).expect("failed to create the root CA");
         let validity = Duration::from_secs(3600);
         let node = NodeId::new("lb1").expect("invalid node ID");
-        let issued = root_ca.make_issuer(&node, validity, None, SystemTime::now());
+        let issued = root_ca.issue_node_intermediate(&node, validity, None, SystemTime::now());
         let directory = tempfile::tempdir().expect("failed to create a temporary directory");
-        let saved = issued.expect("failed to issue the intermediate CA").save_issuer(directory.path());
+        let saved = issued
+            .expect("failed to issue the intermediate CA")
+            .save_intermediate_ca(directory.path());
         saved.expect("failed to save the intermediate CA");
         let file = |name: &str| directory.path().join(Path::new(name));
-        let intermediate_ca = Issuer::load(&fleet, &file("issuer.pem"), &file("issuer-key.pem"));
+        let intermediate_ca =
+            IntermediateCa::load(&fleet, &file("issuer.pem"), &file("issuer-key.pem"));
         Self {
-            authority: root_ca,
-            issuer: intermediate_ca.expect("failed to load the intermediate CA"),
+            root_ca,
+            intermediate_ca: intermediate_ca.expect("failed to load the intermediate CA"),
         }
     }
 
-    fn lists(&self, list: &[u8]) {
+    fn check_revocation_list(&self, list: &[u8]) {
         assert!(
-            self.authority.examine(list).is_err(),
+            self.root_ca.verify_crl(list).is_err(),
             "the root CA accepted a revocation list that it did not sign"
         );
         assert!(
-            RevocationList::verified(list, &[]).is_err(),
+            RevocationList::verify(list, &[]).is_err(),
             "a revocation list was verified without any CA"
         );
     }
 
     /// Checks that an issued certificate takes only the public key from the CSR, and everything else from the CA's own
     /// request.
-    fn requests(&self, csr: &[u8]) {
+    fn check_csr(&self, csr: &[u8]) {
         let node = NodeId::new("lb7").expect("invalid node ID");
         let address = [192, 0, 2, 7].into();
         let issue_request = IssueRequest::node(node.clone(), vec![address]);
-        let Ok(pem) = self.issuer.certify(csr, &issue_request, SystemTime::now()) else {
+        let Ok(pem) = self
+            .intermediate_ca
+            .sign_csr(csr, &issue_request, SystemTime::now())
+        else {
             return;
         };
-        let facts = certificate::describe(&pem).expect("failed to parse the issued certificate");
+        let facts = certificate::parse_pem(&pem).expect("failed to parse the issued certificate");
         assert_eq!(
             facts.identity.as_ref().and_then(Identity::node_id),
             Some(&node)
         );
         assert_eq!(facts.addresses, [address]);
-        assert!(!facts.is_authority, "a CSR produced a CA certificate");
+        assert!(!facts.is_ca, "a CSR produced a CA certificate");
     }
 }
 
-fn sealed(text: &str) {
+fn check_sealed_values(text: &str) {
     if let Ok(sealed) = SealedText::parse(text) {
-        let reparsed = SealedText::parse(&sealed.body()).expect("sealed text does not round-trip");
+        let reparsed =
+            SealedText::parse(&sealed.to_json()).expect("sealed text does not round-trip");
         assert_eq!(reparsed, sealed);
     }
     let _ = (text.parse::<Recipient>(), text.parse::<SealedKey>());
@@ -97,7 +104,7 @@ fn sealed(text: &str) {
     }
 }
 
-fn words(text: &str) {
+fn check_identifiers(text: &str) {
     if let Ok(token) = text.parse::<JoinToken>() {
         let reparsed = token.to_text().expose().parse::<JoinToken>();
         assert_eq!(reparsed.as_ref(), Ok(&token));

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
-use hafleet_haproxy::{Rendered, Sandbox};
+use hafleet_haproxy::{RenderedConfig, Sandbox};
 use hafleet_model::NodeId;
 use hafleet_model::report::NodeContext;
 use hafleet_model::spec::load;
@@ -16,7 +16,7 @@ use libfuzzer_sys::fuzz_target;
 #[allow(dead_code)]
 mod message;
 mod render {
-    pub(crate) use hafleet_haproxy::render::{Prelude, Rendered};
+    pub(crate) use hafleet_haproxy::render::{Prelude, RenderedConfig};
 }
 mod text {
     pub(crate) use hafleet_haproxy::text::without_comment;
@@ -32,9 +32,9 @@ const SPECS: [&str; 4] = [
 ];
 
 fuzz_target!(|text: &str| {
-    static RENDERED: OnceLock<Vec<Rendered>> = OnceLock::new();
-    for rendered in RENDERED.get_or_init(all_rendered) {
-        let diagnostics = message::findings(text, Path::new("/c.cfg"), rendered);
+    static RENDERED: OnceLock<Vec<RenderedConfig>> = OnceLock::new();
+    for rendered in RENDERED.get_or_init(render_specs) {
+        let diagnostics = message::parse_diagnostics(text, Path::new("/c.cfg"), rendered);
         assert!(
             diagnostics.len() <= text.lines().count(),
             "more diagnostics than input lines"
@@ -42,7 +42,7 @@ fuzz_target!(|text: &str| {
     }
 });
 
-fn all_rendered() -> Vec<Rendered> {
+fn render_specs() -> Vec<RenderedConfig> {
     let node = NodeContext {
         fleet: "shop".into(),
         id: NodeId::new("lb1").expect("invalid node ID"),
@@ -52,7 +52,8 @@ fn all_rendered() -> Vec<Rendered> {
     };
     let rendered = |text: &&str| {
         let loaded = load(text).expect("invalid spec");
-        hafleet_haproxy::render(&loaded.spec, &node, &Sandbox::none()).expect("failed to render the spec")
+        hafleet_haproxy::render(&loaded.spec, &node, &Sandbox::none())
+            .expect("failed to render the spec")
     };
     SPECS.iter().map(rendered).collect()
 }

@@ -16,24 +16,26 @@ use prost::Message as _;
 // The source files are included directly, because the crate depends on a whole cloud SDK that the parsers do not need.
 extern crate self as hafleet_discovery;
 
-pub use answer::{Address, AddressKind, Answer, Condition, Found, LeftOut, SourceError};
+pub use response::{
+    Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
+};
 
-#[path = "../../crates/discovery/src/answer.rs"]
-#[allow(dead_code)]
-mod answer;
 #[path = "../../crates/discovery/src/docker/container.rs"]
 mod container;
 #[path = "../../crates/discovery/src/etcd/keys.rs"]
 #[allow(dead_code)]
 mod keys;
-#[path = "../../crates/discovery/src/file/listed.rs"]
-mod listed;
 #[path = "../../crates/discovery/src/mapping.rs"]
 #[allow(dead_code)]
 mod mapping;
 #[path = "../../crates/discovery/src/dns/reply.rs"]
 #[allow(dead_code)]
 mod reply;
+#[path = "../../crates/discovery/src/response.rs"]
+#[allow(dead_code)]
+mod response;
+#[path = "../../crates/discovery/src/file/server_list.rs"]
+mod server_list;
 #[path = "../../crates/discovery/src/etcd/servers.rs"]
 mod servers;
 #[path = "../../crates/discovery/src/services/mod.rs"]
@@ -52,26 +54,26 @@ const PREFIX: &str = "/app/";
 
 /// A certificate store that contains `www.pem` and accepts any PEM as valid.
 #[derive(Debug)]
-struct Fleet;
+struct StubCertificates;
 
-impl services::Certificates for Fleet {
-    fn read(&self, pem: &Confidential) -> Result<Confidential, String> {
+impl services::CertificateStore for StubCertificates {
+    fn validate(&self, pem: &Confidential) -> Result<Confidential, String> {
         Ok(pem.clone())
     }
 
-    fn has(&self, name: &CertificateName) -> bool {
+    fn contains(&self, name: &CertificateName) -> bool {
         name.as_str() == "www.pem"
     }
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    if let Ok(entries) = listed::parse(bytes) {
+    if let Ok(entries) = server_list::parse(bytes) {
         let ids: BTreeSet<_> = entries.iter().map(|entry| &entry.id).collect();
         assert_eq!(ids.len(), entries.len(), "duplicate server ID");
     }
-    container(bytes);
-    name_server(bytes);
-    engine_of_a_node(bytes);
+    check_container(bytes);
+    check_dns_response(bytes);
+    check_node_report(bytes);
     // Treat each line as an etcd `key=value` pair.
     let lines = bytes.split(|byte| *byte == b'\n');
     let pairs = lines.filter_map(|line| {
@@ -84,10 +86,18 @@ fuzz_target!(|bytes: &[u8]| {
     let pairs: BTreeMap<_, _> = pairs.collect();
     let count = pairs.len();
     let keys = keys::Keys::new(pairs, 1);
-    let result = servers::answer(PREFIX, &keys);
-    assert_eq!(result.found.len() + result.left_out.len(), count, "{result:?}");
-    let result = services::answer(PREFIX, &keys, &Fleet);
-    let names: BTreeSet<_> = result.services.iter().map(|service| &service.name).collect();
+    let result = servers::parse_keys(PREFIX, &keys);
+    assert_eq!(
+        result.servers.len() + result.skipped.len(),
+        count,
+        "{result:?}"
+    );
+    let result = services::parse_keys(PREFIX, &keys, &StubCertificates);
+    let names: BTreeSet<_> = result
+        .services
+        .iter()
+        .map(|service| &service.name)
+        .collect();
     assert_eq!(
         names.len(),
         result.services.len(),
@@ -96,11 +106,11 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Parses `bytes` as Docker's response to a container inspection.
-fn container(bytes: &[u8]) {
+fn check_container(bytes: &[u8]) {
     let Ok(inspected) = serde_json::from_slice(bytes) else {
         return;
     };
-    if let Some(Ok(server)) = container::read(inspected) {
+    if let Some(Ok(server)) = container::to_server(inspected) {
         assert!(
             !server.addresses.is_empty(),
             "server has no address: {server:?}"
@@ -116,14 +126,14 @@ fn container(bytes: &[u8]) {
 }
 
 /// Parses `bytes` as a node's report of its local Docker containers.
-fn engine_of_a_node(bytes: &[u8]) {
+fn check_node_report(bytes: &[u8]) {
     if let Ok(request) = v1::PublishFoundRequest::decode(bytes) {
-        hafleet_agent::fuzzing::engine_of_a_node(request);
+        hafleet_agent::fuzzing::container_report(request);
     }
 }
 
 /// Parses `bytes` as a DNS response to its own first question, and checks the selected SRV targets.
-fn name_server(bytes: &[u8]) {
+fn check_dns_response(bytes: &[u8]) {
     let Ok(message) = Message::from_vec(bytes) else {
         return;
     };
@@ -131,15 +141,20 @@ fn name_server(bytes: &[u8]) {
         return;
     };
     let (name, record_type) = (question.name().clone(), question.query_type());
-    let Ok(reply::Reply::Known(records)) = reply::read(Ok(message), "ns", &name, record_type) else {
+    let Ok(reply::Reply::Resolved(records)) =
+        reply::interpret(Ok(message), "ns", &name, record_type)
+    else {
         return;
     };
     let services = records.data.iter().filter_map(|record| match record {
         RData::SRV(service) => Some(service),
         _ => None,
     });
-    let selected = srv::chosen(services.clone());
-    assert!(selected.len() <= services.count(), "more targets than SRV records");
+    let selected = srv::select_targets(services.clone());
+    assert!(
+        selected.len() <= services.count(),
+        "more targets than SRV records"
+    );
     for service in selected {
         let weight = service.weight.unwrap_or(1);
         assert!((1..=Server::MAX_WEIGHT).contains(&weight), "{service:?}");

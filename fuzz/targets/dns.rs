@@ -15,17 +15,17 @@ mod record;
 #[path = "../../crates/dns/src/rfc2136"]
 mod rfc2136 {
     #[allow(dead_code)]
-    mod reading;
+    mod axfr;
 
     use std::collections::BTreeSet;
 
     use hickory_proto::op::Message;
 
-    use crate::record::{RecordData, normal};
+    use crate::record::{RecordData, normalize_name};
 
     /// Parses `bytes` as a zone transfer: a TCP stream of length-prefixed messages (RFC 1035 section 4.2.2).
-    pub(crate) fn transfer(mut bytes: &[u8]) {
-        let mut transfer = reading::Transfer::default();
+    pub(crate) fn check_transfer(mut bytes: &[u8]) {
+        let mut transfer = axfr::Transfer::default();
         while let [high, low, rest @ ..] = bytes {
             let length = usize::from(u16::from_be_bytes([*high, *low]));
             let Some((message, rest)) = rest.split_at_checked(length) else {
@@ -35,18 +35,18 @@ mod rfc2136 {
             let Ok(message) = Message::from_vec(message) else {
                 return;
             };
-            if transfer.take(message.answers).is_err() {
+            if transfer.push_records(message.answers).is_err() {
                 return;
             }
-            if transfer.is_whole() {
+            if transfer.is_complete() {
                 break;
             }
         }
-        let sets = transfer.sets();
+        let sets = transfer.into_sets();
         let keys: BTreeSet<_> = sets.iter().map(|set| &set.key).collect();
         assert_eq!(keys.len(), sets.len(), "duplicate record set");
         for set in &sets {
-            assert_eq!(set.key.name, normal(&set.key.name));
+            assert_eq!(set.key.name, normalize_name(&set.key.name));
             let RecordData::Values { values, .. } = &set.data else {
                 panic!("alias record in a zone transfer: {set:?}");
             };
@@ -56,7 +56,7 @@ mod rfc2136 {
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    rfc2136::transfer(bytes);
+    rfc2136::check_transfer(bytes);
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
@@ -64,7 +64,7 @@ fuzz_target!(|bytes: &[u8]| {
         let reparsed = ownership.to_string().parse::<fence::Ownership>();
         assert_eq!(reparsed.as_ref().ok(), Some(&ownership), "{text:?}");
     }
-    let normal = record::normal(text);
-    assert_eq!(record::normal(&normal), normal, "{text:?}");
+    let normal = record::normalize_name(text);
+    assert_eq!(record::normalize_name(&normal), normal, "{text:?}");
     let _ = fence::Ownership::record_name(text);
 });

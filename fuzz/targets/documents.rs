@@ -35,15 +35,15 @@ fuzz_target!(|text: &str| {
         assert_eq!(reparsed, report);
     }
     for token in text.split_whitespace().take(8) {
-        reads_back::<Revision>(token);
-        reads_back::<Digest>(token);
-        reads_back::<DocumentKind>(token);
-        reads_back::<CertificateName>(token);
+        assert_round_trip::<Revision>(token);
+        assert_round_trip::<Digest>(token);
+        assert_round_trip::<DocumentKind>(token);
+        assert_round_trip::<CertificateName>(token);
         let _ = (NodeId::new(token), FleetName::new(token));
     }
 });
 
-fn reads_back<T>(token: &str)
+fn assert_round_trip<T>(token: &str)
 where
     T: std::str::FromStr + std::fmt::Display + PartialEq + std::fmt::Debug,
 {

@@ -33,7 +33,11 @@ fuzz_target!(|bytes: &[u8]| {
         let _ = wire::ancestry(&request.ancestry);
         if let Ok(document) = wire::document(request.document) {
             let decoded = wire::document(Some(wire::document_message(&document)));
-            assert_eq!(decoded.as_ref(), Ok(&document), "document does not round-trip");
+            assert_eq!(
+                decoded.as_ref(),
+                Ok(&document),
+                "document does not round-trip"
+            );
         }
     }
     if let Ok(reply) = proto::ConflictsReply::decode(bytes) {

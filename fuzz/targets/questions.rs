@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use hafleet_query::v1::{NodePart, RollingRestartCheck};
-use hafleet_query::{Asked, Check, Expression, ProcessInfo, Reading, Statistics};
+use hafleet_query::{Check, Expression, GatheredParts, NodeReading, ProcessInfo, Statistics};
 use jiff::Timestamp;
 use libfuzzer_sys::{Corpus, fuzz_target};
 
@@ -24,20 +24,20 @@ fuzz_target!(|input: &str| -> Corpus {
     let (Ok(statistics), Ok(expression)) = (statistics, Expression::compile(expression)) else {
         return Corpus::Keep;
     };
-    let reading = Reading {
-        facts: NodePart::default(),
+    let reading = NodeReading {
+        node: NodePart::default(),
         statistics,
         info: ProcessInfo::default(),
         certificates: Vec::new(),
         problems: None,
-        figures: None,
+        counters: None,
         age: Duration::ZERO,
     };
-    let single_node = |part| Asked {
+    let single_node = |part| GatheredParts {
         parts: vec![part],
-        ..Asked::default()
+        ..GatheredParts::default()
     };
-    let _ = expression.answer(&single_node(expression.wanted().part(&reading)), 0);
+    let _ = expression.answer(&single_node(expression.part_request().extract(&reading)), 0);
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".to_owned(),
         at_a_time: 1,
@@ -45,9 +45,9 @@ fuzz_target!(|input: &str| -> Corpus {
     });
     let _ = check
         .answer(
-            &single_node(check.wanted(Timestamp::UNIX_EPOCH).part(&reading)),
+            &single_node(check.part_request(Timestamp::UNIX_EPOCH).extract(&reading)),
             0,
         )
-        .lines();
+        .plugin_output();
     Corpus::Keep
 });

@@ -17,10 +17,10 @@ use tokio::net::UnixListener;
 use tokio::runtime::{Builder, Runtime};
 
 /// The client's reply size limit, which is small enough for inputs to exceed it.
-const MAX_REPLY: usize = 3000;
+const MAX_REPLY_LEN: usize = 3000;
 
 /// The state that is reused across inputs.
-struct Stage {
+struct Harness {
     runtime: Runtime,
     listener: UnixListener,
     socket: RuntimeSocket,
@@ -28,7 +28,7 @@ struct Stage {
 }
 
 thread_local! {
-    static HARNESS: OnceCell<Stage> = const { OnceCell::new() };
+    static HARNESS: OnceCell<Harness> = const { OnceCell::new() };
 }
 
 fuzz_target!(|input: &[u8]| -> Corpus {
@@ -37,12 +37,12 @@ fuzz_target!(|input: &[u8]| -> Corpus {
     };
     let (command, reply) = (&input[..end], &input[end + 1..]);
     HARNESS.with(|harness| {
-        let harness = harness.get_or_init(Stage::new);
-        harness.runtime.block_on(harness.play(command, reply))
+        let harness = harness.get_or_init(Harness::new);
+        harness.runtime.block_on(harness.exchange(command, reply))
     })
 });
 
-impl Stage {
+impl Harness {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = directory.path().join("s");
@@ -62,10 +62,10 @@ impl Stage {
     }
 
     /// Sends `command` through the real client and serves `reply` in response.
-    async fn play(&self, command: &[u8], reply: &[u8]) -> Corpus {
+    async fn exchange(&self, command: &[u8], reply: &[u8]) -> Corpus {
         // In an interactive session, the prompt terminates a reply.
         let is_terminated = reply == b"\n" || reply.ends_with(b"\n\n") || command == b"prompt";
-        let is_complete = is_terminated && reply.len() <= MAX_REPLY;
+        let is_complete = is_terminated && reply.len() <= MAX_REPLY_LEN;
         let socket = &self.socket;
         let request = async {
             Some(match command {
@@ -75,9 +75,9 @@ impl Stage {
                 b"show map" => socket.maps().await.is_ok(),
                 b"show map #1" => socket.map(1).await.is_ok(),
                 b"show ssl cert" => socket.served_certificates().await.is_ok(),
-                b"set server" => socket.tell(&set_weight()).await.is_ok(),
+                b"set server" => socket.execute(&set_weight()).await.is_ok(),
                 b"prompt" => match socket.session().await {
-                    Ok(mut session) => session.tell(&set_weight()).await.is_ok(),
+                    Ok(mut session) => session.execute(&set_weight()).await.is_ok(),
                     Err(_) => false,
                 },
                 _ => return None,
@@ -107,7 +107,7 @@ impl Stage {
 }
 
 fn client(path: &Path) -> RuntimeSocket {
-    RuntimeSocket::new(path).with_max_reply(MAX_REPLY)
+    RuntimeSocket::new(path).with_max_reply(MAX_REPLY_LEN)
 }
 
 fn set_weight() -> Command {

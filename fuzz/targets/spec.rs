@@ -9,17 +9,17 @@ use hafleet_haproxy::Sandbox;
 use hafleet_model::NodeId;
 use hafleet_model::Spec;
 use hafleet_model::report::NodeContext;
-use hafleet_model::spec::{load, of_haproxy_cfg};
+use hafleet_model::spec::{load, wrap_haproxy_cfg};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|text: &str| {
     static NODE: OnceLock<NodeContext> = OnceLock::new();
-    whole(text);
+    check_haproxy_cfg_round_trip(text);
     let Ok(loaded) = load(text) else {
         return;
     };
     // The ELB load balancers of the spec must expand or be rejected, without a panic.
-    let _ = hafleet_haproxy::elb::examine(&loaded);
+    let _ = hafleet_haproxy::elb::check_conflicts(&loaded);
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());
     let second = hafleet_haproxy::render(&loaded.spec.clone(), node, &Sandbox::none());
@@ -36,15 +36,21 @@ fuzz_target!(|text: &str| {
         rendered.origin(lines + 1).is_none(),
         "an origin exists past the last line"
     );
-    assert!(!rendered.body().contains('\0'), "the configuration contains a NUL byte");
+    assert!(
+        !rendered.body().contains('\0'),
+        "the configuration contains a NUL byte"
+    );
 });
 
-fn whole(configuration: &str) {
-    let text = of_haproxy_cfg(configuration, &Spec::default());
+fn check_haproxy_cfg_round_trip(configuration: &str) {
+    let text = wrap_haproxy_cfg(configuration, &Spec::default());
     let Ok(loaded) = load(&text) else {
         return;
     };
-    let embedded = loaded.spec.haproxy_cfg.expect("the spec has no haproxy_cfg");
+    let embedded = loaded
+        .spec
+        .haproxy_cfg
+        .expect("the spec has no haproxy_cfg");
     assert_eq!(
         embedded.strip_suffix('\n').unwrap_or(&embedded),
         configuration.strip_suffix('\n').unwrap_or(configuration)

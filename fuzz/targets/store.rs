@@ -17,31 +17,33 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use hafleet_cluster::machines::{Change, Clock, Documents, KnownMember, Storage, blank_report};
+use hafleet_cluster::machines::{
+    Clock, Documents, KnownMember, Storage, StoreChange, blank_report,
+};
 use hafleet_cluster::{ConflictReason, Store, StoreError};
-use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, Stamp, Term};
+use hafleet_model::{Digest, Document, DocumentKind, Header, NodeId, Revision, RevisionId, Term};
 use libfuzzer_sys::{Corpus, fuzz_target};
 use redb::{Database, TableDefinition};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
 /// A valid store file and the document bodies that it contains.
-struct Sample {
-    place: TempDir,
+struct SampleStore {
+    directory: TempDir,
     bytes: Vec<u8>,
-    bodies: BTreeMap<Stamp, String>,
+    bodies: BTreeMap<RevisionId, String>,
 }
 
-fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
-    static SAMPLE: OnceLock<Sample> = OnceLock::new();
-    let sample = SAMPLE.get_or_init(Sample::new);
-    let path = sample.place.path().join("state.redb");
+fuzz_target!(init: install_panic_hook(), |input: &[u8]| -> Corpus {
+    static SAMPLE: OnceLock<SampleStore> = OnceLock::new();
+    let sample = SAMPLE.get_or_init(SampleStore::new);
+    let path = sample.directory.path().join("state.redb");
     match input.split_first() {
         Some((b'd' | b'x', edits)) => {
             let truncate = input.starts_with(b"x");
-            std::fs::write(&path, sample.damaged(edits, truncate)).expect("failed to write the store");
+            std::fs::write(&path, sample.corrupted_bytes(edits, truncate)).expect("failed to write the store");
             if let Ok(store) = Store::open(&path) {
-                sample.look(&store);
+                sample.verify(&store);
             }
         }
         Some(_) => {
@@ -52,12 +54,12 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
                 return Corpus::Reject;
             };
             std::fs::write(&path, &sample.bytes).expect("failed to write the store");
-            if put(&path, table, record).is_none() {
+            if insert_record(&path, table, record).is_none() {
                 return Corpus::Reject;
             }
             match Store::open(&path) {
-                Ok(store) => look_at_all(&store),
-                Err(error) => named(&error),
+                Ok(store) => exercise_store(&store),
+                Err(error) => assert_names_file(&error),
             }
         }
         None => return Corpus::Reject,
@@ -67,23 +69,23 @@ fuzz_target!(init: hear_panics(), |input: &[u8]| -> Corpus {
 
 /// Installs a panic hook that tolerates redb's panics while the store is opened. redb panics on some invalid lengths,
 /// which the store catches and reports as corruption. All other panics reach the fuzzer's hook.
-fn hear_panics() {
+fn install_panic_hook() {
     let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let file = panic.location().map_or("", std::panic::Location::file);
-        if !file.contains("/redb-") || backtrace_has_no_opening() {
+        if !file.contains("/redb-") || is_outside_store_open() {
             previous_hook(panic);
         }
     }));
 }
 
 /// Returns whether the panic occurred outside `Store::open`, where nothing catches it.
-fn backtrace_has_no_opening() -> bool {
+fn is_outside_store_open() -> bool {
     let backtrace = std::backtrace::Backtrace::force_capture().to_string();
     !backtrace.contains("open_database")
 }
 
-impl Sample {
+impl SampleStore {
     fn new() -> Self {
         let directory = tempfile::tempdir().expect("failed to create a temporary directory");
         let path = directory.path().join("sample.redb");
@@ -99,40 +101,40 @@ impl Sample {
                 last_seen_ms: 7,
             };
             storage
-                .remember_members(&[member], &[])
+                .update_members(&[member], &[])
                 .expect("write failed");
             for sequence in 1..=5 {
                 let length = usize::try_from(sequence).expect("sequence is too large");
                 let document = document(sequence, &"# a line\n".repeat(length * 200));
-                bodies.insert(document.stamp(), document.body().to_owned());
-                let change = Change {
+                bodies.insert(document.revision_id(), document.body().to_owned());
+                let change = StoreChange {
                     put: Some(document),
-                    ..Change::default()
+                    ..StoreChange::default()
                 };
                 storage
-                    .change(DocumentKind::Spec, &change)
+                    .apply(DocumentKind::Spec, &change)
                     .expect("write failed");
             }
             let conflict = document(4, "version: 1 # lost\n");
-            bodies.insert(conflict.stamp(), conflict.body().to_owned());
-            let change = Change {
+            bodies.insert(conflict.revision_id(), conflict.body().to_owned());
+            let change = StoreChange {
                 conflict: Some((conflict, ConflictReason::Fork)),
-                ..Change::default()
+                ..StoreChange::default()
             };
             storage
-                .change(DocumentKind::Spec, &change)
+                .apply(DocumentKind::Spec, &change)
                 .expect("write failed");
             storage.promise(Term(4), &node).expect("write failed");
         }
         let bytes = std::fs::read(&path).expect("failed to read the store");
         Self {
-            place: directory,
+            directory,
             bytes,
             bodies,
         }
     }
 
-    fn damaged(&self, edits: &[u8], truncate: bool) -> Vec<u8> {
+    fn corrupted_bytes(&self, edits: &[u8], truncate: bool) -> Vec<u8> {
         let mut bytes = self.bytes.clone();
         let offset = |edits: &[u8]| match edits {
             [high, middle, low, ..] => u32::from_be_bytes([0, *high, *middle, *low]) as usize,
@@ -152,10 +154,13 @@ impl Sample {
     }
 
     /// Checks that every read either fails or returns what was written.
-    fn look(&self, store: &Arc<Store>) {
+    fn verify(&self, store: &Arc<Store>) {
         let storage: &dyn Storage = &**store;
         if let Ok(term) = storage.highest_term() {
-            assert!(term <= Term(4), "read a term that was never written: {term}");
+            assert!(
+                term <= Term(4),
+                "read a term that was never written: {term}"
+            );
         }
         for kind in DocumentKind::ALL {
             let Ok(history) = storage.history(kind) else {
@@ -168,12 +173,12 @@ impl Sample {
                 assert_eq!(Some(&body), self.bodies.get(&record.stamp), "body differs");
             }
         }
-        look_at_all(store);
+        exercise_store(store);
     }
 }
 
 fn document(sequence: u64, body: &str) -> Document {
-    let revision_id = |sequence, body: &str| Stamp {
+    let revision_id = |sequence, body: &str| RevisionId {
         revision: Revision::new(Term(3), sequence),
         digest: Digest::of(body.as_bytes()),
     };
@@ -191,7 +196,7 @@ fn document(sequence: u64, body: &str) -> Document {
 }
 
 /// Inserts `record` into `table` under a key that an agent reads. Returns `None` for an unknown table.
-fn put(path: &Path, table: &str, record: &str) -> Option<()> {
+fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
     const LINE: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
         TableDefinition::new("conflicts");
@@ -201,7 +206,9 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
     const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
     let digest = Digest::of(b"x").to_string();
     let database = Database::create(path).expect("failed to open the sample store");
-    let transaction = database.begin_write().expect("failed to begin a transaction");
+    let transaction = database
+        .begin_write()
+        .expect("failed to begin a transaction");
     let open_failed = "failed to open the table";
     match table {
         "line" => {
@@ -216,7 +223,7 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
         }
         "bodies" => {
             let newest = document(5, &"# a line\n".repeat(5 * 200))
-                .stamp()
+                .revision_id()
                 .digest
                 .to_string();
             let mut table = transaction.open_table(BODIES).expect(open_failed);
@@ -245,12 +252,12 @@ fn put(path: &Path, table: &str, record: &str) -> Option<()> {
 }
 
 /// Performs every read that an agent performs, and appends to each document.
-fn look_at_all(store: &Arc<Store>) {
+fn exercise_store(store: &Arc<Store>) {
     let storage: Arc<dyn Storage> = Arc::clone(store) as _;
     let node = NodeId::new("lb1").expect("invalid node ID");
     let generation = storage.begin_generation(&node, 8);
     if let Err(error) = &generation {
-        named(error);
+        assert_names_file(error);
     }
     let _ = (storage.members(), storage.is_established());
     let term = storage.highest_term();
@@ -263,7 +270,7 @@ fn look_at_all(store: &Arc<Store>) {
     let clock = Clock::new(std::time::Instant::now, || 9);
     let documents = match Documents::load(storage, clock, 10, Arc::new(Notify::new())) {
         Ok(documents) => documents,
-        Err(error) => return named(&error),
+        Err(error) => return assert_names_file(&error),
     };
     for kind in DocumentKind::ALL {
         let conflicts = documents.conflicts(kind);
@@ -273,12 +280,12 @@ fn look_at_all(store: &Arc<Store>) {
             .chain(conflicts.iter().map(|conflict| conflict.header.clone()));
         for revision_id in headers.map(|header| header.stamp) {
             let _ = documents.ancestry(kind, revision_id);
-            match documents.stamped(kind, revision_id) {
+            match documents.revision_by_id(kind, revision_id) {
                 Ok(Some(document)) => {
                     assert_eq!(Digest::of(document.body().as_bytes()), revision_id.digest);
                 }
                 Ok(None) => {}
-                Err(error) => named(&error),
+                Err(error) => assert_names_file(&error),
             }
         }
         let newest = documents.newest(kind);
@@ -295,7 +302,10 @@ fn look_at_all(store: &Arc<Store>) {
     }
 }
 
-fn named(error: &StoreError) {
+fn assert_names_file(error: &StoreError) {
     let message = error.to_string();
-    assert!(message.contains("state.redb"), "error does not name the file: {message}");
+    assert!(
+        message.contains("state.redb"),
+        "error does not name the file: {message}"
+    );
 }

@@ -9,20 +9,21 @@ use futures_util::StreamExt as _;
 use futures_util::stream::{self, BoxStream};
 use hafleet_api::audit::Recorder;
 use hafleet_api::overrides::OverrideWrite;
-use hafleet_api::query::{Questions, Terms};
+use hafleet_api::query::{QueryHandler, QueryOptions};
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, call, v1};
-use hafleet_gateways::lb_agent::{LbAgent, Scope, Sent};
+use hafleet_gateways::lb_agent::{LbAgent, PostedConfig, Scope};
 use hafleet_identity::{Caller, Identity};
 use hafleet_model::{Revision, Term};
 use hafleet_query::{
-    Answer, Asked, Check, Evaluation, Expression, Part, ProcessInfo, Reading, Statistics, Wanted,
+    Answer, Check, Evaluation, Expression, GatheredParts, NodeReading, Part, PartRequest,
+    ProcessInfo, Statistics,
 };
 use tonic::{Request, Response, Status};
 
-pub(crate) struct Silent;
+pub(crate) struct StubAgent;
 
-impl Recorder for Silent {
+impl Recorder for StubAgent {
     fn record(&self, record: v1::AuditRecord) {
         assert!(
             record.method.chars().count() <= 120,
@@ -38,18 +39,18 @@ impl Recorder for Silent {
         );
     }
 
-    fn record_stranger(&self, _: IpAddr, record: v1::AuditRecord) {
+    fn record_unauthenticated(&self, _: IpAddr, record: v1::AuditRecord) {
         self.record(record);
     }
 }
 
-fn no<T>() -> Result<T, Failure> {
+fn reject<T>() -> Result<T, Failure> {
     Err(Failure::NoSpec)
 }
 
 #[async_trait]
-impl LbAgent for Silent {
-    async fn configure(&self, request: Sent) -> Result<Option<Revision>, Failure> {
+impl LbAgent for StubAgent {
+    async fn configure(&self, request: PostedConfig) -> Result<Option<Revision>, Failure> {
         assert!(
             !request.configuration.trim().is_empty(),
             "an empty configuration was accepted"
@@ -58,7 +59,7 @@ impl LbAgent for Silent {
         Ok(Some(Revision::new(Term(3), 17)))
     }
 
-    async fn servers(&self, backend: &str, scope: Scope) -> Asked {
+    async fn server_stats(&self, backend: &str, scope: Scope) -> GatheredParts {
         let page = format!(
             "# pxname,svname,type,status,weight,check_desc,last_chk\n\
              {backend},one,2,UP,100,Layer4 check passed,\n{backend},BACKEND,1,UP,100,,\n"
@@ -75,37 +76,37 @@ impl LbAgent for Silent {
             Scope::ThisNode => vec![part("lb1")],
             Scope::Fleet => vec![part("lb1"), part("lb2")],
         };
-        Asked {
+        GatheredParts {
             parts,
-            ..Asked::default()
+            ..GatheredParts::default()
         }
     }
 }
 
 #[async_trait]
-impl Questions for Silent {
-    async fn check(&self, check: Check, _: Terms, _: &Caller) -> Answer {
-        check.answer(&Asked::default(), 0)
+impl QueryHandler for StubAgent {
+    async fn check(&self, check: Check, _: QueryOptions, _: &Caller) -> Answer {
+        check.answer(&GatheredParts::default(), 0)
     }
 
     async fn evaluate(
         &self,
         expression: Expression,
-        _: Terms,
+        _: QueryOptions,
         _: &Identity,
     ) -> Result<Evaluation, Failure> {
-        Ok(expression.answer(&Asked::default(), 0))
+        Ok(expression.answer(&GatheredParts::default(), 0))
     }
 
-    async fn part(&self, query: Wanted) -> Result<Part, Failure> {
+    async fn part(&self, query: PartRequest) -> Result<Part, Failure> {
         let page = "# pxname,svname,type,status\napp,one,2,UP\n";
-        Ok(query.part(&Reading {
-            facts: v1::NodePart::default(),
+        Ok(query.extract(&NodeReading {
+            node: v1::NodePart::default(),
             statistics: Statistics::parse(page).expect("invalid statistics page"),
             info: ProcessInfo::default(),
             certificates: Vec::new(),
             problems: None,
-            figures: None,
+            counters: None,
             age: std::time::Duration::ZERO,
         }))
     }
@@ -118,7 +119,7 @@ macro_rules! stub_admin {
         overrides: { $($override_call:ident($override_request:ident): $parse:ident;)* }
     ) => {
         #[tonic::async_trait]
-        impl Admin for Silent {
+        impl Admin for StubAgent {
             type WatchStatusStream = BoxStream<'static, Result<v1::FleetStatus, Status>>;
 
             async fn watch_status(
@@ -151,7 +152,7 @@ macro_rules! stub_admin {
                 request: Request<v1::$request>,
             ) -> Result<Response<v1::$response>, Status> {
                 assert!(!call::author(&request)?.is_empty());
-                Ok(no()?)
+                Ok(reject()?)
             })*
 
             $(async fn $override_call(
@@ -161,7 +162,7 @@ macro_rules! stub_admin {
                 let author = call::author(&request)?;
                 let write = OverrideWrite::$parse(author, request.into_inner())?;
                 assert!(!write.intent.author.is_empty());
-                Ok(no()?)
+                Ok(reject()?)
             })*
         }
     };
@@ -243,6 +244,6 @@ stub_admin! {
 }
 
 /// Returns the stub in the `Arc` that each service expects.
-pub(crate) fn shared() -> Arc<Silent> {
-    Arc::new(Silent)
+pub(crate) fn shared() -> Arc<StubAgent> {
+    Arc::new(StubAgent)
 }

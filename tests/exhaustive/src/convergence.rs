@@ -6,12 +6,12 @@ use crate::node::Node;
 use crate::state::State;
 
 /// A fleet that needs more rounds of all-to-all repair than this is considered not to converge.
-const ROUNDS: usize = 12;
+const MAX_ROUNDS: usize = 12;
 
 /// Repairs every node from every other node until nothing changes. Returns false if that takes more than
 /// [`MAX_ROUNDS`].
-fn rest(nodes: &mut [Node]) -> bool {
-    for _ in 0..ROUNDS {
+fn repair_until_stable(nodes: &mut [Node]) -> bool {
+    for _ in 0..MAX_ROUNDS {
         let mut is_stable = true;
         for index in 0..nodes.len() {
             for peer in 0..nodes.len() {
@@ -39,16 +39,17 @@ fn rest(nodes: &mut [Node]) -> bool {
 
 /// Returns whether all nodes would reach the same head, with every acknowledged write stored and every committed write
 /// in their lineage.
-pub(crate) fn heals(state: &State) -> bool {
+pub(crate) fn converges(state: &State) -> bool {
     let mut nodes = state.nodes.clone();
-    if !rest(&mut nodes) {
+    if !repair_until_stable(&mut nodes) {
         return false;
     }
     let heads: Vec<_> = nodes.iter().map(Node::head).collect();
     let heads_agree = heads.windows(2).all(|pair| pair.first() == pair.last());
     heads_agree
         && nodes.iter().all(|node| {
-            let (stored, lineage): (BTreeSet<_>, BTreeSet<_>) = (node.held(), node.line());
+            let (stored, lineage): (BTreeSet<_>, BTreeSet<_>) =
+                (node.stored_revisions(), node.lineage());
             let mut acknowledged = state.acknowledged.iter();
             acknowledged.all(|(revision_id, is_committed)| {
                 stored.contains(revision_id) && (!is_committed || lineage.contains(revision_id))

@@ -5,14 +5,18 @@ use std::thread;
 
 use stateright::{Checker, HasDiscoveries, Model as _};
 
-use crate::model::Fleet;
+use crate::model::FleetModel;
 
 /// The names of the properties that must hold in every state. The model's other properties only show that the search
 /// reaches interesting states.
-pub const RULES: [&str; 2] = ["no step violates an invariant", "the fleet converges"];
+pub const SAFETY_PROPERTIES: [&str; 2] = ["no step violates an invariant", "the fleet converges"];
 
 /// Explores the states of `model` breadth first, up to `depth` steps or until the condition `finish` is met.
-pub fn explore(model: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
+pub fn explore(
+    model: FleetModel,
+    depth: Option<usize>,
+    finish: HasDiscoveries,
+) -> impl Checker<FleetModel> {
     let threads = thread::available_parallelism().map_or(1, NonZeroUsize::get);
     let mut builder = model.checker().threads(threads).finish_when(finish);
     if let Some(depth) = depth {

@@ -8,13 +8,13 @@
 //! The production code keeps all its state in storage. A [`State`] therefore consists of the disk contents, the leaders
 //! and the writes in progress, and each step loads the code from a copy of a disk.
 
-mod explore;
 mod convergence;
+mod explore;
 mod model;
 mod node;
 mod state;
 mod steps;
 
-pub use explore::{RULES, explore};
-pub use model::{Bounds, Fleet, Step};
+pub use explore::{SAFETY_PROPERTIES, explore};
+pub use model::{Bounds, FleetModel, Step};
 pub use state::State;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use hafleet_exhaustive::{Bounds, Fleet, RULES, explore};
+use hafleet_exhaustive::{Bounds, FleetModel, SAFETY_PROPERTIES, explore};
 use stateright::{Checker as _, HasDiscoveries};
 
 /// Check every interleaving of a small fleet within the given bounds.
@@ -52,14 +52,14 @@ fn main() -> anyhow::Result<ExitCode> {
         successions,
     };
     let started_at = Instant::now();
-    let model = Fleet {
+    let model = FleetModel {
         bounds,
         keeps_promises: true,
         shares_terms: shared_terms,
     };
     let checker = explore(model, depth, HasDiscoveries::AnyFailures);
     let mut out = std::io::stdout().lock();
-    let counterexample = RULES
+    let counterexample = SAFETY_PROPERTIES
         .into_iter()
         .find_map(|property| Some((property, checker.discovery(property)?)));
     if let Some((property, path)) = &counterexample {

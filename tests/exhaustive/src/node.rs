@@ -6,15 +6,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hafleet_cluster::machines::repair::{Course, Next, take_in};
-use hafleet_cluster::machines::{Clock, Documents, Storage, handlers, blank_report};
-use hafleet_cluster::{LinkState, Liveness, Member, Role, Standing, View};
-use hafleet_model::{DocumentKind, NodeId, Stamp, Term};
+use hafleet_cluster::machines::repair::{RepairAction, RepairState, adopt_fetched};
+use hafleet_cluster::machines::{Clock, Documents, Storage, answer, blank_report};
+use hafleet_cluster::{LeadershipStatus, LinkState, Liveness, Member, Role, View};
+use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
 use hafleet_simulation::disk::MemoryStorage;
 
 /// The only document that the model writes.
 pub(crate) const KIND: DocumentKind = DocumentKind::Spec;
-const HISTORY: usize = 100;
+const HISTORY_LIMIT: usize = 100;
 
 /// A node's disk and its volatile leadership state.
 #[derive(Debug, Clone)]
@@ -23,22 +23,23 @@ pub(crate) struct Node {
     /// A hash of the disk content, for comparing states.
     fingerprint: u64,
     /// The term in which this node leads.
-    pub(crate) leads: Option<Term>,
+    pub(crate) leader_term: Option<Term>,
     /// The term for which this node has already collected heads from a quorum.
-    pub(crate) ready: Option<Term>,
+    pub(crate) prepared_term: Option<Term>,
 }
 
 impl PartialEq for Node {
     fn eq(&self, other: &Self) -> bool {
-        (self.fingerprint, self.leads, self.ready) == (other.fingerprint, other.leads, other.ready)
+        (self.fingerprint, self.leader_term, self.prepared_term)
+            == (other.fingerprint, other.leader_term, other.prepared_term)
     }
 }
 
 impl Hash for Node {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.fingerprint.hash(hasher);
-        self.leads.map(|term| term.0).hash(hasher);
-        self.ready.map(|term| term.0).hash(hasher);
+        self.leader_term.map(|term| term.0).hash(hasher);
+        self.prepared_term.map(|term| term.0).hash(hasher);
     }
 }
 
@@ -50,14 +51,14 @@ pub(crate) fn index_of(id: &NodeId) -> Option<usize> {
     id.as_str().strip_prefix('n')?.parse().ok()
 }
 
-fn clock() -> Clock {
+fn frozen_clock() -> Clock {
     let now = Instant::now();
     Clock::new(move || now, || 0)
 }
 
 fn load(disk: &Arc<MemoryStorage>) -> Option<Documents> {
     let storage = Arc::clone(disk) as Arc<dyn Storage>;
-    Documents::load(storage, clock(), HISTORY, Arc::default()).ok()
+    Documents::load(storage, frozen_clock(), HISTORY_LIMIT, Arc::default()).ok()
 }
 
 impl Node {
@@ -65,30 +66,30 @@ impl Node {
         let mut node = Self {
             disk: Arc::default(),
             fingerprint: 0,
-            leads: None,
-            ready: None,
+            leader_term: None,
+            prepared_term: None,
         };
-        node.take_fingerprint();
+        node.update_fingerprint();
         node
     }
 
-    fn take_fingerprint(&mut self) {
+    fn update_fingerprint(&mut self) {
         let mut hasher = DefaultHasher::new();
-        self.disk.content().hash(&mut hasher);
+        self.disk.dump().hash(&mut hasher);
         self.fingerprint = hasher.finish();
     }
 
     /// Runs `operation` on a copy of the disk and keeps the copy, because other states share the original.
-    pub(crate) fn act<T>(&mut self, operation: impl FnOnce(&Documents) -> T) -> Option<T> {
+    pub(crate) fn update<T>(&mut self, operation: impl FnOnce(&Documents) -> T) -> Option<T> {
         let disk = Arc::new(MemoryStorage::clone(&self.disk));
         let result = operation(&load(&disk)?);
         self.disk = disk;
-        self.take_fingerprint();
+        self.update_fingerprint();
         Some(result)
     }
 
     /// Runs `query`, which must not modify the documents.
-    pub(crate) fn look<T>(&self, query: impl FnOnce(&Documents) -> T) -> Option<T> {
+    pub(crate) fn inspect<T>(&self, query: impl FnOnce(&Documents) -> T) -> Option<T> {
         load(&self.disk).map(|documents| query(&documents))
     }
 
@@ -96,24 +97,24 @@ impl Node {
         self.disk.highest_term().unwrap_or_default()
     }
 
-    pub(crate) fn head(&self) -> Option<Stamp> {
-        self.look(|documents| documents.newest(KIND).map(|newest| newest.stamp()))?
+    pub(crate) fn head(&self) -> Option<RevisionId> {
+        self.inspect(|documents| documents.newest(KIND).map(|newest| newest.revision_id()))?
     }
 
     /// Returns the IDs of all stored revisions, in the history or in the conflicts.
-    pub(crate) fn held(&self) -> BTreeSet<Stamp> {
-        let stored = self.look(|documents| {
+    pub(crate) fn stored_revisions(&self) -> BTreeSet<RevisionId> {
+        let stored = self.inspect(|documents| {
             let history = documents.history(KIND).unwrap_or_default();
             let history = history.into_iter().map(|header| header.stamp);
-            history.chain(handlers::conflicts(documents, KIND)).collect()
+            history.chain(answer::conflicts(documents, KIND)).collect()
         });
         stored.unwrap_or_default()
     }
 
     /// Returns the IDs of the newest revision and its ancestors.
-    pub(crate) fn line(&self) -> BTreeSet<Stamp> {
-        let lineage = self.look(|documents| {
-            let head = documents.newest(KIND).map(|newest| newest.stamp());
+    pub(crate) fn lineage(&self) -> BTreeSet<RevisionId> {
+        let lineage = self.inspect(|documents| {
+            let head = documents.newest(KIND).map(|newest| newest.revision_id());
             let ancestors = head.map_or_else(Vec::new, |head| documents.ancestry(KIND, head));
             ancestors.into_iter().chain(head).collect()
         });
@@ -122,32 +123,35 @@ impl Node {
 
     /// Fetches one revision from `other`, whose index is `peer`. Returns `None` if there is nothing to repair.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
-        let view = fleet(index, None, [(peer, other.head())])?;
-        let mut repair_state = Course::new(KIND, Duration::ZERO, Duration::from_secs(1));
+        let view = view_of(index, None, [(peer, other.head())])?;
+        let mut repair_state = RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1));
         let mut fetch =
-            self.look(
+            self.inspect(
                 |documents| match repair_state.next(&view, documents, Instant::now()) {
-                    Next::Fetch(fetch) => Some(fetch),
-                    Next::Wait(_) => None,
+                    RepairAction::Fetch(fetch) => Some(fetch),
+                    RepairAction::Wait(_) => None,
                 },
             )??;
         fetch.next_holder(index_of)?;
-        let revision_id = fetch.stamp();
-        let fetched = other.look(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
+        let revision_id = fetch.revision_id();
+        let fetched =
+            other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
         let (document, ancestry) = fetched.ok()?;
-        self.act(|documents| take_in(documents, document, &ancestry))?
+        self.update(|documents| adopt_fetched(documents, document, &ancestry))?
             .ok()
     }
 
     /// Copies the conflicts of `other` and returns whether any were new.
     pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
-        let revision_ids = other.look(|documents| handlers::conflicts(documents, KIND))?;
+        let revision_ids = other.inspect(|documents| answer::conflicts(documents, KIND))?;
         let mut has_changed = false;
         for revision_id in revision_ids {
-            let is_known = self.look(|documents| documents.is_known(KIND, revision_id))?;
-            let fetched = other.look(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
+            let is_known = self.inspect(|documents| documents.is_known(KIND, revision_id))?;
+            let fetched =
+                other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
             if let (false, Ok((document, _))) = (is_known, fetched) {
-                self.act(|documents| documents.gather(document))?.ok()?;
+                self.update(|documents| documents.adopt_conflict(document))?
+                    .ok()?;
                 has_changed = true;
             }
         }
@@ -161,12 +165,12 @@ fn address(node: usize) -> SocketAddr {
 }
 
 /// Returns the view of node `index`, in which all nodes are live. `peers` gives each peer's index and newest revision.
-pub(crate) fn fleet(
+pub(crate) fn view_of(
     index: usize,
     leader_term: Option<Term>,
-    peers: impl IntoIterator<Item = (usize, Option<Stamp>)>,
+    peers: impl IntoIterator<Item = (usize, Option<RevisionId>)>,
 ) -> Option<Arc<View>> {
-    let member = |(node, head): (usize, Option<Stamp>)| {
+    let member = |(node, head): (usize, Option<RevisionId>)| {
         let mut report = blank_report(id(node)?, 1, address(node));
         report.knows_origins = true;
         report.held = BTreeMap::from_iter(head.map(|revision_id| (KIND, revision_id)));
@@ -176,7 +180,7 @@ pub(crate) fn fleet(
             last_seen_ms: 0,
             is_self: node == index,
             link: (node != index).then_some(LinkState::Connected),
-            lost: BTreeMap::new(),
+            conflict_digests: BTreeMap::new(),
             is_counted: true,
         })
     };
@@ -184,9 +188,9 @@ pub(crate) fn fleet(
     let role = leader_term.map_or(Role::Settling { reason: "" }, Role::Leader);
     Some(Arc::new(View {
         members: members.collect::<Option<_>>()?,
-        unmet_seeds: Vec::new(),
-        seeds_short: None,
-        leadership: Standing {
+        unreached_seeds: Vec::new(),
+        seed_shortfall: None,
+        leadership: LeadershipStatus {
             role,
             leader: leader_term.and(id(index)),
             term: leader_term.unwrap_or_default(),

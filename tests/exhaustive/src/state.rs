@@ -4,63 +4,63 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-use hafleet_cluster::machines::AskError;
+use hafleet_cluster::machines::PeerCallError;
 use hafleet_cluster::machines::succession::Succession;
-use hafleet_cluster::machines::write::{Answer, Step, Write};
+use hafleet_cluster::machines::write::{HeadsResponse, PendingWrite, WriteStep};
 use hafleet_cluster::{Expect, View, WriteRequest};
-use hafleet_model::{NodeId, Stamp, Term, Texts};
+use hafleet_model::{Attachments, NodeId, RevisionId, Term};
 
-use crate::node::{KIND, Node, fleet, id};
+use crate::node::{KIND, Node, id, view_of};
 
 /// The progress of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
-    Asking,
-    Handing(Stamp),
+    CollectingHeads,
+    Pushing(RevisionId),
     /// The leader has completed or abandoned the write. Pushes that it has sent may still arrive.
-    Over(Option<Stamp>),
+    Finished(Option<RevisionId>),
 }
 
 /// A peer's reply to a request for heads: its newest revision, or a later term.
-pub(crate) type Heads = Result<Option<Stamp>, Term>;
+pub(crate) type Heads = Result<Option<RevisionId>, Term>;
 
 /// A write that has started, and the delivery state of its messages.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct Writing {
+pub(crate) struct WriteState {
     pub(crate) number: usize,
-    pub(crate) by: usize,
+    pub(crate) leader: usize,
     pub(crate) term: Term,
     pub(crate) phase: Phase,
     /// The peers that have received the request for heads.
-    pub(crate) asked: BTreeSet<usize>,
+    pub(crate) queried: BTreeSet<usize>,
     /// The replies that have reached the leader.
     pub(crate) heads: BTreeMap<usize, Heads>,
     /// The ancestors of the revision, newest first.
-    pub(crate) ancestry: Vec<Stamp>,
+    pub(crate) ancestry: Vec<RevisionId>,
     /// The peers that have received the revision.
-    pub(crate) handed: BTreeSet<usize>,
+    pub(crate) pushed_to: BTreeSet<usize>,
     /// The peers whose acknowledgement has reached the leader.
-    pub(crate) stored: BTreeSet<usize>,
+    pub(crate) stored_by: BTreeSet<usize>,
     /// The number of writes that had been acknowledged when this one started.
-    pub(crate) begun: usize,
+    pub(crate) acknowledged_before: usize,
 }
 
 /// An attempt to take over from an unreachable leader, with the promise of one peer that cannot reach it either.
 #[derive(Debug, Clone)]
-pub(crate) struct Bid {
+pub(crate) struct Election {
     /// Determined by the other fields, and therefore not compared or hashed.
     pub(crate) machine: Succession,
-    pub(crate) by: usize,
+    pub(crate) candidate: usize,
     pub(crate) peer: usize,
     pub(crate) term: Term,
     pub(crate) is_open: bool,
     pub(crate) is_elected: bool,
 }
 
-impl Bid {
+impl Election {
     fn key(&self) -> (usize, usize, u64, bool, bool) {
         let Self {
-            by: candidate,
+            candidate,
             peer,
             term,
             is_open,
@@ -71,13 +71,13 @@ impl Bid {
     }
 }
 
-impl PartialEq for Bid {
+impl PartialEq for Election {
     fn eq(&self, other: &Self) -> bool {
         self.key() == other.key()
     }
 }
 
-impl Hash for Bid {
+impl Hash for Election {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.key().hash(hasher);
     }
@@ -87,19 +87,23 @@ impl Hash for Bid {
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct State {
     pub(crate) nodes: Vec<Node>,
-    pub(crate) writings: Vec<Writing>,
-    pub(crate) bids: Vec<Bid>,
+    pub(crate) writes: Vec<WriteState>,
+    pub(crate) elections: Vec<Election>,
     /// The acknowledged revisions, each with whether it was committed.
-    pub(crate) acknowledged: Vec<(Stamp, bool)>,
+    pub(crate) acknowledged: Vec<(RevisionId, bool)>,
     pub(crate) crashes: usize,
     pub(crate) claims: usize,
     /// The invariant that the last step violated.
-    pub(crate) broken: Option<&'static str>,
+    pub(crate) violation: Option<&'static str>,
 }
 
-impl Writing {
+impl WriteState {
     /// Recreates the write's state machine in its initial state.
-    pub(crate) fn machine(&self, nodes: usize, prepared_term: Option<Term>) -> Option<(Write, Step)> {
+    pub(crate) fn machine(
+        &self,
+        nodes: usize,
+        prepared_term: Option<Term>,
+    ) -> Option<(PendingWrite, WriteStep)> {
         let request = WriteRequest {
             kind: KIND,
             body: format!("write {}", self.number).into(),
@@ -107,24 +111,27 @@ impl Writing {
             author: "a client".to_owned(),
             comment: String::new(),
             force: false,
-            texts: Texts::default(),
+            texts: Attachments::default(),
         };
         let view = self.view(nodes)?;
-        Write::begin(&id(self.by)?, request, &view, prepared_term, 0).ok()
+        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, 0).ok()
     }
 
     /// Returns the leader's view, in which all nodes are live.
     pub(crate) fn view(&self, nodes: usize) -> Option<Arc<View>> {
-        let peers = (0..nodes).filter(|node| *node != self.by);
-        fleet(self.by, Some(self.term), peers.map(|node| (node, None)))
+        let peers = (0..nodes).filter(|node| *node != self.leader);
+        view_of(self.leader, Some(self.term), peers.map(|node| (node, None)))
     }
 
     /// Returns the received heads in the form that the state machine expects.
-    pub(crate) fn answers(&self) -> Option<Vec<(NodeId, Answer)>> {
+    pub(crate) fn heads_responses(&self) -> Option<Vec<(NodeId, HeadsResponse)>> {
         let to_response = |(node, heads): (&usize, &Heads)| {
             let heads = match heads {
-                Ok(newest) => Ok(newest.map(|revision_id| (KIND, revision_id)).into_iter().collect()),
-                Err(later) => Err(AskError::LaterTerm(*later)),
+                Ok(newest) => Ok(newest
+                    .map(|revision_id| (KIND, revision_id))
+                    .into_iter()
+                    .collect()),
+                Err(later) => Err(PeerCallError::LaterTerm(*later)),
             };
             Some((id(*node)?, heads))
         };
@@ -132,15 +139,15 @@ impl Writing {
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        !matches!(self.phase, Phase::Over(_))
+        !matches!(self.phase, Phase::Finished(_))
     }
 
     /// Returns the ID of the revision once the leader has appended it.
-    pub(crate) fn stamp(&self) -> Option<Stamp> {
+    pub(crate) fn revision_id(&self) -> Option<RevisionId> {
         match self.phase {
-            Phase::Asking => None,
-            Phase::Handing(revision_id) => Some(revision_id),
-            Phase::Over(revision_id) => revision_id,
+            Phase::CollectingHeads => None,
+            Phase::Pushing(revision_id) => Some(revision_id),
+            Phase::Finished(revision_id) => revision_id,
         }
     }
 }

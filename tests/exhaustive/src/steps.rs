@@ -1,44 +1,47 @@
-//! Executes each [`Step`] by driving the production state machines as an agent would.
+//! Executes each [`WriteStep`] by driving the production state machines as an agent would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hafleet_cluster::machines::repair::take_in;
-use hafleet_cluster::machines::succession::{Next, Outcome, Succession};
-use hafleet_cluster::machines::write::{self, Push, Pushed};
-use hafleet_cluster::machines::{AskError, Documents, PushOutcome, Refusal, handlers};
-use hafleet_model::{Stamp, Term};
+use hafleet_cluster::machines::repair::adopt_fetched;
+use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
+use hafleet_cluster::machines::write::{self, Push, PushStatus};
+use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, answer};
+use hafleet_model::{RevisionId, Term};
 
-use crate::model::{Fleet, Step};
-use crate::node::{KIND, Node, fleet, id, index_of};
-use crate::state::{Bid, Phase, State, Writing};
+use crate::model::{FleetModel, Step};
+use crate::node::{KIND, Node, id, index_of, view_of};
+use crate::state::{Election, Phase, State, WriteState};
 
-impl Fleet {
+impl FleetModel {
     /// Applies `step` to `state`. Returns `None` if the step is not possible.
-    pub(crate) fn take(&self, state: &mut State, step: Step) -> Option<()> {
+    pub(crate) fn apply_step(&self, state: &mut State, step: Step) -> Option<()> {
         match step {
             Step::Claim(node) => self.claim(state, node),
-            Step::Stand { node, peer } => self.stand(state, node, peer),
-            Step::Vote { bid: election, is_heard: is_reply_delivered } => self.vote(state, election, is_reply_delivered),
-            Step::Begin(leader) => self.begin(state, leader),
-            Step::Ask {
+            Step::StartElection { node, peer } => self.start_election(state, node, peer),
+            Step::DeliverVoteRequest {
+                election,
+                is_reply_delivered,
+            } => self.deliver_vote_request(state, election, is_reply_delivered),
+            Step::BeginWrite(leader) => self.begin_write(state, leader),
+            Step::DeliverHeadsRequest {
                 write,
                 peer,
-                is_heard: is_reply_delivered,
-            } => self.ask(state, write, peer, is_reply_delivered),
-            Step::Hear(write) => self.hear(state, write),
-            Step::Hand {
+                is_reply_delivered,
+            } => self.deliver_heads_request(state, write, peer, is_reply_delivered),
+            Step::FinishHeads(write) => self.finish_heads(state, write),
+            Step::DeliverPush {
                 write,
                 peer,
-                is_heard: is_reply_delivered,
-            } => self.hand(state, write, peer, is_reply_delivered),
-            Step::Tell(write) => self.tell(state, write),
+                is_reply_delivered,
+            } => self.deliver_push(state, write, peer, is_reply_delivered),
+            Step::Acknowledge(write) => self.acknowledge(state, write),
             Step::Repair(node, peer) => {
                 let other = state.nodes.get(peer)?.clone();
                 state.nodes.get_mut(node)?.repair(node, peer, &other)
             }
             Step::Crash(node) => {
                 state.crashes += 1;
-                forget(state, node)
+                crash(state, node)
             }
         }
     }
@@ -51,24 +54,27 @@ impl Fleet {
         };
         let term = highest_term.next();
         let node = state.nodes.get_mut(node)?;
-        node.act(|documents| documents.raise_term(term))?.ok()?;
-        node.leads = Some(term);
+        node.update(|documents| documents.raise_term(term))?.ok()?;
+        node.leader_term = Some(term);
         state.claims += 1;
         Some(())
     }
 
-    fn stand(&self, state: &mut State, candidate: usize, peer: usize) -> Option<()> {
+    fn start_election(&self, state: &mut State, candidate: usize, peer: usize) -> Option<()> {
         let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
-        let view = fleet(candidate, None, peers.map(|node| (node, None)))?;
+        let view = view_of(candidate, None, peers.map(|node| (node, None)))?;
         let mut machine = Succession::begin(&id(candidate)?, &view);
-        let Next::AskPromises(_) = machine.heard(&id(peer)?, Ok(None)) else {
+        let SuccessionAction::RequestPromises(_) = machine.on_leader_response(&id(peer)?, Ok(None))
+        else {
             return None;
         };
         let node = state.nodes.get_mut(candidate)?;
-        let term = node.act(|documents| machine.promise(documents))?.ok()?;
-        state.bids.push(Bid {
+        let term = node
+            .update(|documents| machine.start_vote(documents))?
+            .ok()?;
+        state.elections.push(Election {
             machine,
-            by: candidate,
+            candidate,
             peer,
             term,
             is_open: true,
@@ -77,57 +83,72 @@ impl Fleet {
         Some(())
     }
 
-    fn vote(&self, state: &mut State, index: usize, is_reply_delivered: bool) -> Option<()> {
-        let mut election = state.bids.get(index)?.clone();
-        let (leader, term) = (id(election.by)?, election.term);
+    fn deliver_vote_request(
+        &self,
+        state: &mut State,
+        index: usize,
+        is_reply_delivered: bool,
+    ) -> Option<()> {
+        let mut election = state.elections.get(index)?.clone();
+        let (leader, term) = (id(election.candidate)?, election.term);
         let voter = state.nodes.get_mut(election.peer)?;
-        let has_promised = voter.act(|documents| match self.keeps_promises {
-            true => handlers::heads(documents, &leader, term).is_ok(),
+        let has_promised = voter.update(|documents| match self.keeps_promises {
+            true => answer::heads(documents, &leader, term).is_ok(),
             false => true,
         })?;
-        let action = election.machine.promised(&id(election.peer)?, has_promised);
-        let candidate = state.nodes.get_mut(election.by)?;
+        let action = election
+            .machine
+            .on_promise(&id(election.peer)?, has_promised);
+        let candidate = state.nodes.get_mut(election.candidate)?;
         // A promise is void once the candidate knows a later term.
         let is_latest = candidate.highest_term() == term;
         election.is_open = false;
-        election.is_elected = is_reply_delivered && is_latest && action == Next::End(Outcome::Elected(term));
+        election.is_elected = is_reply_delivered
+            && is_latest
+            && action == SuccessionAction::Finish(SuccessionOutcome::Elected(term));
         if election.is_elected {
-            candidate.leads = Some(term);
-            let mut winners = state.bids.iter().filter(|other| other.is_elected);
+            candidate.leader_term = Some(term);
+            let mut winners = state.elections.iter().filter(|other| other.is_elected);
             if winners.any(|other| other.term == term) {
-                state.broken = Some("I2: two nodes were elected in the same term");
+                state.violation = Some("I2: two nodes were elected in the same term");
             }
         }
-        *state.bids.get_mut(index)? = election;
+        *state.elections.get_mut(index)? = election;
         Some(())
     }
 
-    fn begin(&self, state: &mut State, leader_index: usize) -> Option<()> {
+    fn begin_write(&self, state: &mut State, leader_index: usize) -> Option<()> {
         let leader = state.nodes.get(leader_index)?;
-        let write_state = Writing {
-            number: state.writings.len(),
-            by: leader_index,
-            term: leader.leads?,
-            phase: Phase::Asking,
-            asked: BTreeSet::new(),
+        let write_state = WriteState {
+            number: state.writes.len(),
+            leader: leader_index,
+            term: leader.leader_term?,
+            phase: Phase::CollectingHeads,
+            queried: BTreeSet::new(),
             heads: BTreeMap::new(),
             ancestry: Vec::new(),
-            handed: BTreeSet::new(),
-            stored: BTreeSet::new(),
-            begun: state.acknowledged.len(),
+            pushed_to: BTreeSet::new(),
+            stored_by: BTreeSet::new(),
+            acknowledged_before: state.acknowledged.len(),
         };
-        let (_, step) = write_state.machine(self.bounds.nodes, leader.ready)?;
-        let write = state.writings.len();
-        state.writings.push(write_state);
-        self.go_on(state, write, step)
+        let (_, step) = write_state.machine(self.bounds.nodes, leader.prepared_term)?;
+        let write = state.writes.len();
+        state.writes.push(write_state);
+        self.advance_write(state, write, step)
     }
 
-    fn ask(&self, state: &mut State, write: usize, peer: usize, is_reply_delivered: bool) -> Option<()> {
-        let write_state = state.writings.get_mut(write)?;
-        let (leader, term) = (id(write_state.by)?, write_state.term);
+    fn deliver_heads_request(
+        &self,
+        state: &mut State,
+        write: usize,
+        peer: usize,
+        is_reply_delivered: bool,
+    ) -> Option<()> {
+        let write_state = state.writes.get_mut(write)?;
+        let (leader, term) = (id(write_state.leader)?, write_state.term);
         let peer_node = state.nodes.get_mut(peer)?;
-        let heads = peer_node.act(|documents| match self.keeps_promises {
-            true => handlers::heads(documents, &leader, term),
+        let heads = peer_node.update(|documents| match self.keeps_promises {
+            true => answer::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
         let heads = match heads {
@@ -135,91 +156,98 @@ impl Fleet {
                 .into_iter()
                 .find(|(kind, _)| *kind == KIND)
                 .map(|(_, revision_id)| revision_id)),
-            Err(Refusal::LaterTerm(later)) => Err(later),
+            Err(HandlerError::LaterTerm(later)) => Err(later),
             Err(_) => return None,
         };
-        write_state.asked.insert(peer);
+        write_state.queried.insert(peer);
         if is_reply_delivered {
             write_state.heads.insert(peer, heads);
         }
         Some(())
     }
 
-    fn hear(&self, state: &mut State, write: usize) -> Option<()> {
-        let write_state = state.writings.get(write)?;
+    fn finish_heads(&self, state: &mut State, write: usize) -> Option<()> {
+        let write_state = state.writes.get(write)?;
         let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
-        let responses = write_state.answers()?;
-        let leader = state.nodes.get(write_state.by)?;
-        let step = leader.look(|documents| machine.heard(documents, &responses))?;
-        self.go_on(state, write, step)
+        let responses = write_state.heads_responses()?;
+        let leader = state.nodes.get(write_state.leader)?;
+        let step = leader.inspect(|documents| machine.on_heads(documents, &responses))?;
+        self.advance_write(state, write, step)
     }
 
-    fn go_on(&self, state: &mut State, write: usize, step: write::Step) -> Option<()> {
-        let leader_index = state.writings.get(write)?.by;
+    fn advance_write(&self, state: &mut State, write: usize, step: write::WriteStep) -> Option<()> {
+        let leader_index = state.writes.get(write)?.leader;
         match step {
-            write::Step::AskHeads { .. } => Some(()),
-            write::Step::Fetch { from } => {
+            write::WriteStep::RequestHeads { .. } => Some(()),
+            write::WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
-                let fetched = holder.look(|documents| handlers::fetch(documents, KIND, None))?;
+                let fetched = holder.inspect(|documents| answer::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
                 let leader = state.nodes.get_mut(leader_index)?;
-                let adopted = leader.act(|documents| take_in(documents, document, &ancestry))?;
-                let (machine, _) = state
-                    .writings
-                    .get(write)?
-                    .machine(self.bounds.nodes, None)?;
-                self.go_on(state, write, machine.fetched(adopted))
+                let adopted =
+                    leader.update(|documents| adopt_fetched(documents, document, &ancestry))?;
+                let (machine, _) = state.writes.get(write)?.machine(self.bounds.nodes, None)?;
+                self.advance_write(state, write, machine.on_fetched(adopted))
             }
-            write::Step::Refuse { learned: later_term, .. } => {
-                state.writings.get_mut(write)?.phase = Phase::Over(None);
-                learn(state, leader_index, later_term)
+            write::WriteStep::Reject { later_term, .. } => {
+                state.writes.get_mut(write)?.phase = Phase::Finished(None);
+                learn_term(state, leader_index, later_term)
             }
-            write::Step::Append => self.append(state, write),
+            write::WriteStep::Append => self.append(state, write),
         }
     }
 
     fn append(&self, state: &mut State, write: usize) -> Option<()> {
-        let write_state = state.writings.get_mut(write)?;
+        let write_state = state.writes.get_mut(write)?;
         let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
-        let leader = state.nodes.get_mut(write_state.by)?;
-        leader.ready = Some(write_state.term);
-        let leader_term = leader.leads;
+        let leader = state.nodes.get_mut(write_state.leader)?;
+        leader.prepared_term = Some(write_state.term);
+        let leader_term = leader.leader_term;
         // Real leaders draw distinct random origins; deriving the value from the term keeps the model deterministic.
         let entropy = u128::from(write_state.term.0) << 64;
-        let appended = leader.act(|documents| {
+        let appended = leader.update(|documents| {
             let document = machine
                 .append(documents, entropy, |term| leader_term == Some(term))
                 .ok()?;
-            Some((document.stamp(), documents.ancestry(KIND, document.stamp())))
+            Some((
+                document.revision_id(),
+                documents.ancestry(KIND, document.revision_id()),
+            ))
         })?;
         match appended {
             Some((revision_id, ancestry)) => {
-                write_state.phase = Phase::Handing(revision_id);
+                write_state.phase = Phase::Pushing(revision_id);
                 write_state.ancestry = ancestry;
             }
             None => {
-                write_state.phase = Phase::Over(None);
+                write_state.phase = Phase::Finished(None);
                 // The leader has promised a later term to another node, and must claim a higher one to lead again.
                 if leader
-                    .leads
+                    .leader_term
                     .is_some_and(|term| term < leader.highest_term())
                 {
-                    leader.leads = None;
+                    leader.leader_term = None;
                 }
             }
         }
         Some(())
     }
 
-    fn hand(&self, state: &mut State, write: usize, peer: usize, is_reply_delivered: bool) -> Option<()> {
-        let write_state = state.writings.get_mut(write)?;
-        let (leader_index, revision_id) = (write_state.by, write_state.stamp()?);
+    fn deliver_push(
+        &self,
+        state: &mut State,
+        write: usize,
+        peer: usize,
+        is_reply_delivered: bool,
+    ) -> Option<()> {
+        let write_state = state.writes.get_mut(write)?;
+        let (leader_index, revision_id) = (write_state.leader, write_state.revision_id()?);
         let revision = state
             .nodes
             .get(leader_index)?
-            .look(|documents| documents.stamped(KIND, revision_id))?;
+            .inspect(|documents| documents.revision_by_id(KIND, revision_id))?;
         let document = revision.ok()??;
-        let origin = state.nodes.get(leader_index)?.look(Documents::origin)?;
+        let origin = state.nodes.get(leader_index)?.inspect(Documents::origin)?;
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
         let term = match self.keeps_promises {
@@ -227,60 +255,68 @@ impl Fleet {
             false => write_state.term.max(peer_node.highest_term()),
         };
         let leader = id(leader_index)?;
-        let stored = peer_node.act(|documents| {
-            let leader = handlers::Leader {
+        let stored = peer_node.update(|documents| {
+            let leader = answer::Leader {
                 id: &leader,
                 term,
                 origin,
             };
-            handlers::store(documents, leader, document, push.ancestry())
+            answer::store(documents, leader, document, push.ancestry())
         })?;
-        write_state.handed.insert(peer);
+        write_state.pushed_to.insert(peer);
         let response = match stored {
             Ok(outcome) => Ok(PushOutcome::from(outcome)),
-            Err(Refusal::LaterTerm(later)) => Err(AskError::LaterTerm(later)),
+            Err(HandlerError::LaterTerm(later)) => Err(PeerCallError::LaterTerm(later)),
             Err(_) => return None,
         };
-        match push.answered(&response) {
+        match push.on_response(&response) {
             _ if !is_reply_delivered => Some(()),
-            Pushed::Stored => {
-                write_state.stored.insert(peer);
+            PushStatus::Stored => {
+                write_state.stored_by.insert(peer);
                 Some(())
             }
-            Pushed::NotStored { learned: later_term } => learn(state, leader_index, later_term),
+            PushStatus::NotStored { later_term } => learn_term(state, leader_index, later_term),
             // A retry is impossible, because the first push already carried the whole ancestry.
-            Pushed::Again => None,
+            PushStatus::Retry => None,
         }
     }
 
-    fn tell(&self, state: &mut State, write: usize) -> Option<()> {
-        let write_state = state.writings.get_mut(write)?;
-        let revision_id = write_state.stamp()?;
+    fn acknowledge(&self, state: &mut State, write: usize) -> Option<()> {
+        let write_state = state.writes.get_mut(write)?;
+        let revision_id = write_state.revision_id()?;
         let (machine, _) = write_state.machine(self.bounds.nodes, None)?;
         let revision = state
             .nodes
-            .get(write_state.by)?
-            .look(|documents| documents.stamped(KIND, revision_id))?;
+            .get(write_state.leader)?
+            .inspect(|documents| documents.revision_by_id(KIND, revision_id))?;
         let stored_by = write_state
-            .stored
+            .stored_by
             .iter()
             .map(|peer| id(*peer))
             .collect::<Option<_>>()?;
-        let receipt = machine.pushed(&revision.ok()??, &*write_state.view(self.bounds.nodes)?, stored_by);
-        let leader = state.nodes.get_mut(write_state.by)?;
+        let receipt = machine.finish(
+            &revision.ok()??,
+            &*write_state.view(self.bounds.nodes)?,
+            stored_by,
+        );
+        let leader = state.nodes.get_mut(write_state.leader)?;
         leader
-            .act(|documents| machine.settle_origin(documents, &receipt))?
+            .update(|documents| machine.commit_origin(documents, &receipt))?
             .ok()?;
-        write_state.phase = Phase::Over(Some(revision_id));
-        let committed_before: Vec<Stamp> = state
+        write_state.phase = Phase::Finished(Some(revision_id));
+        let committed_before: Vec<RevisionId> = state
             .acknowledged
             .iter()
-            .take(write_state.begun)
+            .take(write_state.acknowledged_before)
             .filter(|(_, is_committed)| *is_committed)
             .map(|(revision_id, _)| *revision_id)
             .collect();
-        if receipt.committed && !committed_before.iter().all(|revision_id| write_state.ancestry.contains(revision_id)) {
-            state.broken =
+        if receipt.committed
+            && !committed_before
+                .iter()
+                .all(|revision_id| write_state.ancestry.contains(revision_id))
+        {
+            state.violation =
                 Some("I4: a committed write does not descend from an earlier committed write");
         }
         state.acknowledged.push((revision_id, receipt.committed));
@@ -289,27 +325,29 @@ impl Fleet {
 }
 
 /// Makes a leader that has learned of a later term step down until its next claim.
-fn learn(state: &mut State, node: usize, later_term: Option<Term>) -> Option<()> {
+fn learn_term(state: &mut State, node: usize, later_term: Option<Term>) -> Option<()> {
     let Some(later) = later_term else {
         return Some(());
     };
     let leader = state.nodes.get_mut(node)?;
-    leader.act(|documents| documents.raise_term(later))?.ok()?;
-    leader.leads = None;
+    leader
+        .update(|documents| documents.raise_term(later))?
+        .ok()?;
+    leader.leader_term = None;
     Some(())
 }
 
 /// Restarts a node, which abandons its writes. Pushes that it has sent may still arrive.
-fn forget(state: &mut State, node: usize) -> Option<()> {
+fn crash(state: &mut State, node: usize) -> Option<()> {
     let crashed = state.nodes.get_mut(node)?;
-    crashed.leads = None;
-    crashed.ready = None;
+    crashed.leader_term = None;
+    crashed.prepared_term = None;
     let abandoned = state
-        .writings
+        .writes
         .iter_mut()
-        .filter(|write_state| write_state.by == node);
+        .filter(|write_state| write_state.leader == node);
     for write_state in abandoned {
-        write_state.phase = Phase::Over(write_state.stamp());
+        write_state.phase = Phase::Finished(write_state.revision_id());
     }
     Some(())
 }

@@ -1,16 +1,16 @@
 //! Model-checks fleets of two and three nodes, exhaustively or to a fixed depth.
 
-use hafleet_exhaustive::{Bounds, Fleet, RULES, explore};
+use hafleet_exhaustive::{Bounds, FleetModel, SAFETY_PROPERTIES, explore};
 use stateright::{Checker, HasDiscoveries};
 
-const TWO: Bounds = Bounds {
+const TWO_NODES: Bounds = Bounds {
     nodes: 2,
     claims: 2,
     writes: 2,
     crashes: 1,
     successions: 0,
 };
-const THREE: Bounds = Bounds {
+const THREE_NODES: Bounds = Bounds {
     nodes: 3,
     claims: 2,
     writes: 2,
@@ -21,17 +21,21 @@ const THREE: Bounds = Bounds {
 const SUCCESSION: Bounds = Bounds {
     claims: 1,
     successions: 2,
-    ..THREE
+    ..THREE_NODES
 };
 
-fn explored(model: Fleet, depth: Option<usize>, finish: HasDiscoveries) -> impl Checker<Fleet> {
+fn explore_and_report(
+    model: FleetModel,
+    depth: Option<usize>,
+    finish: HasDiscoveries,
+) -> impl Checker<FleetModel> {
     let checker = explore(model, depth, finish);
     println!("{}: {} states", model.bounds, checker.unique_state_count());
     checker
 }
 
-fn good(bounds: Bounds) -> Fleet {
-    Fleet {
+fn correct_model(bounds: Bounds) -> FleetModel {
+    FleetModel {
         bounds,
         keeps_promises: true,
         shares_terms: false,
@@ -39,9 +43,9 @@ fn good(bounds: Bounds) -> Fleet {
 }
 
 /// Returns the first safety property that is violated within `depth` steps.
-fn broken(model: Fleet, depth: usize) -> Option<&'static str> {
-    let checker = explored(model, Some(depth), HasDiscoveries::AnyFailures);
-    RULES
+fn violated_property(model: FleetModel, depth: usize) -> Option<&'static str> {
+    let checker = explore_and_report(model, Some(depth), HasDiscoveries::AnyFailures);
+    SAFETY_PROPERTIES
         .into_iter()
         .find(|property| checker.discovery(property).is_some())
 }
@@ -49,12 +53,12 @@ fn broken(model: Fleet, depth: usize) -> Option<&'static str> {
 #[test]
 fn two_nodes_never_lose_acknowledged_writes() {
     for shares_terms in [false, true] {
-        let model = Fleet {
+        let model = FleetModel {
             shares_terms,
-            ..good(TWO)
+            ..correct_model(TWO_NODES)
         };
-        let checker = explored(model, None, HasDiscoveries::All);
-        for property in RULES {
+        let checker = explore_and_report(model, None, HasDiscoveries::All);
+        for property in SAFETY_PROPERTIES {
             checker.assert_no_discovery(property);
         }
         // The search must have reached the interesting states.
@@ -65,29 +69,29 @@ fn two_nodes_never_lose_acknowledged_writes() {
 
 #[test]
 fn three_nodes_lose_no_acknowledged_write_in_ten_steps() {
-    assert_eq!(broken(good(THREE), 10), None);
-    let model = Fleet {
+    assert_eq!(violated_property(correct_model(THREE_NODES), 10), None);
+    let model = FleetModel {
         shares_terms: true,
-        ..good(THREE)
+        ..correct_model(THREE_NODES)
     };
-    assert_eq!(broken(model, 10), None);
+    assert_eq!(violated_property(model, 10), None);
 }
 
 #[test]
 fn succession_elects_one_leader_per_term_and_loses_no_write() {
-    assert_eq!(broken(good(SUCCESSION), 8), None);
-    let model = Fleet {
+    assert_eq!(violated_property(correct_model(SUCCESSION), 8), None);
+    let model = FleetModel {
         keeps_promises: false,
-        ..good(SUCCESSION)
+        ..correct_model(SUCCESSION)
     };
-    assert_eq!(broken(model, 8), Some(RULES[0]));
+    assert_eq!(violated_property(model, 8), Some(SAFETY_PROPERTIES[0]));
 }
 
 #[test]
 fn broken_promises_are_detected() {
-    let model = Fleet {
+    let model = FleetModel {
         keeps_promises: false,
-        ..good(THREE)
+        ..correct_model(THREE_NODES)
     };
-    assert_eq!(broken(model, 12), Some("the fleet converges"));
+    assert_eq!(violated_property(model, 12), Some("the fleet converges"));
 }
