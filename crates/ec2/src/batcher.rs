@@ -57,7 +57,8 @@ impl InstanceBatcher {
         if !cache.as_ref().is_some_and(is_usable) {
             // Let concurrent callers register their IDs.
             tokio::time::sleep(BATCH_DELAY).await;
-            let batch_ids = self.recent_ids(max_age);
+            // This caller's IDs may have expired while it waited for the lock.
+            let batch_ids = &self.recent_ids(max_age) | ids;
             let fetched_at = Instant::now();
             let result = fetch(batch_ids.clone()).await;
             let by_id = |instances: Vec<Instance>| {
@@ -151,7 +152,7 @@ mod tests {
     }
 
     /// Returns 100 lookups of two distinct IDs each.
-    fn pairs() -> impl Iterator<Item = BTreeSet<String>> {
+    fn lookups() -> impl Iterator<Item = BTreeSet<String>> {
         (0..100).map(|number| [format!("i-a{number}"), format!("i-b{number}")].into())
     }
 
@@ -159,14 +160,14 @@ mod tests {
     async fn concurrent_lookups_share_one_cached_query() {
         let aws = MockAws::default();
         for _ in 0..3 {
-            let results = join_all(pairs().map(|ids| aws.get(ids))).await;
+            let results = join_all(lookups().map(|ids| aws.get(ids))).await;
             assert!(results.iter().all(|result| *result == Ok(2)));
         }
         assert_eq!(aws.query_count(), 1);
         assert_eq!(aws.get(["i-new".to_owned()].into()).await, Ok(1));
         assert_eq!(aws.query_count(), 2, "a new ID triggers a query");
         tokio::time::sleep(MAX_AGE * 2).await;
-        join_all(pairs().map(|ids| aws.get(ids))).await;
+        join_all(lookups().map(|ids| aws.get(ids))).await;
         assert_eq!(aws.query_count(), 3);
     }
 
@@ -176,11 +177,26 @@ mod tests {
             is_down: true,
             ..MockAws::default()
         };
-        let results = join_all(pairs().map(|ids| aws.get(ids))).await;
+        let results = join_all(lookups().map(|ids| aws.get(ids))).await;
         assert!(results.iter().all(Result::is_err));
         assert_eq!(aws.query_count(), 1);
         tokio::time::sleep(ERROR_TTL * 2).await;
         assert!(aws.get(["i-a1".to_owned()].into()).await.is_err());
         assert_eq!(aws.query_count(), 2);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_that_waits_behind_a_slow_query_gets_its_instances() {
+        let batcher = InstanceBatcher::default();
+        let slow_fetch = |ids: BTreeSet<String>| async move {
+            tokio::time::sleep(MAX_AGE * 10).await;
+            Ok(ids.iter().map(|id| instance(id)).collect())
+        };
+        let [first, second] = ["i-1", "i-2"].map(|id| BTreeSet::from([id.to_owned()]));
+        let (_, waited) = tokio::join!(
+            batcher.get(&first, MAX_AGE, slow_fetch),
+            batcher.get(&second, MAX_AGE, slow_fetch),
+        );
+        assert_eq!(waited.unwrap(), [instance("i-2")]);
     }
 }
