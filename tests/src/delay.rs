@@ -94,8 +94,11 @@ impl Drop for DelayedLink {
 }
 
 fn next_device_name() -> String {
-    static PATHS: AtomicU32 = AtomicU32::new(0);
-    format!("{DEVICE_PREFIX}{}", PATHS.fetch_add(1, Ordering::Relaxed))
+    static NEXT_LINK_NUMBER: AtomicU32 = AtomicU32::new(0);
+    format!(
+        "{DEVICE_PREFIX}{}",
+        NEXT_LINK_NUMBER.fetch_add(1, Ordering::Relaxed)
+    )
 }
 
 fn create_device(namespace: &Namespace, device_name: &str) -> Arc<SyncDevice> {

@@ -146,7 +146,7 @@ impl Node {
     }
 
     /// Waits until the node has exactly one HAProxy process, and returns it.
-    pub fn haproxy(&self) -> Process {
+    pub fn wait_single_haproxy(&self) -> Process {
         wait_for(
             "the node has exactly one HAProxy process",
             Duration::from_secs(20),

@@ -282,8 +282,9 @@ impl AgentUnit {
     /// Adapts the packaged unit to set `environment` and log to [`AGENT_LOG`].
     pub fn new(environment: &BTreeMap<String, String>) -> Self {
         let unit = fs::read_to_string(repository_root().join("deploy/systemd").join(AGENT_UNIT));
-        let mut service =
-            format!("[Service]\nStandardOutput=append:{AGENT_LOG}\nStandardError=append:{AGENT_LOG}\n");
+        let mut service = format!(
+            "[Service]\nStandardOutput=append:{AGENT_LOG}\nStandardError=append:{AGENT_LOG}\n"
+        );
         for (name, value) in environment {
             service += &format!("Environment={name}={value}\n");
         }
@@ -296,7 +297,10 @@ impl AgentUnit {
             text: unit
                 .expect("unit file should be readable")
                 .replace("[Service]\n", &service),
-            users: append_to("passwd", format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home}\n")),
+            users: append_to(
+                "passwd",
+                format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home}\n"),
+            ),
             groups: append_to("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
     }

@@ -86,14 +86,14 @@ mod tests {
         }
     }
 
-    fn days(at: Timestamp) -> i64 {
+    fn days_since_epoch(at: Timestamp) -> i64 {
         at.as_second() / 86_400
     }
 
     #[test]
     fn renews_after_two_thirds_or_half_of_short_lifetime() {
-        assert_eq!(days(renewal_time(validity(90), None, "")), 60);
-        assert_eq!(days(renewal_time(validity(6), None, "")), 3);
+        assert_eq!(days_since_epoch(renewal_time(validity(90), None, "")), 60);
+        assert_eq!(days_since_epoch(renewal_time(validity(6), None, "")), 3);
     }
 
     #[test]

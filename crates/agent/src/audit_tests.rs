@@ -12,7 +12,7 @@ fn record(subject: &str) -> v1::AuditRecord {
 }
 
 /// Opens a log whose file is rotated at `max_bytes`, keeping `keep` old files.
-fn log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
+fn open_log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
     let config = AuditConfig {
         file: Some(file.to_owned()),
         max_bytes: Some(max_bytes),
@@ -45,10 +45,11 @@ fn keeps_bounded_records_newest_first() {
 fn unauthenticated_callers_do_not_evict_other_records() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
-    let log = log(&file, 1 << 20, 0);
+    let log = open_log(&file, 1 << 20, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
-    let record_unauthenticated =
-        |last_octet: u8| log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
+    let record_unauthenticated = |last_octet: u8| {
+        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"))
+    };
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");
@@ -70,7 +71,7 @@ fn full_file_is_rotated_and_oldest_is_deleted() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
     // The size limit fits only one record.
-    let log = log(&file, 200, 2);
+    let log = open_log(&file, 200, 2);
     for subject in ["a", "b", "c", "d"] {
         log.record(record(subject));
     }
@@ -87,7 +88,7 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         directory.path().join("audit.jsonl"),
         directory.path().join("moved"),
     );
-    let first = log(&file, 1 << 20, 2);
+    let first = open_log(&file, 1 << 20, 2);
     first.record(record("a"));
     std::fs::rename(&file, &moved).unwrap();
     first.record(record("b"));
@@ -95,7 +96,7 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         (subjects(&moved), subjects(&file)),
         (vec!["a".into()], vec!["b".into()])
     );
-    log(&file, 1 << 20, 2).record(record("c"));
+    open_log(&file, 1 << 20, 2).record(record("c"));
     assert_eq!(subjects(&file), ["b", "c"]);
 }
 

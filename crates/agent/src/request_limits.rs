@@ -64,8 +64,8 @@ impl RequestGuard {
     pub(crate) fn new(limits: RequestLimits) -> Self {
         let user_rate = limits.requests_per_second;
         let shared = Shared {
-            users: KeyedRateLimiter::new(user_rate),
-            nodes: KeyedRateLimiter::new(user_rate.saturating_mul(NODE_FACTOR)),
+            users: KeyedRateLimiter::per_second(user_rate),
+            nodes: KeyedRateLimiter::per_second(user_rate.saturating_mul(NODE_FACTOR)),
             limits,
             in_flight: Mutex::default(),
             rejections: Mutex::default(),

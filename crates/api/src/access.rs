@@ -270,21 +270,21 @@ pub struct Method {
 }
 
 /// Read-only methods that are always audited, because they pass the caller's input to HAProxy and the template engine.
-const SPEC_EVALUATING: [&str; 2] = ["CheckSpec", "PlanSpec"];
+const SPEC_EVALUATING_METHODS: [&str; 2] = ["CheckSpec", "PlanSpec"];
 
 /// Methods that evaluate either the stored spec or one that the caller sends.
-const OPTIONAL_SPEC: [&str; 2] = ["GetRoute", "RenderSpec"];
+const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
     /// Returns whether allowed calls are audited only if the caller sent a spec, which the handler records as the
     /// subject.
     pub fn is_audited_with_subject(self) -> bool {
-        OPTIONAL_SPEC.contains(&self.name)
+        OPTIONAL_SPEC_METHODS.contains(&self.name)
     }
 
     /// Returns whether allowed calls are audited. Denied calls always are.
     pub fn is_audited(self) -> bool {
-        self.rule.is_audited() || SPEC_EVALUATING.contains(&self.name)
+        self.rule.is_audited() || SPEC_EVALUATING_METHODS.contains(&self.name)
     }
 }
 

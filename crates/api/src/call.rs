@@ -106,7 +106,7 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
 }
 
 /// Splits a write request into its audit context, its authenticated author and its message.
-pub fn received<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
+pub fn split_write_request<T>(request: Request<T>) -> Result<(AuditContext, String, T), Status> {
     Ok((
         audit_context(&request),
         author(&request)?,
@@ -115,6 +115,6 @@ pub fn received<T>(request: Request<T>) -> Result<(AuditContext, String, T), Sta
 }
 
 /// Rejects a malformed `node_id`. The relay has already forwarded calls that name another node.
-pub fn this_node(node_id: &str) -> Result<(), Failure> {
+pub fn validate_node_id(node_id: &str) -> Result<(), Failure> {
     optional::<NodeId>("node_id", node_id).map(drop)
 }

@@ -348,7 +348,7 @@ pub fn is_certificate_in_use(status: &Status) -> bool {
 }
 
 /// Returns the current revision if `status` reports a revision conflict.
-pub fn newest_revision(status: &Status) -> Option<Revision> {
+pub fn current_revision(status: &Status) -> Option<Revision> {
     let info = status.get_details_error_info()?;
     let is_conflict = info.reason == reason::REVISION_CONFLICT;
     let current = info.metadata.get("current").filter(|_| is_conflict)?;

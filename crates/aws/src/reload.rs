@@ -22,7 +22,7 @@ pub struct Reloadable<T> {
 #[derive(Debug)]
 struct Loaded<T> {
     value: T,
-    not_before: Instant,
+    earliest_reload: Instant,
     backoff: Backoff,
 }
 
@@ -43,11 +43,11 @@ impl<T: Clone> Reloadable<T> {
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         let mut delay = Duration::ZERO;
         if let Some(cached) = &*loaded {
-            if now < cached.not_before || !self.is_rejected.load(Ordering::Relaxed) {
+            if now < cached.earliest_reload || !self.is_rejected.load(Ordering::Relaxed) {
                 return cached.value.clone();
             }
             // Continue the backoff, unless the previous rejection was long ago.
-            if now < cached.not_before + MAX_BACKOFF * 2 {
+            if now < cached.earliest_reload + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }
             delay = backoff.next_delay();
@@ -56,7 +56,7 @@ impl<T: Clone> Reloadable<T> {
         self.is_rejected.store(false, Ordering::Relaxed);
         *loaded = Some(Loaded {
             value: value.clone(),
-            not_before: now + delay,
+            earliest_reload: now + delay,
             backoff,
         });
         value

@@ -131,16 +131,19 @@ impl Changes {
 
         // Protect the changes of other users. The result is valid only for the revision that was checked.
         let checked_spec = proposal.base_revision.and(self.fleet.specs.document());
-        let expected = proposal.expected.or(checked_spec.map(|spec| spec.revision()));
+        let expected = proposal
+            .expected
+            .or(checked_spec.map(|spec| spec.revision()));
         let mut warnings =
             check_undo(&self.fleet, text, author, proposal.base_revision, None).await?;
 
         // Start a rollout if the spec needs one. Its controller commits the spec later.
-        let staged_response = |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
-            let mut response = rollouts.apply_response(current, rollout, written);
-            response.warnings = warnings.into_iter().map(Into::into).collect();
-            Ok(Applied::Staged(response.into()))
-        };
+        let staged_response =
+            |current: &Document, rollout: &Rollout, written, warnings: Vec<Diagnostic>| {
+                let mut response = rollouts.apply_response(current, rollout, written);
+                response.warnings = warnings.into_iter().map(Into::into).collect();
+                Ok(Applied::Staged(response.into()))
+            };
         let last_wave_plan = match rollouts.delivery(text, &intent, proposal.options).await? {
             Delivery::InProgress(current, rollout) => {
                 return staged_response(&current, &rollout, None, warnings);

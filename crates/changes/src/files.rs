@@ -22,7 +22,7 @@ pub(crate) struct ResolvedSpec {
     /// The spec text, including the digests of its files.
     pub(crate) text: String,
     /// The contents of the files that are not inline. Holding them keeps them available in the spec cache.
-    pub(crate) texts: Attachments,
+    pub(crate) attachments: Attachments,
 }
 
 /// Resolves the files of specs against those that the fleet has stored.
@@ -65,7 +65,8 @@ impl SpecFiles {
             }
             contents.insert(name, list);
         }
-        let (mut attachments, mut new_digests, mut errors) = (Attachments::default(), Vec::new(), Vec::new());
+        let (mut attachments, mut new_digests, mut errors) =
+            (Attachments::default(), Vec::new(), Vec::new());
         let mut add_error = |name: &str, message: String| {
             let diagnostic = Diagnostic::new(format!("files.{name}"), message);
             errors.push(loaded.locate(diagnostic));
@@ -117,7 +118,7 @@ impl SpecFiles {
         }
         specs.register_files(&attachments);
         let text = block_in_place(|| with_digests(&text, &new_digests))?;
-        Ok(ResolvedSpec { text, texts: attachments })
+        Ok(ResolvedSpec { text, attachments })
     }
 
     /// Applies `edits` to the spec `text` on another thread. The outer error is the parse deadline; the inner one rejects the edits.

@@ -62,7 +62,7 @@ impl CriticalProblems for IdleFleet {
 }
 
 /// Starts a leader whose spec is [`BASE`].
-async fn leader() -> (Node, Changes) {
+async fn start_leader() -> (Node, Changes) {
     let node = Node::start().await;
     node.write(DocumentKind::Spec, BASE).await;
     let (fleet, directory) = (node.fleet(), node.directory.path());
@@ -84,7 +84,7 @@ fn intent() -> WriteIntent {
     WriteIntent::new("ada".to_owned(), String::new(), false)
 }
 
-fn spec(changes: &Changes) -> String {
+fn current_spec(changes: &Changes) -> String {
     changes.fleet.specs.document().unwrap().body().to_owned()
 }
 
@@ -124,23 +124,23 @@ async fn add_server(changes: &Changes) -> Result<(), Failure> {
         .map(drop)
 }
 
-async fn abort(changes: &Changes) {
+async fn abort_and_assert_base_spec(changes: &Changes) {
     let (author, audit) = (Author::named("ada"), AuditContext::default());
     let aborted = changes
         .rollouts
         .abort(author, "a test".to_owned(), "", &audit);
     aborted.await.unwrap();
-    assert_eq!(spec(changes), BASE);
+    assert_eq!(current_spec(changes), BASE);
     let overrides = changes.fleet.overrides.unexpired();
     assert!(overrides.rollout.is_none() && overrides.tried.unwrap().is_aborted);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn edit_reaches_the_candidate_and_survives_its_promotion() {
-    let (_node, changes) = leader().await;
+    let (_node, changes) = start_leader().await;
     let rollout = start_canary(&changes).await;
     add_server(&changes).await.unwrap();
-    assert!(spec(&changes).contains("s2") && !spec(&changes).contains("maxconn"));
+    assert!(current_spec(&changes).contains("s2") && !current_spec(&changes).contains("maxconn"));
 
     // A canary has a candidate for both the old and the edited spec, whichever it has stored (invariant I19).
     let (stored, edited) = changes.fleet.rollout().unwrap();
@@ -152,19 +152,19 @@ async fn edit_reaches_the_candidate_and_survives_its_promotion() {
         .rollouts
         .advance(&rollout, Advance::AllNodes, intent());
     assert!(promoted.await.unwrap().is_some());
-    assert_eq!(spec(&changes), edited);
+    assert_eq!(current_spec(&changes), edited);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn abort_ends_a_canary_and_keeps_the_spec() {
-    let (_node, changes) = leader().await;
+    let (_node, changes) = start_leader().await;
     start_canary(&changes).await;
-    abort(&changes).await;
+    abort_and_assert_base_spec(&changes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
-    let (_node, changes) = leader().await;
+    let (_node, changes) = start_leader().await;
     let proposal = Proposal {
         text: candidate(),
         files: HashMap::new(),
@@ -175,14 +175,14 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
     };
     let applied = changes.apply(proposal, intent()).await.unwrap();
     assert!(matches!(applied, Applied::Committed(_)));
-    assert_eq!(spec(&changes), candidate());
+    assert_eq!(current_spec(&changes), candidate());
     assert!(changes.fleet.promoted_rollout().is_some());
-    abort(&changes).await;
+    abort_and_assert_base_spec(&changes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
-    let (_node, changes) = leader().await;
+    let (_node, changes) = start_leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
     fleet.cluster.update_report(|report| {
         report.tries = Some(CanaryState {
@@ -205,7 +205,7 @@ async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     assert_eq!(controller.reconcile(Activation::Start).await, Outcome::Done);
     let rolled_back = fleet.overrides.unexpired().tried.unwrap();
     assert!(rolled_back.does_harm && rolled_back.reason.contains("no memory"));
-    assert_eq!(spec(&changes), BASE);
+    assert_eq!(current_spec(&changes), BASE);
 }
 
 /// Runs `call` on a runtime in which parsing cannot start until the deadline has passed.
@@ -230,10 +230,10 @@ fn past_deadline<T>(call: impl Future<Output = T>) -> T {
 fn edits_and_the_undo_check_have_a_parse_deadline() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let _context = runtime.enter();
-    let (_node, changes) = runtime.block_on(leader());
+    let (_node, changes) = runtime.block_on(start_leader());
     let edited = past_deadline(add_server(&changes));
     assert!(matches!(edited, Err(Failure::TimedOut(_))), "{edited:?}");
     let checked = past_deadline(check_undo(&changes.fleet, &candidate(), "ada", None, None));
     assert!(matches!(checked, Err(Failure::TimedOut(_))), "{checked:?}");
-    assert_eq!(spec(&changes), BASE);
+    assert_eq!(current_spec(&changes), BASE);
 }

@@ -11,7 +11,7 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 }
 
 /// Asserts that `line` parses, and returns the result in a comparable form.
-fn parsed(line: &str) -> String {
+fn assert_parses(line: &str) -> String {
     let cli = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     let command = match cli.command {
         // `block NETWORK` and `block add NETWORK` differ until the default subcommand is filled in.
@@ -23,11 +23,11 @@ fn parsed(line: &str) -> String {
 
 fn assert_equivalent(pairs: &[(&str, &str)]) {
     for (line, expected) in pairs {
-        assert_eq!(parsed(line), parsed(expected), "{line}");
+        assert_eq!(assert_parses(line), assert_parses(expected), "{line}");
     }
 }
 
-fn error(line: &str) -> String {
+fn usage_error(line: &str) -> String {
     parse(line).unwrap_err().to_string()
 }
 
@@ -85,7 +85,7 @@ fn every_noun_can_be_listed() {
         "pki token",
         "compat elb key",
     ] {
-        parsed(&format!("{noun} list --output json"));
+        assert_parses(&format!("{noun} list --output json"));
     }
 }
 
@@ -132,7 +132,7 @@ fn bare_wait_does_not_consume_a_positional_argument() {
         ("rollout promote --wait", "rollout promote --wait=15m"),
         ("query --wait true", "query true --wait=5m"),
     ]);
-    let roll = parsed("backend roll web -- deploy --wait now");
+    let roll = assert_parses("backend roll web -- deploy --wait now");
     assert!(roll.contains(r#"["deploy", "--wait", "now"]"#), "{roll}");
 }
 
@@ -144,7 +144,7 @@ fn malformed_wait_duration_is_a_usage_error() {
         "apply a.yaml --wait 1m30s",
         "apply a.yaml --wait ",
     ] {
-        let error = error(line);
+        let error = usage_error(line);
         assert!(error.contains("such as 30s"), "{line}: {error}");
     }
 }
@@ -160,16 +160,16 @@ fn forever_means_no_expiry() {
         ("node drain lb2 --for forever", "node drain lb2"),
         ("demo --for forever", "demo"),
     ]);
-    let error = error("server drain web/a --for never");
+    let error = usage_error("server drain web/a --for never");
     assert!(error.contains("`forever`"), "{error}");
 }
 
 #[test]
 fn join_tokens_and_canaries_always_expire() {
     for command in ["node token", "pki token create", "apply a.yaml --canary"] {
-        parsed(&format!("{command} --for 1d"));
+        assert_parses(&format!("{command} --for 1d"));
         for value in ["forever", "ever"] {
-            let error = error(&format!("{command} --for {value}"));
+            let error = usage_error(&format!("{command} --for {value}"));
             assert!(error.contains("always expire"), "{command}: {error}");
         }
     }

@@ -48,7 +48,11 @@ impl Failure {
     }
 
     /// Reports a write that did not reach a quorum: as a warning if the write was forced, otherwise as an error.
-    pub(crate) fn not_committed(stored_count: usize, known_nodes: u32, is_forced: bool) -> Result<(), Self> {
+    pub(crate) fn report_not_committed(
+        stored_count: usize,
+        known_nodes: u32,
+        is_forced: bool,
+    ) -> Result<(), Self> {
         let message = format!(
             "stored by {stored_count} of {known_nodes} known nodes only (no quorum): the change may be lost if \
              the other nodes accept another write first; see `hafleet status`"

@@ -133,7 +133,7 @@ pub(crate) fn file(text: &str) -> Result<(), Failure> {
     }
 }
 
-pub(crate) fn clear() -> Result<(), Failure> {
+pub(crate) fn clear_screen() -> Result<(), Failure> {
     // Move the cursor home, erase the screen, and move the cursor home again.
     line(&["", "[H", "[2J", "[H"].join(&TRUSTED_ESCAPE))
 }

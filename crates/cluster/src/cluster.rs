@@ -300,7 +300,7 @@ impl Cluster {
         let rewrite = WriteRequest {
             kind,
             body: newest.shared_body(),
-            texts: newest.attachments().clone(),
+            attachments: newest.attachments().clone(),
             expect: Expect::Revision(revision),
             author: author.to_owned(),
             comment: format!("{revision} rewritten to commit it"),
@@ -324,14 +324,15 @@ impl Cluster {
 
     /// Assigns a fleet ID to a fleet that has a spec but no ID, by rewriting the newest spec as `author`.
     ///
-    /// Does nothing unless this node is the leader and [`View::can_generate_origin`] holds.
+    /// Does nothing unless this node is the leader and [`View::can_generate_fleet_id`] holds.
     ///
     /// # Errors
     /// See [`Cluster::write`]. The caller should retry.
-    pub async fn ensure_origin(&self, author: &str) -> Result<(), WriteError> {
+    pub async fn ensure_fleet_id(&self, author: &str) -> Result<(), WriteError> {
         let view = Arc::clone(&self.shared.view.borrow());
         let spec = self.shared.documents.newest(DocumentKind::Spec);
-        let Some(spec) = spec.filter(|_| view.leadership.is_leader() && view.can_generate_origin())
+        let Some(spec) =
+            spec.filter(|_| view.leadership.is_leader() && view.can_generate_fleet_id())
         else {
             return Ok(());
         };
@@ -342,8 +343,8 @@ impl Cluster {
                 .writer
                 .replication_status(spec.kind(), spec.revision_id());
             let documents = Arc::clone(&self.shared.documents);
-            if status.is_committed && documents.origin().is_none() {
-                let persist = offload(move || documents.set_origin(Some(origin)));
+            if status.is_committed && documents.fleet_id().is_none() {
+                let persist = offload(move || documents.set_fleet_id(Some(origin)));
                 persist.await.ok_or(WriteError::Stopping)??;
             }
             return Ok(());
@@ -351,7 +352,7 @@ impl Cluster {
         let rewrite = WriteRequest {
             kind: DocumentKind::Spec,
             body: spec.shared_body(),
-            texts: spec.attachments().clone(),
+            attachments: spec.attachments().clone(),
             expect: Expect::Revision(spec.revision()),
             author: author.to_owned(),
             comment: format!("{} rewritten to assign the fleet identity", spec.revision()),
@@ -391,7 +392,7 @@ impl Cluster {
 
     /// Returns the content of a spec's attached file, by its digest.
     pub fn text(&self, digest: Digest) -> Result<Option<Arc<str>>, StoreError> {
-        self.shared.documents.text(digest)
+        self.shared.documents.attachment(digest)
     }
 
     /// Requests the encryption key `id`, sealed to `recipient`, from each live member in turn, starting with the
@@ -473,7 +474,7 @@ impl Cluster {
     }
 
     pub fn rejected_frames(&self) -> u64 {
-        self.shared.inbox.rejected()
+        self.shared.inbox.rejected_frames()
     }
 
     /// Transfers leadership to another node and waits until it has taken over. Concurrent writes block, and then see

@@ -88,7 +88,7 @@ impl Driver {
             match event {
                 Event::Stop => return Ok(()),
                 Event::Tick => {
-                    self.introduce().await;
+                    self.introduce_new_peers().await;
                     if !self.is_refresh_due() {
                         self.record_activity();
                         continue;
@@ -309,7 +309,7 @@ impl Driver {
             })
             .copied()
             .collect();
-        for address in desired.iter().chain(&self.links.take_callers()) {
+        for address in desired.iter().chain(&self.links.take_unlinked_peers()) {
             self.links.ensure(*address);
         }
         self.links.retain(&desired);
@@ -377,7 +377,7 @@ impl Driver {
     }
 
     /// Gossips with connected peers that chitchat does not consider live, because it has no other way to discover them.
-    async fn introduce(&self) {
+    async fn introduce_new_peers(&self) {
         let live = self.chitchat.with_chitchat(|chitchat| {
             let addresses = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);
             addresses.collect::<HashSet<_>>()

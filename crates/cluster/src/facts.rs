@@ -41,17 +41,17 @@ const ACCESS: &str = "access";
 const SETTLING: &str = "settling";
 const NEW: &str = "new";
 const STOPPING: &str = "stopping";
-const ORIGIN: &str = "origin";
+const FLEET_ID: &str = "origin";
 const CLAIM: &str = "claim";
 const APPLY: &str = "apply";
-const OWN_CONFIGURATION: &str = "own_configuration";
-const TRIES: &str = "tries";
+const LOCAL_CONFIGURATION: &str = "own_configuration";
+const CANARY: &str = "tries";
 const ENDPOINTS: &str = "endpoints";
 const DATA_PLANE: &str = "data_plane";
 const BACKENDS: &str = "backends";
-const SERVED: &str = "served";
-const ANSWERS: &str = "answers";
-const PACES: &str = "paces";
+const CERTIFICATE_WARNINGS: &str = "served";
+const TRAFFIC_FAILURES: &str = "answers";
+const BACKEND_PERFORMANCE: &str = "paces";
 const ANALYSIS: &str = "analysis";
 const CERTIFICATE: &str = "certificate";
 const REVOCATIONS: &str = "revocations";
@@ -61,19 +61,19 @@ const CAPABILITIES: &str = "capabilities";
 const JOIN: &str = "join";
 const PORTS: &str = "ports";
 const MACHINE: &str = "machine";
-const MOVING: &str = "moving";
+const VIPS: &str = "moving";
 const ELASTIC_IPS: &str = "elastic_ips";
 const ISSUERS: &str = "issuers";
 const FILES: &str = "files";
 const CLOCK: &str = "clock";
-const UNSENT_FIGURES: &str = "unsent_figures";
+const UNSENT_METRICS: &str = "unsent_figures";
 const UNSENT_TRACES: &str = "unsent_traces";
-const TROUBLES: &str = "troubles";
-const HELD: &str = "held.";
-const LOST: &str = "lost.";
+const CONDITIONS: &str = "troubles";
+const HEAD_PREFIX: &str = "held.";
+const CONFLICTS_PREFIX: &str = "lost.";
 const LEFT: &str = "left";
 const GONE: &str = "gone";
-const COUNTED: &str = "counted";
+const ADMITTED: &str = "counted";
 const SUCCESSOR: &str = "successor";
 
 /// The keys that affect leadership and liveness, whose changes are pushed to all peers immediately.
@@ -178,7 +178,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let own_configuration = report
         .own_configuration
         .as_ref()
-        .map(truncate_own_configuration);
+        .map(truncate_local_configuration);
     let served = json_to_fit(&report.served, CertificateWarnings::drop_last);
     let paces = json_to_fit(&report.paces, |paces| paces.pop().is_some());
     let required = [
@@ -191,19 +191,19 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (REVOCATION_DIGESTS, json(&report.revocation_digests)),
         (CLOCK, json(&report.clock)),
         (MACHINE, json(&limit_addresses(&report.machine))),
-        (MOVING, json_to_fit(&report.moving, shorten_vips)),
+        (VIPS, json_to_fit(&report.moving, shorten_vips)),
         (
             ELASTIC_IPS,
             json_to_fit(&report.elastic_ips, shorten_elastic_ips),
         ),
         (APPLY, json(&truncate_apply(&report.apply))),
-        (OWN_CONFIGURATION, json(&own_configuration)),
+        (LOCAL_CONFIGURATION, json(&own_configuration)),
         (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
         (DATA_PLANE, json(&truncate_data_plane(&report.data_plane))),
         (BACKENDS, encode_backends(&report.backends)),
-        (SERVED, served),
-        (TROUBLES, encode_conditions(&report.troubles)),
-        (PACES, paces),
+        (CERTIFICATE_WARNINGS, served),
+        (CONDITIONS, encode_conditions(&report.troubles)),
+        (BACKEND_PERFORMANCE, paces),
         (CAPABILITIES, json(&report.capabilities)),
     ];
     let optional = [
@@ -213,7 +213,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
         (UNFIT, report.unfit.as_deref().map(truncate)),
         (
-            UNSENT_FIGURES,
+            UNSENT_METRICS,
             report.unsent_figures.as_deref().map(truncate),
         ),
         (UNSENT_TRACES, report.unsent_traces.as_deref().map(truncate)),
@@ -230,7 +230,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (JOIN, report.join_address.map(|address| address.to_string())),
         (LEFT, facts.has_left.then(|| "yes".to_owned())),
         (GONE, Some(encode_gone(&facts.gone))),
-        (COUNTED, Some(encode_admitted(&facts.admitted))),
+        (ADMITTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
     ];
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
@@ -239,10 +239,10 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     // The mere presence of the next two keys tells peers that this agent supports the feature.
     if report.knows_origins {
         let origin = report.origin.map(|origin| origin.to_string());
-        values.insert(ORIGIN.to_owned(), origin.unwrap_or_default());
+        values.insert(FLEET_ID.to_owned(), origin.unwrap_or_default());
     }
     if report.knows_rollouts {
-        values.insert(TRIES.to_owned(), json(&report.tries));
+        values.insert(CANARY.to_owned(), json(&report.tries));
     }
     if let Some(access) = &report.access {
         values.insert(ACCESS.to_owned(), json(access));
@@ -254,17 +254,20 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         let text = json_to_fit(answers, |answers| {
             (answers.failing.pop().or_else(|| answers.unanswered.pop())).is_some()
         });
-        values.insert(ANSWERS.to_owned(), text);
+        values.insert(TRAFFIC_FAILURES.to_owned(), text);
     }
     if let Some(analysis) = &report.analysis {
         values.insert(ANALYSIS.to_owned(), json_to_fit(analysis, shorten_analysis));
     }
     for (kind, revision_id) in &report.held {
-        values.insert(format!("{HELD}{kind}"), json(revision_id));
+        values.insert(format!("{HEAD_PREFIX}{kind}"), json(revision_id));
     }
     for kind in DocumentKind::ALL {
         let digest = facts.conflict_digests.get(&kind).map(ToString::to_string);
-        values.insert(format!("{LOST}{kind}"), digest.unwrap_or_default());
+        values.insert(
+            format!("{CONFLICTS_PREFIX}{kind}"),
+            digest.unwrap_or_default(),
+        );
     }
     values
 }
@@ -297,30 +300,30 @@ pub(crate) fn from_gossip<'a>(
             STOPPING => report.is_stopping = !value.is_empty(),
             ISSUERS => report.knows_issuers = !value.is_empty(),
             FILES => report.knows_files = !value.is_empty(),
-            ORIGIN => {
+            FLEET_ID => {
                 report.knows_origins = true;
                 report.origin = parse_optional(key, value)?;
             }
             SEALING_KEY => report.sealing_key = parse_optional_text(key, value)?,
             UNFIT => report.unfit = parse_optional_text(key, value)?,
             ACCESS => report.access = Some(from_json(key, value)?),
-            UNSENT_FIGURES => report.unsent_figures = parse_optional_text(key, value)?,
+            UNSENT_METRICS => report.unsent_figures = parse_optional_text(key, value)?,
             UNSENT_TRACES => report.unsent_traces = parse_optional_text(key, value)?,
             CLAIM => report.claim = non_empty(value).map(parse_term).transpose()?,
             APPLY => report.apply = from_json(key, value)?,
-            OWN_CONFIGURATION => report.own_configuration = from_json(key, value)?,
-            TRIES => {
+            LOCAL_CONFIGURATION => report.own_configuration = from_json(key, value)?,
+            CANARY => {
                 report.knows_rollouts = true;
                 report.tries = from_json(key, value)?;
             }
             ENDPOINTS => report.endpoints = from_json(key, value)?,
             DATA_PLANE => report.data_plane = from_json(key, value)?,
             BACKENDS => report.backends = from_json(key, value)?,
-            SERVED => report.served = from_json(key, value)?,
-            ANSWERS => report.answers = Some(from_json(key, value)?),
+            CERTIFICATE_WARNINGS => report.served = from_json(key, value)?,
+            TRAFFIC_FAILURES => report.answers = Some(from_json(key, value)?),
             ANALYSIS => report.analysis = Some(from_json(key, value)?),
-            PACES => report.paces = from_json(key, value)?,
-            TROUBLES => report.troubles = from_json(key, value)?,
+            BACKEND_PERFORMANCE => report.paces = from_json(key, value)?,
+            CONDITIONS => report.troubles = from_json(key, value)?,
             CERTIFICATE => report.certificate = from_json(key, value)?,
             REVOCATIONS => report.revocations = from_json(key, value)?,
             REVOCATION_DIGESTS => report.revocation_digests = from_json(key, value)?,
@@ -331,18 +334,19 @@ pub(crate) fn from_gossip<'a>(
                 let ports: BTreeSet<u16> = from_json(key, value)?;
                 report.ports = Some(ports.into_iter().take(MAX_PORTS).collect());
             }
-            MOVING => report.moving = from_json(key, value)?,
+            VIPS => report.moving = from_json(key, value)?,
             ELASTIC_IPS => report.elastic_ips = from_json(key, value)?,
             MACHINE => report.machine = limit_addresses(&from_json(key, value)?),
             CLOCK => report.clock = from_json(key, value)?,
             LEFT => has_left = !value.is_empty(),
             GONE => gone = self::parse_gone(value)?,
-            COUNTED => admitted = self::parse_admitted(value)?,
+            ADMITTED => admitted = self::parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
             _ => {
-                if let Some(kind) = kind_after(HELD, key) {
+                if let Some(kind) = kind_after(HEAD_PREFIX, key) {
                     report.held.insert(kind, parse_revision_id(key, value)?);
-                } else if let (Some(kind), Some(digest)) = (kind_after(LOST, key), non_empty(value))
+                } else if let (Some(kind), Some(digest)) =
+                    (kind_after(CONFLICTS_PREFIX, key), non_empty(value))
                 {
                     conflict_digests.insert(kind, parse(key, digest)?);
                 }
@@ -585,7 +589,7 @@ fn truncate_apply(apply: &ApplyState) -> ApplyState {
 }
 
 /// Truncates the three strings so that together they fit in one value.
-fn truncate_own_configuration(configuration: &LocalConfiguration) -> LocalConfiguration {
+fn truncate_local_configuration(configuration: &LocalConfiguration) -> LocalConfiguration {
     LocalConfiguration {
         author: truncate_to(&configuration.author, MAX_TEXT_LEN / 4),
         comment: truncate_to(&configuration.comment, MAX_TEXT_LEN / 4),

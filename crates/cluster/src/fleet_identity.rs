@@ -9,20 +9,20 @@ use hafleet_model::{FleetId, RevisionId};
 
 /// The parts of a node's report that identify its fleet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct NodeOrigin {
+pub(crate) struct NodeFleetState {
     /// The fleet ID, once a quorum has stored it.
-    pub(crate) origin: Option<FleetId>,
+    pub(crate) fleet_id: Option<FleetId>,
     /// The node's newest spec.
     pub(crate) spec: Option<RevisionId>,
 }
 
 #[derive(Debug)]
-pub(crate) struct OriginInputs<'s, F> {
-    pub(crate) local: NodeOrigin,
+pub(crate) struct FleetIdInputs<'s, F> {
+    pub(crate) local: NodeFleetState,
     /// The fleet ID in the newest local spec, whether or not it is committed.
-    pub(crate) spec_origin: Option<FleetId>,
+    pub(crate) spec_fleet_id: Option<FleetId>,
     /// The live peers that count towards the quorum.
-    pub(crate) peers: &'s [NodeOrigin],
+    pub(crate) peers: &'s [NodeFleetState],
     /// The number of nodes that count towards the quorum, including this node and dead nodes.
     pub(crate) member_count: usize,
     /// Returns whether a spec revision is in the local history.
@@ -30,7 +30,7 @@ pub(crate) struct OriginInputs<'s, F> {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OriginDecision {
+pub(crate) enum FleetIdDecision {
     Keep,
     /// Record this fleet ID, because the local documents belong to it.
     Adopt(FleetId),
@@ -38,11 +38,11 @@ pub(crate) enum OriginDecision {
     Switch(Option<FleetId>),
 }
 
-impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
-    pub(crate) fn decide(&self) -> OriginDecision {
-        match self.local.origin {
-            Some(local_fleet_id) => self.decide_with_origin(local_fleet_id),
-            None => self.decide_without_origin(),
+impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
+    pub(crate) fn decide(&self) -> FleetIdDecision {
+        match self.local.fleet_id {
+            Some(local_fleet_id) => self.decide_with_fleet_id(local_fleet_id),
+            None => self.decide_without_fleet_id(),
         }
     }
 
@@ -51,92 +51,100 @@ impl<F: Fn(RevisionId) -> bool> OriginInputs<'_, F> {
     }
 
     /// Returns the fleet ID that a majority holds without counting this node.
-    fn majority_origin(&self) -> Option<FleetId> {
-        let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.origin);
+    fn majority_fleet_id(&self) -> Option<FleetId> {
+        let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.fleet_id);
         fleet_ids.find(|fleet_id| {
-            let has_origin = |peer: &&NodeOrigin| peer.origin == Some(*fleet_id);
+            let has_origin = |peer: &&NodeFleetState| peer.fleet_id == Some(*fleet_id);
             self.is_majority(self.peers.iter().filter(has_origin).count())
         })
     }
 
-    fn decide_with_origin(&self, local_fleet_id: FleetId) -> OriginDecision {
-        if let Some(majority_fleet_id) = self.majority_origin() {
+    fn decide_with_fleet_id(&self, local_fleet_id: FleetId) -> FleetIdDecision {
+        if let Some(majority_fleet_id) = self.majority_fleet_id() {
             return match majority_fleet_id == local_fleet_id {
-                true => OriginDecision::Keep,
-                false => OriginDecision::Switch(Some(majority_fleet_id)),
+                true => FleetIdDecision::Keep,
+                false => FleetIdDecision::Switch(Some(majority_fleet_id)),
             };
         }
         let same_fleet = self
             .peers
             .iter()
-            .filter(|other| other.origin == Some(local_fleet_id));
+            .filter(|other| other.fleet_id == Some(local_fleet_id));
         if self.is_majority(same_fleet.count() + 1) {
-            return OriginDecision::Keep;
+            return FleetIdDecision::Keep;
         }
         // The majority may be a fleet that has no ID yet and whose documents are unrelated to the local ones.
-        let is_unrelated = |other: &&NodeOrigin| {
+        let is_unrelated = |other: &&NodeFleetState| {
             let spec = other.spec.filter(|spec| !(self.is_in_history)(*spec));
-            other.origin.is_none() && spec.is_some()
+            other.fleet_id.is_none() && spec.is_some()
         };
         if self.is_majority(self.peers.iter().filter(is_unrelated).count()) {
-            return OriginDecision::Switch(None);
+            return FleetIdDecision::Switch(None);
         }
         // No fleet has a majority. The highest ID wins, but only if every node is live and has an ID.
         let are_all_live = self.peers.len() + 1 == self.member_count;
-        let fleet_ids: Option<Vec<_>> = self.peers.iter().map(|other| other.origin).collect();
+        let fleet_ids: Option<Vec<_>> = self.peers.iter().map(|other| other.fleet_id).collect();
         let highest = fleet_ids
             .filter(|_| are_all_live)
             .and_then(|fleet_ids| fleet_ids.into_iter().max());
         match highest.filter(|highest| *highest > local_fleet_id) {
-            Some(highest) => OriginDecision::Switch(Some(highest)),
-            None => OriginDecision::Keep,
+            Some(highest) => FleetIdDecision::Switch(Some(highest)),
+            None => FleetIdDecision::Keep,
         }
     }
 
-    fn decide_without_origin(&self) -> OriginDecision {
-        let agrees = |peer: &&NodeOrigin| {
-            peer.origin.is_some()
-                && (peer.origin == self.spec_origin
+    fn decide_without_fleet_id(&self) -> FleetIdDecision {
+        let agrees = |peer: &&NodeFleetState| {
+            peer.fleet_id.is_some()
+                && (peer.fleet_id == self.spec_fleet_id
                     || (self.local.spec.is_some() && peer.spec == self.local.spec))
         };
-        if let Some(fleet_id) = self.peers.iter().find(agrees).and_then(|peer| peer.origin) {
-            return OriginDecision::Adopt(fleet_id);
+        if let Some(fleet_id) = self
+            .peers
+            .iter()
+            .find(agrees)
+            .and_then(|peer| peer.fleet_id)
+        {
+            return FleetIdDecision::Adopt(fleet_id);
         }
         let Some(fleet_id) = self
-            .majority_origin()
-            .or_else(|| self.highest_peer_origin())
+            .majority_fleet_id()
+            .or_else(|| self.highest_peer_fleet_id())
         else {
-            return OriginDecision::Keep;
+            return FleetIdDecision::Keep;
         };
         // A node without a spec has nothing to give up, but adopts an ID only from a majority.
         let Some(local_spec) = self.local.spec else {
-            return match self.majority_origin() {
-                Some(fleet_id) => OriginDecision::Adopt(fleet_id),
-                None => OriginDecision::Keep,
+            return match self.majority_fleet_id() {
+                Some(fleet_id) => FleetIdDecision::Adopt(fleet_id),
+                None => FleetIdDecision::Keep,
             };
         };
         // If peers hold a newer spec, repair fetches it, and its ancestry shows whether it descends from the local
         // spec. That does not apply if the local spec carries a different ID that was never committed.
-        let holders = self.peers.iter().filter(|peer| peer.origin == Some(fleet_id));
+        let holders = self
+            .peers
+            .iter()
+            .filter(|peer| peer.fleet_id == Some(fleet_id));
         let is_behind = holders
             .filter_map(|peer| peer.spec)
             .any(|spec| spec > local_spec);
-        match is_behind && self.spec_origin.is_none() {
-            true => OriginDecision::Keep,
-            false => OriginDecision::Switch(Some(fleet_id)),
+        match is_behind && self.spec_fleet_id.is_none() {
+            true => FleetIdDecision::Keep,
+            false => FleetIdDecision::Switch(Some(fleet_id)),
         }
     }
 
     /// Returns the highest ID among the peers, if all nodes are live and no majority shares the local documents.
     /// A fleet without an ID then yields to one that has an ID.
-    fn highest_peer_origin(&self) -> Option<FleetId> {
+    fn highest_peer_fleet_id(&self) -> Option<FleetId> {
         let are_all_live = self.peers.len() + 1 == self.member_count;
         let same_fleet = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
-            peer.origin.is_none() && spec.is_some_and(|spec| (self.is_in_history)(spec))
+            peer.fleet_id.is_none() && spec.is_some_and(|spec| (self.is_in_history)(spec))
         });
         let is_majority = self.is_majority(same_fleet.count() + 1);
-        let fleet_ids = self.peers.iter().filter_map(|peer| peer.origin);
+        let fleet_ids = self.peers.iter().filter_map(|peer| peer.fleet_id);
         fleet_ids.max().filter(|_| are_all_live && !is_majority)
     }
 }
@@ -148,7 +156,7 @@ mod tests {
     use super::*;
 
     /// Returns two fleet IDs, the lower first.
-    fn two_origins() -> (FleetId, FleetId) {
+    fn two_fleet_ids() -> (FleetId, FleetId) {
         (FleetId::generate(1, 0), FleetId::generate(2, 0))
     }
 
@@ -159,21 +167,21 @@ mod tests {
         })
     }
 
-    fn node(fleet_id: Option<FleetId>, spec: Option<RevisionId>) -> NodeOrigin {
-        NodeOrigin { origin: fleet_id, spec }
+    fn node(fleet_id: Option<FleetId>, spec: Option<RevisionId>) -> NodeFleetState {
+        NodeFleetState { fleet_id, spec }
     }
 
     /// Returns the decision of a node with the given spec `history` and live `peers`, in a fleet of `member_count`
     /// nodes.
     fn decide(
-        local: NodeOrigin,
+        local: NodeFleetState,
         history: &[Option<RevisionId>],
-        peers: &[NodeOrigin],
+        peers: &[NodeFleetState],
         member_count: usize,
-    ) -> OriginDecision {
-        let inputs = OriginInputs {
+    ) -> FleetIdDecision {
+        let inputs = FleetIdInputs {
             local,
-            spec_origin: None,
+            spec_fleet_id: None,
             peers,
             member_count,
             is_in_history: |spec| history.contains(&Some(spec)),
@@ -183,98 +191,98 @@ mod tests {
 
     #[test]
     fn standalone_node_yields_only_to_a_majority() {
-        let (a, b) = two_origins();
+        let (a, b) = two_fleet_ids();
         let fleet = node(Some(a), spec(1, 5));
         let standalone = node(Some(b), spec(3, 3));
         let decision = decide(standalone, &[], &[fleet, fleet, fleet], 4);
-        assert_eq!(decision, OriginDecision::Switch(Some(a)));
+        assert_eq!(decision, FleetIdDecision::Switch(Some(a)));
         assert_eq!(
             decide(fleet, &[], &[fleet, fleet, standalone], 4),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
         // Two of the fleet's nodes are down and may return.
-        assert_eq!(decide(fleet, &[], &[standalone], 4), OriginDecision::Keep);
-        assert_eq!(decide(standalone, &[], &[fleet], 4), OriginDecision::Keep);
+        assert_eq!(decide(fleet, &[], &[standalone], 4), FleetIdDecision::Keep);
+        assert_eq!(decide(standalone, &[], &[fleet], 4), FleetIdDecision::Keep);
     }
 
     #[test]
     fn higher_identity_wins_a_tie_when_all_nodes_are_live() {
-        let (a, b) = two_origins();
+        let (a, b) = two_fleet_ids();
         let (lower, higher) = (node(Some(a), spec(9, 9)), node(Some(b), spec(1, 1)));
         assert_eq!(
             decide(lower, &[], &[lower, higher, higher], 4),
-            OriginDecision::Switch(Some(b))
+            FleetIdDecision::Switch(Some(b))
         );
         assert_eq!(
             decide(higher, &[], &[higher, lower, lower], 4),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
         assert_eq!(
             decide(lower, &[], &[higher, higher], 5),
-            OriginDecision::Keep,
+            FleetIdDecision::Keep,
             "two nodes are down"
         );
     }
 
     #[test]
     fn identity_is_adopted_with_its_documents() {
-        let (a, _) = two_origins();
+        let (a, _) = two_fleet_ids();
         let with_fleet_id = node(Some(a), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
         assert_eq!(
             decide(up_to_date, &[], &[with_fleet_id], 3),
-            OriginDecision::Adopt(a)
+            FleetIdDecision::Adopt(a)
         );
         let behind = node(None, spec(1, 4));
         assert_eq!(
             decide(behind, &[], &[with_fleet_id, with_fleet_id], 3),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
         let empty = node(None, None);
         assert_eq!(
             decide(empty, &[], &[with_fleet_id], 3),
-            OriginDecision::Keep,
+            FleetIdDecision::Keep,
             "a single peer is not enough evidence"
         );
         assert_eq!(
             decide(empty, &[], &[with_fleet_id, with_fleet_id], 3),
-            OriginDecision::Adopt(a)
+            FleetIdDecision::Adopt(a)
         );
         let diverged = node(None, spec(3, 3));
         assert_eq!(
             decide(diverged, &[], &[with_fleet_id, with_fleet_id], 3),
-            OriginDecision::Switch(Some(a))
+            FleetIdDecision::Switch(Some(a))
         );
     }
 
     #[test]
     fn lagging_peers_are_not_mistaken_for_another_fleet() {
-        let (a, _) = two_origins();
+        let (a, _) = two_fleet_ids();
         let local = node(Some(a), spec(1, 5));
         let history = [spec(1, 4), spec(1, 5)];
         let lagging = node(None, spec(1, 4));
         assert_eq!(
             decide(local, &history, &[lagging, lagging], 3),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
         let unrelated = node(None, spec(7, 1));
         assert_eq!(
             decide(local, &history, &[unrelated, unrelated], 3),
-            OriginDecision::Switch(None)
+            FleetIdDecision::Switch(None)
         );
         assert_eq!(
             decide(local, &history, &[node(None, None); 2], 3),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
     }
 
     #[test]
     fn uncommitted_identity_yields_to_the_committed_one() {
-        let (a, b) = two_origins();
-        let decide_for = |spec_fleet_id, local_spec, peers: &[NodeOrigin], member_count| {
-            let inputs = OriginInputs {
+        let (a, b) = two_fleet_ids();
+        let decide_for = |spec_fleet_id, local_spec, peers: &[NodeFleetState], member_count| {
+            let inputs = FleetIdInputs {
                 local: node(None, local_spec),
-                spec_origin: spec_fleet_id,
+                spec_fleet_id,
                 peers,
                 member_count,
                 is_in_history: |spec| Some(spec) == local_spec,
@@ -284,22 +292,22 @@ mod tests {
         // No other node stored the first leader's only write, and the next leader generated a new ID.
         let later = node(Some(b), spec(2, 1));
         let decision = decide_for(Some(a), spec(1, 1), &[later, later], 3);
-        assert_eq!(decision, OriginDecision::Switch(Some(b)));
+        assert_eq!(decision, FleetIdDecision::Switch(Some(b)));
         // A two-node fleet converges regardless of which node has the higher revision.
         for local_spec in [spec(1, 1), spec(9, 9)] {
             let decision = decide_for(Some(a), local_spec, &[later], 2);
-            assert_eq!(decision, OriginDecision::Switch(Some(b)));
+            assert_eq!(decision, FleetIdDecision::Switch(Some(b)));
         }
         assert_eq!(
             decide_for(None, spec(9, 9), &[later], 3),
-            OriginDecision::Keep,
+            FleetIdDecision::Keep,
             "one node is down"
         );
         // A majority holds the same spec, but no node has recorded its ID as committed yet.
         let same = node(None, spec(1, 1));
         assert_eq!(
             decide_for(Some(a), spec(1, 1), &[same, later], 3),
-            OriginDecision::Keep
+            FleetIdDecision::Keep
         );
     }
 }

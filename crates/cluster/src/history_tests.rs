@@ -24,7 +24,7 @@ fn history(revision_ids: &[RevisionId]) -> History {
 }
 
 /// Returns the classification that adds the missed ancestors `between` and turns `lost` into conflicts.
-fn adopt(between: &[RevisionId], lost: &[RevisionId]) -> Classification {
+fn adoption(between: &[RevisionId], lost: &[RevisionId]) -> Classification {
     Classification::Adopt(Adoption {
         between: between.to_vec(),
         lost: lost.to_vec(),
@@ -34,14 +34,14 @@ fn adopt(between: &[RevisionId], lost: &[RevisionId]) -> Classification {
 #[test]
 fn child_of_the_head_extends_the_history() {
     let local = history(&[id(1, 1), id(1, 2)]);
-    assert_eq!(local.classify(id(1, 3), &[id(1, 2)]), adopt(&[], &[]));
+    assert_eq!(local.classify(id(1, 3), &[id(1, 2)]), adoption(&[], &[]));
 }
 
 #[test]
 fn missed_revisions_are_listed() {
     let local = history(&[id(1, 1)]);
     let classification = local.classify(id(2, 4), &[id(1, 3), id(1, 2), id(1, 1)]);
-    assert_eq!(classification, adopt(&[id(1, 2), id(1, 3)], &[]));
+    assert_eq!(classification, adoption(&[id(1, 2), id(1, 3)], &[]));
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn local_revisions_outside_the_ancestry_become_conflicts() {
     let local = history(&[id(1, 1), id(2, 2), id(2, 3)]);
     assert_eq!(
         local.classify(id(3, 2), &[id(1, 1)]),
-        adopt(&[], &[id(2, 2), id(2, 3)])
+        adoption(&[], &[id(2, 2), id(2, 3)])
     );
 }
 
@@ -57,7 +57,7 @@ fn local_revisions_outside_the_ancestry_become_conflicts() {
 fn unrelated_history_loses_entirely() {
     let local = history(&[id(1, 1), id(1, 2)]);
     let classification = local.classify(id(3, 2), &[id(3, 1)]);
-    assert_eq!(classification, adopt(&[id(3, 1)], &[id(1, 1), id(1, 2)]));
+    assert_eq!(classification, adoption(&[id(3, 1)], &[id(1, 1), id(1, 2)]));
 }
 
 #[test]
@@ -69,21 +69,21 @@ fn short_ancestry_is_not_mistaken_for_a_fork() {
     );
     assert_eq!(
         local.classify_final(id(1, 9), &[id(1, 8)]),
-        adopt(&[id(1, 8)], &[id(1, 1)])
+        adoption(&[id(1, 8)], &[id(1, 1)])
     );
 }
 
 #[test]
 fn empty_history_needs_the_full_ancestry() {
     let local = History::default();
-    assert_eq!(local.classify(id(1, 1), &[]), adopt(&[], &[]));
+    assert_eq!(local.classify(id(1, 1), &[]), adoption(&[], &[]));
     assert_eq!(
         local.classify(id(1, 3), &[id(1, 2)]),
         Classification::NeedsAncestry
     );
     assert_eq!(
         local.classify(id(1, 2), &[id(1, 1)]),
-        adopt(&[id(1, 1)], &[])
+        adoption(&[id(1, 1)], &[])
     );
 }
 
@@ -100,7 +100,7 @@ fn greater_digest_wins_at_the_head() {
     let has_lesser = history(&[id(1, 1), lesser]);
     assert_eq!(
         has_lesser.classify(greater, &[id(1, 1)]),
-        adopt(&[], &[lesser])
+        adoption(&[], &[lesser])
     );
 }
 

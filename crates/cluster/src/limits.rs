@@ -3,7 +3,7 @@
 /// The maximum length of a document body in bytes. Larger writes are rejected.
 pub const MAX_BODY_LEN: usize = 32 * 1024 * 1024;
 /// The maximum number of files attached to a document.
-pub(crate) const MAX_TEXTS: usize = 1000;
+pub(crate) const MAX_ATTACHMENTS: usize = 1000;
 /// The maximum length of an author or comment, in bytes.
 pub const MAX_COMMENT_LEN: usize = 4096;
 /// The maximum number of ancestor IDs sent with a document.

@@ -93,7 +93,7 @@ struct LinkTable {
     /// The peers that receive the next gossip frame regardless of sampling.
     pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node but have no outgoing link.
-    callers: HashSet<SocketAddr>,
+    unlinked_peers: HashSet<SocketAddr>,
     /// The response streams of incoming gossip connections.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
@@ -320,8 +320,8 @@ impl Links {
     }
 
     /// Returns the peers that gossiped with this node without an outgoing link since the last call.
-    pub(crate) fn take_callers(&self) -> HashSet<SocketAddr> {
-        std::mem::take(&mut self.table.lock().callers)
+    pub(crate) fn take_unlinked_peers(&self) -> HashSet<SocketAddr> {
+        std::mem::take(&mut self.table.lock().unlinked_peers)
     }
 
     /// Returns those `addresses` that are connected, and marks them for a push.
@@ -383,7 +383,7 @@ impl LinkTable {
         let is_linked = self.links.contains_key(&to);
         if !is_opening {
             if !is_linked {
-                self.callers.insert(to);
+                self.unlinked_peers.insert(to);
             }
             return Some(to);
         }

@@ -20,7 +20,7 @@ use crate::config::{RemovedNodesParser, Timing};
 use crate::documents::Documents;
 use crate::exchange::handlers::HandlerError;
 use crate::facts::{Facts, MAX_ADMITTED};
-use crate::fleet_identity::{NodeOrigin, OriginDecision, OriginInputs};
+use crate::fleet_identity::{FleetIdDecision, FleetIdInputs, NodeFleetState};
 use crate::leadership::{Decision, Leadership, Observation, Presence, Role, responsive_leader};
 use crate::links::LinkStatus;
 use crate::roster::{GossipState, RemovedNodes, Roster, highest_term};
@@ -190,10 +190,10 @@ impl Membership {
         // Decide whether this node may lead, and make the highest term durable before the election step.
         let seed_status = self.evaluate_seeds(&observations, inputs);
         let has_implausible_term = self.filter_implausible_terms(&mut observations);
-        self.reconcile_origin(&observations, seed_status.unreached_seeds.len());
+        self.reconcile_fleet_id(&observations, seed_status.unreached_seeds.len());
         self.deferral_reason = self.find_deferral_reason(&observations, has_implausible_term);
         let highest = self.sync_highest_term(&observations);
-        let observation = self.observation(
+        let observation = self.election_observation(
             &observations,
             inputs,
             seed_status.unreached_seeds.len(),
@@ -324,7 +324,7 @@ impl Membership {
 
     /// Decides which fleet the local documents belong to. Switches fleets only after the decision has been stable for a
     /// while, because gossip takes time to propagate.
-    fn reconcile_origin(
+    fn reconcile_fleet_id(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         unreached_seeds: usize,
@@ -343,18 +343,18 @@ impl Membership {
         let counted = || observations.iter().filter(is_counted);
         let live = counted().filter(|(_, peer)| peer.is_current && peer.liveness().is_live());
         let peers: Vec<_> = live
-            .map(|(_, peer)| NodeOrigin {
-                origin: peer.report.origin,
+            .map(|(_, peer)| NodeFleetState {
+                fleet_id: peer.report.origin,
                 spec: peer.report.held.get(&DocumentKind::Spec).copied(),
             })
             .collect();
         let spec = self.documents.newest(DocumentKind::Spec);
-        let inputs = OriginInputs {
-            local: NodeOrigin {
-                origin: self.documents.origin(),
+        let inputs = FleetIdInputs {
+            local: NodeFleetState {
+                fleet_id: self.documents.fleet_id(),
                 spec: spec.map(|spec| spec.revision_id()),
             },
-            spec_origin: self.documents.effective_origin(),
+            spec_fleet_id: self.documents.effective_fleet_id(),
             peers: &peers,
             member_count: 1 + counted().count() + unreached_seeds,
             is_in_history: |revision_id| {
@@ -364,18 +364,18 @@ impl Membership {
         };
         let now = self.clock.now();
         let (result, message) = match inputs.decide() {
-            OriginDecision::Keep => {
+            FleetIdDecision::Keep => {
                 self.pending_switch = None;
                 return;
             }
-            OriginDecision::Adopt(fleet_id) => {
+            FleetIdDecision::Adopt(fleet_id) => {
                 self.pending_switch = None;
                 (
-                    self.documents.set_origin(Some(fleet_id)),
+                    self.documents.set_fleet_id(Some(fleet_id)),
                     "adopted the fleet identity",
                 )
             }
-            OriginDecision::Switch(fleet_id) => {
+            FleetIdDecision::Switch(fleet_id) => {
                 let previous = self
                     .pending_switch
                     .filter(|(previous, _)| *previous == fleet_id);
@@ -389,7 +389,7 @@ impl Membership {
                     "the local documents belong to a different fleet than the majority's; keeping \
                      them as conflicts and fetching the majority's documents"
                 );
-                let result = self.documents.switch_origin(fleet_id);
+                let result = self.documents.switch_fleet(fleet_id);
                 if result.is_ok() {
                     self.pending_switch = None;
                 }
@@ -579,7 +579,7 @@ impl Membership {
         self.store_error = Some((now, message));
     }
 
-    fn observation(
+    fn election_observation(
         &self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         inputs: &MembershipInputs,
@@ -610,7 +610,7 @@ impl Membership {
         });
         store_error
             .map(|(_, reason)| reason.clone())
-            .or_else(|| self.local_report.resigned())
+            .or_else(|| self.local_report.resignation_reason())
             .or_else(|| self.deferral_reason.map(str::to_owned))
             .or_else(|| self.local_report.snapshot().report.unfit.clone())
     }
@@ -665,7 +665,7 @@ impl Membership {
         report.unfit = self.unfit_reason();
         report.is_settling = self.leadership.is_settling(self.clock.now());
         report.is_new = !self.roster.is_established();
-        report.origin = self.documents.origin();
+        report.origin = self.documents.fleet_id();
         report.knows_origins = true;
         report.knows_issuers = true;
         report.knows_files = true;

@@ -117,8 +117,8 @@ fn implausible_term_is_accepted_only_from_a_majority() {
     let liar = update.view.member(&id("c")).unwrap();
     assert_eq!((liar.report.claim, liar.report.held.len()), (None, 0));
 
-    let claims =
-        [("a", 2), ("b", 3)].map(|(name, last_octet)| peer_facts(name, last_octet, Some(IMPLAUSIBLE_TERM)));
+    let claims = [("a", 2), ("b", 3)]
+        .map(|(name, last_octet)| peer_facts(name, last_octet, Some(IMPLAUSIBLE_TERM)));
     let other_directory = tempfile::tempdir().unwrap();
     let (mut joining, documents) = start(&other_directory);
     joining.refresh(&inputs_with(&claims));
@@ -134,7 +134,8 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     let directory = tempfile::tempdir().unwrap();
     let (mut membership, documents) = start(&directory);
     documents.raise_term(IMPLAUSIBLE_TERM).unwrap();
-    let peers = [("a", 2), ("b", 3)].map(|(name, last_octet)| peer_facts(name, last_octet, Some(Term(5))));
+    let peers =
+        [("a", 2), ("b", 3)].map(|(name, last_octet)| peer_facts(name, last_octet, Some(Term(5))));
     let update = membership.refresh(&inputs_with(&peers));
     assert_eq!(
         update.facts.report.unfit.as_deref(),

@@ -46,7 +46,7 @@ impl StartupRevocationCheck {
         *self.is_finished.borrow()
     }
 
-    pub async fn finished(&self) {
+    pub async fn wait_until_finished(&self) {
         // `self` owns the sender, so the channel cannot close during the wait.
         let _ = self
             .is_finished

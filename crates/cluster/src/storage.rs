@@ -56,9 +56,9 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet ID, if a quorum is known to have stored it.
-    fn origin(&self) -> Result<Option<FleetId>, StoreError>;
+    fn fleet_id(&self) -> Result<Option<FleetId>, StoreError>;
 
-    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError>;
+    fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError>;
 
     /// Returns the history of `kind`, oldest first.
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
@@ -74,12 +74,12 @@ pub trait Storage: Debug + Send + Sync + 'static {
     fn body_lengths(&self, kind: DocumentKind) -> Result<BTreeMap<RevisionId, usize>, StoreError>;
 
     /// Returns the content of an attached file. The default implementation stores no files.
-    fn text(&self, _digest: Digest) -> Result<Option<String>, StoreError> {
+    fn attachment(&self, _digest: Digest) -> Result<Option<String>, StoreError> {
         Ok(None)
     }
 
     /// Returns the length in bytes of each attached file.
-    fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
+    fn attachment_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
         Ok(BTreeMap::new())
     }
 
@@ -171,12 +171,12 @@ impl Storage for Store {
         Self::promise(self, term, leader)
     }
 
-    fn origin(&self) -> Result<Option<FleetId>, StoreError> {
-        Self::origin(self)
+    fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {
+        Self::fleet_id(self)
     }
 
-    fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
-        Self::set_origin(self, origin)
+    fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
+        Self::set_fleet_id(self, origin)
     }
 
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {
@@ -195,12 +195,12 @@ impl Storage for Store {
         Self::body_lengths(self, kind)
     }
 
-    fn text(&self, digest: Digest) -> Result<Option<String>, StoreError> {
-        Self::text(self, digest)
+    fn attachment(&self, digest: Digest) -> Result<Option<String>, StoreError> {
+        Self::attachment(self, digest)
     }
 
-    fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
-        Self::text_lengths(self)
+    fn attachment_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
+        Self::attachment_lengths(self)
     }
 
     fn reclaim(&self) -> Result<(), StoreError> {

@@ -13,7 +13,7 @@ use hafleet_model::report::NodeReport;
 use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::absent_node::AbsentNode;
-use crate::documents::{Documents, origins_differ};
+use crate::documents::{Documents, fleet_ids_differ};
 use crate::leadership::{Candidate, Presence, Role};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -247,7 +247,7 @@ impl View {
     }
 
     /// Returns the fleet ID (`origin` in reports), if this node knows that a quorum has stored it.
-    pub fn origin(&self) -> Option<FleetId> {
+    pub fn fleet_id(&self) -> Option<FleetId> {
         self.local_member()?.report.origin
     }
 
@@ -259,7 +259,7 @@ impl View {
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.origin;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
-            return origins_differ(local_fleet_id, member_fleet_id);
+            return fleet_ids_differ(local_fleet_id, member_fleet_id);
         }
         let live = || self.counted().filter(|other| other.liveness.is_live());
         let holders = |fleet_id| live().filter(move |other| other.report.origin == fleet_id);
@@ -276,21 +276,21 @@ impl View {
     }
 
     /// Returns the live members whose agents predate fleet IDs. The fleet gets no ID while there are any.
-    pub fn without_origin_support(&self) -> impl Iterator<Item = &Member> {
+    pub fn without_fleet_id_support(&self) -> impl Iterator<Item = &Member> {
         let live = self.counted().filter(|member| member.liveness.is_live());
         live.filter(|member| !member.report.knows_origins)
     }
 
     /// Returns whether the next spec write may generate the fleet ID: no member has one, there is a quorum, and all
     /// live members support fleet IDs.
-    pub fn can_generate_origin(&self) -> bool {
+    pub fn can_generate_fleet_id(&self) -> bool {
         let mut with_fleet_id = self
             .members
             .iter()
             .filter(|member| member.report.origin.is_some());
         self.has_quorum()
             && with_fleet_id.next().is_none()
-            && self.without_origin_support().next().is_none()
+            && self.without_fleet_id_support().next().is_none()
     }
 
     /// Returns the nodes that count towards the quorum but are not live. `now_ms` is the Unix time.
@@ -474,7 +474,7 @@ pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
 ) -> BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> {
-    let local_fleet_id = documents.effective_origin();
+    let local_fleet_id = documents.effective_fleet_id();
     let mut held: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
         let fleet_id = member.report.origin;

@@ -32,7 +32,7 @@ const STAGGER: Duration = Duration::from_millis(200);
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    inabilities: watch::Receiver<BTreeMap<Job, JobFault>>,
+    faults: watch::Receiver<BTreeMap<Job, JobFault>>,
     required: RequiredResources,
     ec2: Arc<dyn Ec2Api>,
     zones: Arc<dyn ZoneLookup>,
@@ -53,7 +53,7 @@ impl AccessLoop {
     ) -> Self {
         Self {
             view: cluster.view(),
-            inabilities: fitness.inabilities.subscribe(),
+            faults: fitness.faults.subscribe(),
             ec2: ec2(Ec2Settings::default()),
             requested: None,
             results: BTreeMap::new(),
@@ -128,13 +128,13 @@ impl Reconcile for AccessLoop {
         let requested = &self.requested;
         tokio::select! {
             () = watch_for(&mut self.view, |view| requested_keys(view) != *requested) => {}
-            Ok(()) = self.inabilities.changed() => {}
+            Ok(()) = self.faults.changed() => {}
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let view = Arc::clone(&self.view.borrow_and_update());
-        let faults = self.inabilities.borrow_and_update().clone();
+        let faults = self.faults.borrow_and_update().clone();
         self.requested = requested_keys(&view);
         match self.requested.clone().filter(|keys| !keys.is_empty()) {
             Some(keys) => self.probe_requested(&keys, &view).await,

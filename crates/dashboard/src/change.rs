@@ -40,7 +40,7 @@ pub(crate) async fn handle_action(
         "servers" => (backend_page.as_str(), session.change_servers(&fields).await),
         "rollback" => ("spec?", session.roll_back(&fields).await),
         "rollout" => ("fleet?", session.control_rollout(&fields).await),
-        "confirm" => ("sources?", session.confirm(&fields).await),
+        "confirm" => ("sources?", session.confirm_removals(&fields).await),
         _ => return (StatusCode::NOT_FOUND, "unknown action").into_response(),
     };
     session.fleet.invalidate_snapshot().await;
@@ -53,7 +53,7 @@ fn requested_duration(fields: &Fields) -> Option<pbjson_types::Duration> {
     Some(Duration::from_secs(seconds).into())
 }
 
-fn revision(response: &v1::WriteOverrideResponse) -> Option<Revision> {
+fn written_revision(response: &v1::WriteOverrideResponse) -> Option<Revision> {
     response.revision.as_ref()?.revision.parse().ok()
 }
 
@@ -85,7 +85,7 @@ impl Session {
         let drain = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.drain_node(request).await
         };
-        let min_revision = revision(&self.fleet.call(drain).await?);
+        let min_revision = written_revision(&self.fleet.call(drain).await?);
         let message = format!(
             "{node} is drained: it is removed from DNS, and its health endpoint reports the drain."
         );
@@ -315,7 +315,7 @@ impl Session {
                 self.fleet.call(set).await?
             }
         };
-        Ok(revision(&response))
+        Ok(written_revision(&response))
     }
 
     async fn roll_back(&self, fields: &Fields) -> Result<Notice, RequestError> {
@@ -333,7 +333,7 @@ impl Session {
         Ok(spec_notice(response, &message))
     }
 
-    async fn confirm(&self, fields: &Fields) -> Result<Notice, RequestError> {
+    async fn confirm_removals(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         // `going` lists the servers that discovery wants to remove, as the user saw them.
         let expected = fields.text("going").split(',').map(str::to_owned);

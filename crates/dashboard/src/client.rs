@@ -52,7 +52,7 @@ impl From<Status> for RequestError {
         Self {
             message: status.message().to_owned(),
             diagnostics: failure::diagnostics(&status),
-            current_revision: failure::newest_revision(&status),
+            current_revision: failure::current_revision(&status),
         }
     }
 }

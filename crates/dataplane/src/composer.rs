@@ -141,7 +141,7 @@ impl Composer {
             .servers
             .release_manual_states(self.renderer.inspector.manual_states());
         let manual_states = self.renderer.inspector.manual_states().servers();
-        let machine = self.renderer.inspector.machine();
+        let machine = self.renderer.inspector.platform();
         let secrets = self.renderer.certificates.sync()?;
         let latest = self.renderer.fleet.endpoints.newest();
         self.endpoints_error = latest.error;
@@ -150,7 +150,7 @@ impl Composer {
             self.last_inputs = Some(inputs);
             self.rejected.clear();
         }
-        self.load(document)?;
+        self.load_spec(document)?;
         self.addresses = self.renderer.resolver.known();
         let has_shared_limits =
             |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
@@ -304,7 +304,7 @@ impl Composer {
         ComposeError::Rejected(format!("endpoints {}", reason.unwrap_or_default()))
     }
 
-    fn load(&mut self, document: &Document) -> Result<(), ComposeError> {
+    fn load_spec(&mut self, document: &Document) -> Result<(), ComposeError> {
         self.spec = None;
         let loaded = self.renderer.fleet.specs.read(document);
         self.spec = Some(loaded.map_err(|error| ComposeError::Rejected(error.to_string()))?);

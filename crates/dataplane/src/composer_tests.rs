@@ -82,7 +82,7 @@ fn servers(composer: &Composer) -> Vec<String> {
     servers.map(|server| server.name.to_string()).collect()
 }
 
-fn error(composer: &Composer) -> String {
+fn endpoints_error(composer: &Composer) -> String {
     composer.endpoints().1.unwrap_or_default()
 }
 
@@ -107,14 +107,18 @@ async fn unparsable_endpoints_fall_back_to_previous_revision() {
             ["s1"],
             "a restarted agent must also fall back"
         );
-        assert!(error(composer).contains("version 9"), "{}", error(composer));
+        assert!(
+            endpoints_error(composer).contains("version 9"),
+            "{}",
+            endpoints_error(composer)
+        );
         let (applied, _) = composer.endpoints();
         assert_eq!(applied.unwrap().id, Some(good.revision_id()));
     }
     node.write_endpoints("s2", None).await;
     assert!(composer.compose(&spec).is_ok());
     assert_eq!(servers(&composer), ["s2"]);
-    assert_eq!(error(&composer), "");
+    assert_eq!(endpoints_error(&composer), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -138,7 +142,7 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
         );
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s1"]);
-        let message = error(&composer);
+        let message = endpoints_error(&composer);
         let revision = bad.revision().to_string();
         assert!(
             message.contains(&revision) && message.contains("balance"),
@@ -164,7 +168,7 @@ async fn invalid_spec_is_not_blamed_on_endpoints() {
     assert!(composer.compose(&spec).is_ok());
     let check_error = expect_check_error(&node, &composer).await;
     assert!(!composer.reject_endpoints(&check_error, "nonsense").await);
-    assert_eq!(error(&composer), "");
+    assert_eq!(endpoints_error(&composer), "");
 }
 
 /// A spec that was stored before a validation rule was added keeps working as long as HAProxy accepts it.

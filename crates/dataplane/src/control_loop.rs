@@ -69,7 +69,7 @@ pub struct DataPlaneLoop {
     /// The total number of reload requests. A reload is due while it exceeds `handled_reload_requests`.
     reload_requests: watch::Receiver<u64>,
     handled_reload_requests: u64,
-    last_seen: watch::Sender<ProxyObservation>,
+    observation: watch::Sender<ProxyObservation>,
     /// The time of the last full comparison with HAProxy's running state.
     last_compared: Option<Instant>,
     /// The time of the last health check (`observe`).
@@ -135,7 +135,7 @@ impl DataPlaneLoop {
             traces,
             stopwatch: Stopwatch::default(),
             pending_trace: None,
-            last_seen: local.observation,
+            observation: local.observation,
             last_compared: None,
             last_observed: None,
             observed_process: None,
@@ -490,10 +490,10 @@ impl DataPlaneLoop {
 
     fn publish_observation(&mut self) {
         let drift = self.proxy.drift();
-        if drift != self.last_seen.borrow().drift {
+        if drift != self.observation.borrow().drift {
             self.metrics.record_drift(drift.len());
         }
-        self.last_seen.send_replace(ProxyObservation {
+        self.observation.send_replace(ProxyObservation {
             old_processes: self.proxy.old_processes(),
             drift,
             overrides: self.composer.applied_overrides(),

@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 /// The time allowed for applying a local configuration: two reloads and the interval between them.
-const APPLYING: Duration = Duration::from_secs(25);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 const FORMAT_VERSION: u32 = 1;
 
 /// A spec for this node only, with its author. This is also the format of the file.
@@ -96,7 +96,7 @@ pub enum LocalConfigError {
     Rejected(String),
     /// The configuration is stored, but the result of applying it is not known yet.
     #[error(
-        "it is kept, but HAProxy was not brought to it within {APPLYING:?}; `hafleet node show` tells how it goes"
+        "it is kept, but HAProxy was not brought to it within {APPLY_TIMEOUT:?}; `hafleet node show` tells how it goes"
     )]
     TimedOut,
 }
@@ -166,7 +166,7 @@ impl LocalConfigStore {
                 .as_ref()
                 .is_some_and(|(applied_digest, _)| *applied_digest == digest)
         });
-        let result = timeout(APPLYING, result)
+        let result = timeout(APPLY_TIMEOUT, result)
             .await
             .map_err(|_| LocalConfigError::TimedOut)?;
         // The channel cannot close, because `self` owns the sender.

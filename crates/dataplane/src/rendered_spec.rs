@@ -222,7 +222,7 @@ impl RenderedSpec {
         tests: &[RouteTest],
     ) -> Result<Vec<Result<RouteTrace, String>>, Failure> {
         let locate = |diagnostic| self.loaded.locate(diagnostic);
-        match inspector.trace_routes(self.subject(), tests).await {
+        match inspector.trace_routes(self.dry_run_input(), tests).await {
             Ok(traces) => Ok(traces
                 .into_iter()
                 .map(|trace| trace.map(|trace| trace.with_line_numbers(locate)))
@@ -265,11 +265,11 @@ impl RenderedSpec {
         let tests = &self.loaded.spec.tests;
         let traces = self.trace_routes(inspector, tests).await?;
         let failures = self.locate(dry_run::failed_tests(tests, &traces));
-        let uncovered = dry_run::uncovered_rules(self.subject(), &traces);
+        let uncovered = dry_run::uncovered_rules(self.dry_run_input(), &traces);
         Ok((failures, self.locate(uncovered)))
     }
 
-    fn subject(&self) -> DryRunInput<'_> {
+    fn dry_run_input(&self) -> DryRunInput<'_> {
         DryRunInput {
             rendered: &self.rendered,
             frontends: &self.spec.frontends,

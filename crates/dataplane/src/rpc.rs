@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, audit_context, this_node};
+use hafleet_api::call::{RpcResult, audit_context, validate_node_id};
 use hafleet_api::v1::own_file::Found;
 use hafleet_api::{Failure, v1};
 use hafleet_haproxy::import::FileAudience;
@@ -21,7 +21,7 @@ pub async fn reload(
     request: Request<v1::ReloadNodeRequest>,
 ) -> RpcResult<v1::ReloadNodeResponse> {
     // Only validates the ID, because requests for other nodes have already been forwarded.
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
     audit_context(&request).set_subject(node.as_str());
     if local.renderer.is_witness {
@@ -50,7 +50,7 @@ pub async fn follow_fleet(
     local: &LocalNode,
     request: Request<v1::FollowFleetRequest>,
 ) -> RpcResult<v1::FollowFleetResponse> {
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     audit_context(&request).set_subject(local.fleet.node.as_str());
     let removed = local.local_config.remove().await;
     let removed = removed.map_err(|error| Failure::Internal(error.to_string()))?;
@@ -71,7 +71,7 @@ pub async fn own_configuration(
     local: &LocalNode,
     request: Request<v1::GetOwnConfigurationRequest>,
 ) -> RpcResult<v1::GetOwnConfigurationResponse> {
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     audit_context(&request).set_subject(local.fleet.node.as_str());
     let config = local.local_config.current();
     let files = config

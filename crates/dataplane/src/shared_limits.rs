@@ -33,7 +33,7 @@ impl SharedLimits {
     /// Returns the number of load balancers in service, always including this one.
     pub fn share_count(&self) -> u32 {
         let view = Arc::clone(&self.view.borrow());
-        count(&view, &self.overrides, &self.last_count)
+        count_and_remember(&view, &self.overrides, &self.last_count)
     }
 
     /// Waits until the count differs from its value when this method last returned. Cancel-safe.
@@ -41,7 +41,7 @@ impl SharedLimits {
         let (overrides, last_count, notified_count) =
             (&self.overrides, &self.last_count, self.notified_count);
         watch_for(&mut self.view, |view| {
-            count(view, overrides, last_count) != notified_count
+            count_and_remember(view, overrides, last_count) != notified_count
         })
         .await;
         self.notified_count = self.share_count();
@@ -80,7 +80,7 @@ impl SharedLimits {
 }
 
 /// Counts the load balancers in service, and remembers the result while the fleet has a leader.
-fn count(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32 {
+fn count_and_remember(view: &View, overrides: &OverridesCache, last_count: &AtomicU32) -> u32 {
     let drained = overrides.unexpired().nodes;
     let previous = last_count.load(Ordering::Relaxed);
     let current = count_in_service(view, |node| drained.contains_key(node), previous);

@@ -24,7 +24,7 @@ const MAX_IDENTIFIER_LEN: usize = 128;
 /// Returns the identifier for one of a name's several record sets. Sets without the fleet's prefix are never modified.
 ///
 /// An identifier that would be too long is truncated and ends with a digest of `suffix`.
-pub fn set_identifier(fleet: &FleetName, suffix: &str) -> String {
+pub fn record_set_identifier(fleet: &FleetName, suffix: &str) -> String {
     let full = format!("{}{suffix}", identifier_prefix(fleet));
     if full.len() <= MAX_IDENTIFIER_LEN {
         return full;
@@ -189,7 +189,7 @@ impl RecordSetBuilder<'_> {
             .collect();
         let key = RecordKey::new(&self.published.name, record_type.clone());
         let key = match identifier {
-            Some(suffix) => key.with_identifier(self::set_identifier(self.fleet, suffix)),
+            Some(suffix) => key.with_identifier(self::record_set_identifier(self.fleet, suffix)),
             None => key,
         };
         (!values.is_empty()).then_some(RecordSet {

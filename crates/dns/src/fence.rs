@@ -93,7 +93,7 @@ impl fmt::Display for Ownership {
             leader,
             sequence,
             nonce,
-            ca_fingerprint: ca_fingerprint,
+            ca_fingerprint,
         } = self;
         write!(
             f,

@@ -133,7 +133,12 @@ mod tests {
     }
 
     fn lease_after(claimant: &Claimant, ownership: &Ownership, unchanged_secs: u64) -> Lease {
-        evaluate_lease(claimant, Some(ownership), Duration::from_secs(unchanged_secs), TTL)
+        evaluate_lease(
+            claimant,
+            Some(ownership),
+            Duration::from_secs(unchanged_secs),
+            TTL,
+        )
     }
 
     #[test]

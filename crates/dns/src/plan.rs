@@ -367,7 +367,8 @@ pub fn truncate_to_batch(changes: &mut Vec<Change>, max_changes: usize, max_char
     const FENCE_CHARACTERS: usize = 1024;
     while changes.len() > 1 {
         let (records, characters) = batch_cost(changes);
-        if records + FENCE_RECORDS <= max_changes && characters + FENCE_CHARACTERS <= max_characters {
+        if records + FENCE_RECORDS <= max_changes && characters + FENCE_CHARACTERS <= max_characters
+        {
             break;
         }
         changes.pop();

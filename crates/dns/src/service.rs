@@ -49,7 +49,7 @@ pub enum PublicationState {
 impl NodeObservation {
     /// Classifies the node. An unreachable agent alone does not take a node out of service: either the agent must
     /// report a failure, or the leader's probe must fail too.
-    pub fn service_state(&self) -> PublicationState {
+    pub fn publication_state(&self) -> PublicationState {
         if self.is_drained {
             return PublicationState::Draining;
         }
@@ -95,7 +95,7 @@ pub fn select_nodes(
 ) -> NodeSelection {
     let states: BTreeMap<_, _> = nodes
         .iter()
-        .map(|(id, node)| (id, node.service_state()))
+        .map(|(id, node)| (id, node.publication_state()))
         .collect();
     let nodes_where = |predicate: fn(&PublicationState) -> bool| {
         let matching = states.iter().filter(move |(_, state)| predicate(state));

@@ -51,7 +51,7 @@ impl Ec2Api for Ec2Client {
         let requests = clients.iter().map(|client| async move {
             let mut instances = Instances::default();
             for filters in calls {
-                pagination::instances(client, filters, &mut instances).await?;
+                pagination::collect_instances(client, filters, &mut instances).await?;
             }
             let Instances {
                 all: mut by_id,
@@ -97,7 +97,7 @@ impl Ec2Api for Ec2Client {
         region: Option<&str>,
         ids: &BTreeSet<String>,
     ) -> Result<BTreeMap<String, String>, SourceError> {
-        let client = self.in_region(region).await?;
+        let client = self.region_client(region).await?;
         let mut states = BTreeMap::new();
         for filters in InstanceQuery::any_state_filters(ids) {
             states.extend(pagination::states(&client, &filters).await?);
@@ -124,7 +124,7 @@ impl Ec2Api for Ec2Client {
 
 impl Ec2Client {
     /// Returns the client for the agent's own account in `region`, or in the default region.
-    pub(crate) async fn in_region(
+    pub(crate) async fn region_client(
         &self,
         region: Option<&str>,
     ) -> Result<Arc<RegionClient>, SourceError> {
@@ -174,7 +174,11 @@ impl ClientCache {
             None => self.default_region(settings).await.ok(),
         };
         let home_region = home_region.unwrap_or_else(|| target.region.clone());
-        let client = Arc::new(RegionClient::new(target.clone(), home_region, settings.clone()));
+        let client = Arc::new(RegionClient::new(
+            target.clone(),
+            home_region,
+            settings.clone(),
+        ));
         self.clients.insert(target, Arc::clone(&client));
         client
     }

@@ -34,7 +34,7 @@ impl ElasticIpApi for Ec2Client {
         region: Option<&str>,
         ids: &BTreeSet<String>,
     ) -> Result<Vec<ElasticIp>, SourceError> {
-        let client = self.in_region(region).await?;
+        let client = self.region_client(region).await?;
         let mut elastic_ips = Vec::new();
         // With a filter, IDs that do not exist in this region cause no error.
         for filter in filters("allocation-id", ids) {
@@ -56,7 +56,7 @@ impl ElasticIpApi for Ec2Client {
         instances: &BTreeSet<String>,
     ) -> Result<Vec<PrivateAddress>, SourceError> {
         const ACTION: &str = "DescribeNetworkInterfaces";
-        let client = self.in_region(region).await?;
+        let client = self.region_client(region).await?;
         let operation = client.operation_name(&format!("EC2 {ACTION}"));
         let mut interfaces = Vec::new();
         for filter in filters("attachment.instance-id", instances) {
@@ -91,7 +91,7 @@ impl ElasticIpApi for Ec2Client {
         address: &ElasticIp,
         to: &PrivateAddress,
     ) -> Result<(), SourceError> {
-        let client = self.in_region(Some(&address.region)).await?;
+        let client = self.region_client(Some(&address.region)).await?;
         let sdk = client.acquire().await;
         let request = sdk.ec2.associate_address().dry_run(true);
         let request = request
@@ -122,7 +122,7 @@ impl ElasticIpApi for Ec2Client {
         let Some(association) = &address.association else {
             return Ok(());
         };
-        let client = self.in_region(Some(&address.region)).await?;
+        let client = self.region_client(Some(&address.region)).await?;
         let sdk = client.acquire().await;
         let request = sdk.ec2.disassociate_address();
         let request = request.association_id(&association.id).customize();
@@ -139,7 +139,7 @@ impl ElasticIpApi for Ec2Client {
         address: &ElasticIp,
         to: &PrivateAddress,
     ) -> Result<Option<Association>, SourceError> {
-        let client = self.in_region(Some(&address.region)).await?;
+        let client = self.region_client(Some(&address.region)).await?;
         let sdk = client.acquire().await;
         let request = sdk.ec2.associate_address();
         let request = request

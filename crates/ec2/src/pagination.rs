@@ -17,7 +17,7 @@ pub(crate) struct Instances {
 }
 
 /// Adds the instances that match all `filters` to `results`.
-pub(crate) async fn instances(
+pub(crate) async fn collect_instances(
     client: &RegionClient,
     filters: &Filters,
     results: &mut Instances,

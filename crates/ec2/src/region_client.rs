@@ -168,7 +168,7 @@ impl RateLimiter {
 mod tests {
     use super::*;
 
-    async fn seconds_for(limiter: &RateLimiter, calls: u32) -> f64 {
+    async fn time_calls(limiter: &RateLimiter, calls: u32) -> f64 {
         let start = Instant::now();
         for _ in 0..calls {
             limiter.acquire().await;
@@ -187,18 +187,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn burst_is_immediate_then_rate_applies() {
         let limiter = limiter();
-        assert!(seconds_for(&limiter, 5).await < 0.01);
-        let elapsed = seconds_for(&limiter, 4).await;
+        assert!(time_calls(&limiter, 5).await < 0.01);
+        let elapsed = time_calls(&limiter, 4).await;
         assert!((1.9..2.1).contains(&elapsed), "{elapsed}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn bucket_refills_only_to_capacity() {
         let limiter = limiter();
-        seconds_for(&limiter, 5).await;
+        time_calls(&limiter, 5).await;
         tokio::time::advance(Duration::from_secs(3600)).await;
-        assert!(seconds_for(&limiter, 5).await < 0.01);
-        assert!(seconds_for(&limiter, 1).await > 0.4);
+        assert!(time_calls(&limiter, 5).await < 0.01);
+        assert!(time_calls(&limiter, 1).await > 0.4);
     }
 
     #[tokio::test(start_paused = true)]
@@ -208,18 +208,18 @@ mod tests {
                 burst: 1,
                 per_second,
             });
-            assert!(seconds_for(&limiter, 2).await < 3601.0);
+            assert!(time_calls(&limiter, 2).await < 3601.0);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_wait_consumes_no_token() {
         let limiter = limiter();
-        seconds_for(&limiter, 5).await;
+        time_calls(&limiter, 5).await;
         let cancelled = tokio::time::timeout(Duration::from_millis(100), limiter.acquire()).await;
         assert!(cancelled.is_err());
         // 0.4 s of the interval remain. A consumed token would add 0.5 s.
-        let next = seconds_for(&limiter, 1).await;
+        let next = time_calls(&limiter, 1).await;
         assert!(next < 0.45, "{next}");
     }
 }

@@ -163,7 +163,7 @@ impl DryRun {
     ///
     /// # Errors
     /// Fails if no frontend listens there, or if several do.
-    pub fn bind(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
+    pub fn socket_for(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
         let has_port = |bind: &&(usize, &DryRunBind)| {
             let mut listeners = bind.1.listeners.iter();
             listeners.any(|listener| listener.port == port)
@@ -182,10 +182,7 @@ impl DryRun {
         if let Some(index) = exact.or_else(|| find_by_address(None)) {
             return Ok(index);
         }
-        let mut frontends: Vec<_> = candidates
-            .iter()
-            .map(|(_, bind)| &*bind.frontend)
-            .collect();
+        let mut frontends: Vec<_> = candidates.iter().map(|(_, bind)| &*bind.frontend).collect();
         frontends.dedup();
         match (frontends.as_slice(), to) {
             ([], _) => Err(format!(

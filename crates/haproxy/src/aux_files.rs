@@ -84,7 +84,7 @@ impl Files {
     /// Copies the blocklist map into `dir`, from which a process may soon read it.
     fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
         // Holding the lock ensures that a concurrent blocklist update reaches `dir` too.
-        let cached = self.blocks.lock();
+        let cached = self.blocklist.lock();
         let text = match &*cached {
             Some(text) => text.clone(),
             None => files::read(&self.blocklist_path())?.unwrap_or_default(),
@@ -94,7 +94,7 @@ impl Files {
 
     /// Writes `text` to every copy of the blocklist map, so that all future processes load it.
     pub(crate) fn write_blocklist(&self, text: &str) -> Result<(), FileError> {
-        let mut cached = self.blocks.lock();
+        let mut cached = self.blocklist.lock();
         if cached.as_deref() == Some(text) {
             return Ok(());
         }

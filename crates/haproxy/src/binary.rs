@@ -234,8 +234,12 @@ mod tests {
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
         // The script prints the same for `-v` and `-c`: the version on stdout and the check result on stderr.
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
-        let [without, with] = ["unknown option", "valid"]
-            .map(|word| script(word, &format!("{version_without_all_options}'; echo '{word}' >&2; echo '")));
+        let [without, with] = ["unknown option", "valid"].map(|word| {
+            script(
+                word,
+                &format!("{version_without_all_options}'; echo '{word}' >&2; echo '"),
+            )
+        });
         for (path, has_idle_close) in [(without, false), (with, true)] {
             let binary = Binary::find(Some(&path)).await.unwrap();
             assert_eq!(binary.has_idle_close, has_idle_close);

@@ -36,10 +36,7 @@ pub enum FileError {
     /// Runtime socket paths would exceed the system limit. The error persists until the setting is changed.
     #[error("the path {} is {excess} bytes too long for runtime sockets; set runtime_dir to a shorter \
          path, such as /run/hafleet", path.display())]
-    SocketPathTooLong {
-        path: PathBuf,
-        excess: usize,
-    },
+    SocketPathTooLong { path: PathBuf, excess: usize },
     /// Another agent has locked the directory.
     #[error("{} is in use by another agent; each agent needs its own data directory", path.display())]
     InUse { path: PathBuf },
@@ -65,7 +62,7 @@ pub(crate) struct Files {
     /// Whether the configuration file belongs to a service, so that other programs may read it.
     is_shared: bool,
     /// The blocklist map as last written, or `None` if this agent has not written it yet.
-    pub(crate) blocks: Mutex<Option<String>>,
+    pub(crate) blocklist: Mutex<Option<String>>,
     _lock: File,
 }
 
@@ -123,7 +120,7 @@ impl Files {
             dir,
             runtime_dir,
             is_shared: false,
-            blocks: Mutex::default(),
+            blocklist: Mutex::default(),
             _lock: lock,
         };
         files.remove_temporary_files();

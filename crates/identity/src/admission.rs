@@ -118,7 +118,7 @@ impl fmt::Debug for Admission {
 impl Admission {
     pub(crate) fn new(limits: ConnectionLimits) -> Self {
         Self {
-            rates: KeyedRateLimiter::new(limits.handshakes_per_second),
+            rates: KeyedRateLimiter::per_second(limits.handshakes_per_second),
             limits,
             state: Mutex::default(),
         }

@@ -57,16 +57,16 @@ pub enum ConnectError {
     )]
     HandshakeTimedOut { target: String },
     /// The local side rejected the server's certificate or handshake.
-    #[error("TLS handshake with {target} failed: {refusal}")]
+    #[error("TLS handshake with {target} failed: {rejection}")]
     RejectedLocally {
         target: String,
-        refusal: TlsRejection,
+        rejection: TlsRejection,
     },
     /// The server sent a TLS alert, usually because it rejected the client certificate.
-    #[error("{target} rejected the TLS handshake: {refusal}")]
+    #[error("{target} rejected the TLS handshake: {rejection}")]
     RejectedByPeer {
         target: String,
-        refusal: TlsRejection,
+        rejection: TlsRejection,
     },
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
@@ -252,7 +252,7 @@ impl Dialer {
             certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
         let (peer, _) = holder.ok_or_else(|| ConnectError::RejectedLocally {
             target: self.target.to_string(),
-            refusal: TlsRejection::Missing,
+            rejection: TlsRejection::Missing,
         })?;
         let first_bytes = self.read_first_bytes(&mut stream).await?;
         Ok(PeerStream::new(stream, peer)
@@ -325,11 +325,11 @@ impl Dialer {
         {
             Some(inner @ rustls::Error::AlertReceived(_)) => ConnectError::RejectedByPeer {
                 target,
-                refusal: TlsRejection::from_tls_error(inner),
+                rejection: TlsRejection::from_tls_error(inner),
             },
             Some(inner) => ConnectError::RejectedLocally {
                 target,
-                refusal: TlsRejection::from_tls_error(inner),
+                rejection: TlsRejection::from_tls_error(inner),
             },
             None => ConnectError::Unreachable {
                 target,

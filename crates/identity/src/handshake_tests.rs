@@ -154,7 +154,7 @@ async fn client_rejects_server_from_another_ca() {
         matches!(
             &error,
             ConnectError::RejectedLocally {
-                refusal: TlsRejection::UnknownCa,
+                rejection: TlsRejection::UnknownCa,
                 ..
             }
         ),
@@ -179,7 +179,7 @@ async fn client_from_another_ca_learns_why_it_is_rejected() {
         matches!(
             &error,
             ConnectError::RejectedByPeer {
-                refusal: TlsRejection::UnknownCa,
+                rejection: TlsRejection::UnknownCa,
                 ..
             }
         ),
@@ -263,7 +263,7 @@ pub(crate) fn assert_revoked(error: &ConnectError) {
     let is_revoked = matches!(
         error,
         ConnectError::RejectedByPeer {
-            refusal: TlsRejection::Revoked,
+            rejection: TlsRejection::Revoked,
             ..
         }
     );
@@ -340,7 +340,7 @@ async fn expired_certificate_is_rejected_by_both_sides() {
         matches!(
             &error,
             ConnectError::RejectedLocally {
-                refusal: TlsRejection::Expired,
+                rejection: TlsRejection::Expired,
                 ..
             }
         ),
@@ -351,7 +351,7 @@ async fn expired_certificate_is_rejected_by_both_sides() {
         matches!(
             &error,
             ConnectError::RejectedByPeer {
-                refusal: TlsRejection::Expired,
+                rejection: TlsRejection::Expired,
                 ..
             }
         ),

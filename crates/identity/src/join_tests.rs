@@ -60,9 +60,7 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
         ),
     ] {
         match join_channel(&foreign_token, &target).await {
-            Err(ConnectError::RejectedLocally {
-                refusal: rejection, ..
-            }) => assert_eq!(rejection, expected),
+            Err(ConnectError::RejectedLocally { rejection, .. }) => assert_eq!(rejection, expected),
             other => panic!("{other:?}"),
         }
     }
@@ -109,7 +107,7 @@ async fn presented_ca_must_have_signed_the_server_certificate() {
         matches!(
             result,
             Err(ConnectError::RejectedLocally {
-                refusal: TlsRejection::UnknownCa,
+                rejection: TlsRejection::UnknownCa,
                 ..
             })
         ),

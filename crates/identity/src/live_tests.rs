@@ -91,7 +91,7 @@ async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
         matches!(
             &error,
             ConnectError::RejectedLocally {
-                refusal: TlsRejection::Revoked,
+                rejection: TlsRejection::Revoked,
                 ..
             }
         ),

@@ -177,7 +177,8 @@ impl RevocationList {
 
     /// Returns whether this CRL revokes everything that `other` revokes.
     pub fn covers(&self, other: &Self) -> bool {
-        let covered_serials: BTreeSet<_> = self.revoked.iter().map(|revoked| &revoked.serial).collect();
+        let covered_serials: BTreeSet<_> =
+            self.revoked.iter().map(|revoked| &revoked.serial).collect();
         let mut serials = other.revoked.iter().map(|revoked| &revoked.serial);
         let mut holders = other.holders.iter();
         serials.all(|serial| covered_serials.contains(serial))

@@ -20,7 +20,7 @@ pub struct PeerStream<S, P> {
     /// Bytes that were already read from `stream`, and are returned before any others.
     buffered: Vec<u8>,
     guard: Option<RevocationGuard>,
-    limit: Option<ReadDeadline>,
+    read_deadline: Option<ReadDeadline>,
     /// Released when the connection is dropped.
     _permit: Option<ConnectionPermit>,
 }
@@ -39,7 +39,7 @@ impl<S, P> PeerStream<S, P> {
             peer,
             buffered: Vec::new(),
             guard: None,
-            limit: None,
+            read_deadline: None,
             _permit: None,
         }
     }
@@ -56,7 +56,10 @@ impl<S, P> PeerStream<S, P> {
             deadline,
             remaining_bytes: bytes,
         });
-        Self { limit: read_deadline, ..self }
+        Self {
+            read_deadline,
+            ..self
+        }
     }
 
     pub(crate) fn with_permit(self, permit: ConnectionPermit) -> Self {
@@ -102,14 +105,14 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
         }
         let before = buffer.filled().len();
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
-        let Some(read_deadline) = &mut this.limit else {
+        let Some(read_deadline) = &mut this.read_deadline else {
             return result;
         };
         read_deadline.remaining_bytes = read_deadline
             .remaining_bytes
             .saturating_sub(buffer.filled().len() - before);
         if read_deadline.remaining_bytes == 0 {
-            this.limit = None;
+            this.read_deadline = None;
         } else if read_deadline.deadline.as_mut().poll(context).is_ready() {
             let error = io::Error::new(io::ErrorKind::TimedOut, "the peer timed out");
             return Poll::Ready(Err(error));

@@ -31,13 +31,13 @@ impl StagedFile {
     /// Writes `content` to a temporary file in `directory` and syncs it. The umask applies to `mode`.
     pub fn in_directory(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
         block_in_place(|| {
-            let staged = Self::unsynced(directory, content, mode)?;
+            let staged = Self::create_unsynced(directory, content, mode)?;
             staged.file.sync_all()?;
             Ok(staged)
         })
     }
 
-    fn unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
+    fn create_unsynced(directory: &Path, content: &[u8], mode: u32) -> io::Result<Self> {
         // "new" is a placeholder: `tempfile` chooses the name, and the file is created through the open directory.
         let mut location = Location::no_follow(&directory.join("new"))?;
         let created = tempfile::Builder::new().make_in(directory, |path| {
@@ -134,7 +134,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
 /// `path`.
 pub fn write_unsynced(path: &Path, content: &[u8], mode: u32) -> io::Result<UnsyncedFile> {
     block_in_place(|| {
-        let staged = StagedFile::unsynced(parent_directory(path), content, mode)?;
+        let staged = StagedFile::create_unsynced(parent_directory(path), content, mode)?;
         let location = staged.location.sibling(path)?;
         staged.location.rename(&location)?;
         let file = staged.file.try_clone()?;

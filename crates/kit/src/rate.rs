@@ -53,7 +53,7 @@ pub struct KeyedRateLimiter<K> {
 
 impl<K: Eq + Hash> KeyedRateLimiter<K> {
     /// Allows `per_second` events per key, with bursts of twice as many.
-    pub fn new(per_second: NonZeroU32) -> Self {
+    pub fn per_second(per_second: NonZeroU32) -> Self {
         let second = Duration::from_secs(1);
         Self::with_quota(RateQuota::new(second / per_second.get(), second * 2))
     }
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn per_second_limit_allows_burst_then_steady_rate() {
-        let limiter = KeyedRateLimiter::new(NonZeroU32::new(10).unwrap());
+        let limiter = KeyedRateLimiter::per_second(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
         let allowed = |at: Duration| (0..100).filter(|_| limiter.allow("a", start + at)).count();
         assert_eq!(allowed(Duration::ZERO), 20);
@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn idle_keys_are_evicted() {
-        let limiter = KeyedRateLimiter::new(NonZeroU32::new(1_000).unwrap());
+        let limiter = KeyedRateLimiter::per_second(NonZeroU32::new(1_000).unwrap());
         let start = Instant::now();
         for client in 0..50_000_u32 {
             assert!(limiter.allow(client, start + Duration::from_millis(client.into())));

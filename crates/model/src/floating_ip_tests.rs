@@ -117,7 +117,7 @@ fn capacity_and_assignable_addresses_are_respected() {
     assert_eq!(describe(&plan, 2).0, "");
 }
 
-fn fitness() -> impl Strategy<Value = Eligibility> {
+fn any_eligibility() -> impl Strategy<Value = Eligibility> {
     prop_oneof![4 => Just(InService), 1 => Just(Failing), 1 => Just(Drained), 1 => Just(Unreachable)]
 }
 
@@ -126,7 +126,7 @@ proptest! {
 
     #[test]
     fn plan_is_stable_and_predicts_failover(
-        eligibility in prop::collection::vec(fitness(), 1..6),
+        eligibility in prop::collection::vec(any_eligibility(), 1..6),
         held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
         failed_node in 1usize..6,
     ) {

@@ -14,7 +14,7 @@ fn digest(text: &str) -> Digest {
 }
 
 /// Returns overrides in which lb3 is a manual canary for the change from `OLD` to `NEW`, until `until_ms`.
-fn overrides(until_ms: i64) -> Overrides {
+fn canary_until(until_ms: i64) -> Overrides {
     let provenance = Provenance {
         author: "ada (admin)".into(),
         comment: String::new(),
@@ -43,7 +43,7 @@ fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -
 
 #[test]
 fn canary_runs_candidate_until_deadline() {
-    let overrides = overrides(10);
+    let overrides = canary_until(10);
     assert_eq!(desired_text("lb3", OLD, &overrides, 9), NEW);
     assert_eq!(desired_text("lb3", OLD, &overrides, 10), OLD);
     assert_eq!(desired_text("lb1", OLD, &overrides, 9), OLD);
@@ -55,7 +55,7 @@ fn canary_runs_candidate_until_deadline() {
 
 #[test]
 fn rollout_does_not_apply_to_another_spec() {
-    let overrides = overrides(10);
+    let overrides = canary_until(10);
     for other in ["version: 1\n", NEW] {
         assert_eq!(desired_text("lb3", other, &overrides, 9), other);
     }
@@ -69,7 +69,7 @@ fn spec_edit_is_applied_to_candidate() {
         rollout: Some(Arc::new(rollout)),
         ..Overrides::default()
     };
-    let before = overrides(10).rollout.unwrap();
+    let before = canary_until(10).rollout.unwrap();
     let after = overrides_with(before.with_edit((OLD, &edited), &candidate));
     // A node may store the overrides and the edited spec in either order.
     assert_eq!(desired_text("lb3", OLD, &after, 9), NEW);
@@ -155,7 +155,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             let rollout = Rollout {
                 changes: vec![SpecPatch::between(&state.spec, &candidate)],
                 given: digest(&candidate),
-                ..Rollout::clone(overrides(10).rollout.as_ref().unwrap())
+                ..Rollout::clone(canary_until(10).rollout.as_ref().unwrap())
             };
             state.overrides.rollout = Some(Arc::new(rollout));
             state.started_by = Some(index);
@@ -237,7 +237,7 @@ fn desired_config_is_correct_in_any_delivery_order() {
 
 #[test]
 fn promoted_rollout_has_no_canaries() {
-    let mut rollout = Rollout::clone(overrides(10).rollout.as_deref().unwrap());
+    let mut rollout = Rollout::clone(canary_until(10).rollout.as_deref().unwrap());
     let revision_id = |sequence, text: &str| RevisionId {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
@@ -257,7 +257,7 @@ fn promoted_rollout_has_no_canaries() {
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // Even if the previous spec becomes current again, no node runs the candidate.
     assert_eq!(rollout.patch_for(digest(OLD)), None);
-    let mut overrides = overrides(10);
+    let mut overrides = canary_until(10);
     overrides.rollout = Some(Arc::new(rollout));
     overrides.roll_back("the rollout was aborted".into(), 9);
     assert_eq!((overrides.rollout, overrides.tried), (None, None));

@@ -150,13 +150,19 @@ impl Analysis {
                     Metric::Empty if counts.bytes_out > 0 => f64::NEG_INFINITY,
                     _ => self.ratio_evidence(proxy, metric, &counts, &references),
                 };
-                self.score((metric, proxy.clone()), evidence, counts, (start, seconds));
+                self.add_evidence((metric, proxy.clone()), evidence, counts, (start, seconds));
             }
         }
         self.totals.add(interval);
     }
 
-    fn score(&mut self, key: (Metric, ProxyId), evidence: f64, counts: Counts, span: (f64, f64)) {
+    fn add_evidence(
+        &mut self,
+        key: (Metric, ProxyId),
+        evidence: f64,
+        counts: Counts,
+        span: (f64, f64),
+    ) {
         let (start, seconds) = span;
         let mut test = self.tests.remove(&key).unwrap_or(MetricTest {
             onset: start,
@@ -327,7 +333,7 @@ impl Analysis {
                 is_alarm: test.score.0 >= threshold,
                 onset: test.onset,
                 ratio: metric.ratio(&test.counts),
-                description: self.explain(proxy, *metric, test),
+                description: self.describe_with_cause(proxy, *metric, test),
             }
         });
         suspects.collect()
@@ -341,7 +347,7 @@ impl Analysis {
     }
 
     /// Describes `test`, and any backend that lost its traffic at the same time, whose route is the likely cause.
-    fn explain(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
+    fn describe_with_cause(&self, proxy: &ProxyId, metric: Metric, test: &MetricTest) -> String {
         let starved = self.tests.iter().filter(|((metric, other), test)| {
             let is_candidate = *metric == Metric::Traffic && !other.is_frontend && other != proxy;
             is_candidate && test.counts.served() == 0 && test.score.0 >= 1.0
@@ -468,7 +474,10 @@ pub(crate) fn assess(analyses: &[&Analysis], rules: &AnalysisRules, seconds: f64
         let reason = format!(
             "{proxy} had {successes} of the required {REQUIRED_SUCCESSES} successful requests{others}"
         );
-        return inconclusive(reason, undersampled.iter().any(|entry| will_suffice(entry.1)));
+        return inconclusive(
+            reason,
+            undersampled.iter().any(|entry| will_suffice(entry.1)),
+        );
     }
     if analyses
         .iter()

@@ -169,8 +169,8 @@ impl Canary {
             self.observe_node(now, &id, observation, &latest);
         }
         match self.suspension.is_some() {
-            true => self.recover(now),
-            false => self.check(now),
+            true => self.check_suspension(now),
+            false => self.check_alarms(now),
         }
     }
 
@@ -231,7 +231,7 @@ impl Canary {
     }
 
     /// Suspends the wave at a new alarm, fails it at a confirmed one, and otherwise updates the assessment.
-    fn check(&mut self, now: Duration) -> Option<CanaryAction> {
+    fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
         let count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
@@ -291,7 +291,7 @@ impl Canary {
     }
 
     /// Retries once the suspension has produced a fresh baseline, or fails the wave if that takes too long.
-    fn recover(&mut self, now: Duration) -> Option<CanaryAction> {
+    fn check_suspension(&mut self, now: Duration) -> Option<CanaryAction> {
         let suspension = self.suspension.as_ref()?;
         if self.nodes.get(&suspension.node)?.recovery.seconds < suspension.seconds {
             let is_late = now >= suspension.since + SUSPENSION_TIMEOUT;

@@ -103,7 +103,7 @@ impl Detector {
             }
         }
         match self.incident {
-            Some(incident) => self.update(incident, policy),
+            Some(incident) => self.update_incident(incident, policy),
             None => self.detect(ratio, interval.seconds, policy),
         }
     }
@@ -146,7 +146,7 @@ impl Detector {
 
     /// Closes `incident` if failures are back to a quarter of its rate or near the usual rate, and otherwise refreshes
     /// it.
-    fn update(&mut self, mut incident: Incident, policy: DetectorPolicy) {
+    fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();
         let has_enough = self.window.iter().rev().any(|(.., ratio)| {

@@ -148,7 +148,7 @@ impl Node {
 
     /// Runs a canary without peers, with traffic `old` on the old spec and `new` on the candidate. Returns the verdict,
     /// and the seconds until the first rollback.
-    fn canary(
+    fn run_canary(
         &mut self,
         scope: Scope,
         accept: &[&str],
@@ -235,7 +235,7 @@ fn outage_is_rolled_back_within_five_seconds_without_peers() {
         (failing, "5xx at backend big"),
     ] {
         let mut node = Node::after_a_minute_of(normal);
-        let (conclusion, seconds) = node.canary(frontend_change(), &[], normal, traffic);
+        let (conclusion, seconds) = node.run_canary(frontend_change(), &[], normal, traffic);
         assert_verdict(&conclusion, Verdict::Failed, text);
         assert!(seconds.unwrap() <= 5);
     }
@@ -251,7 +251,7 @@ fn small_site_that_loses_its_route_is_named() {
     for traffic in [unrouted, misrouted] {
         let typo = scope("small.test", "smal.test");
         let (conclusion, seconds) =
-            Node::after_a_minute_of(normal).canary(typo, &[], normal, traffic);
+            Node::after_a_minute_of(normal).run_canary(typo, &[], normal, traffic);
         assert_verdict(
             &conclusion,
             Verdict::Failed,
@@ -273,9 +273,10 @@ fn renamed_frontend_inherits_its_baseline() {
         denied(haproxy);
     };
     let (conclusion, rollback) =
-        Node::after_a_minute_of(normal).canary(renamed(), &[], normal, serves);
+        Node::after_a_minute_of(normal).run_canary(renamed(), &[], normal, serves);
     assert_eq!((conclusion.verdict, rollback), (Verdict::Passed, None));
-    let (conclusion, _) = Node::after_a_minute_of(normal).canary(renamed(), &[], normal, denies);
+    let (conclusion, _) =
+        Node::after_a_minute_of(normal).run_canary(renamed(), &[], normal, denies);
     assert_verdict(&conclusion, Verdict::Failed, "frontend edge");
 }
 
@@ -288,7 +289,7 @@ fn blue_green_swap_passes_with_the_usual_error_rate() {
         haproxy.respond(Some("small"), "hrsp_2xx", 2);
     };
     let (conclusion, rollback) =
-        Node::after_a_minute_of(steady_errors).canary(swap, &[], steady_errors, green);
+        Node::after_a_minute_of(steady_errors).run_canary(swap, &[], steady_errors, green);
     assert_eq!((conclusion.verdict, rollback), (Verdict::Passed, None));
 }
 
@@ -303,7 +304,7 @@ fn slow_responses_fail() {
             .insert("scur", 300);
     };
     let (conclusion, _) =
-        Node::after_a_minute_of(normal).canary(frontend_change(), &[], normal, slow);
+        Node::after_a_minute_of(normal).run_canary(frontend_change(), &[], normal, slow);
     assert_verdict(&conclusion, Verdict::Failed, "backend big is slow");
 }
 
@@ -314,28 +315,30 @@ fn coincidence_is_cleared_by_the_retry() {
         haproxy.respond(None, "hrsp_4xx", 50);
     };
     let (conclusion, rollback) =
-        Node::after_a_minute_of(normal).canary(frontend_change(), &[], scanned, scanned);
+        Node::after_a_minute_of(normal).run_canary(frontend_change(), &[], scanned, scanned);
     assert_eq!(conclusion.verdict, Verdict::Passed);
     assert!(rollback.is_some());
 }
 
 #[test]
 fn missing_evidence_never_passes() {
-    let (conclusion, _) = Node::after_a_minute_of(idle).canary(frontend_change(), &[], idle, idle);
+    let (conclusion, _) =
+        Node::after_a_minute_of(idle).run_canary(frontend_change(), &[], idle, idle);
     assert_verdict(&conclusion, Verdict::Inconclusive, "nothing was verified");
 
     let new_route = scope("routes: [", "routes: [{host: new.test, backend: green}, ");
-    let (conclusion, _) = Node::after_a_minute_of(normal).canary(new_route, &[], normal, normal);
+    let (conclusion, _) =
+        Node::after_a_minute_of(normal).run_canary(new_route, &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "backend green had 0");
 
     // An outage that began earlier excuses the errors, but is no evidence.
     let (conclusion, _) =
-        Node::after_a_minute_of(denied).canary(frontend_change(), &[], denied, denied);
+        Node::after_a_minute_of(denied).run_canary(frontend_change(), &[], denied, denied);
     assert_eq!(conclusion.verdict, Verdict::Inconclusive);
 
     let mut node = Node::after_a_minute_of(normal);
     node.monitor = Monitor::default();
-    let (conclusion, _) = node.canary(frontend_change(), &[], normal, normal);
+    let (conclusion, _) = node.run_canary(frontend_change(), &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "no traffic history");
 }
 
@@ -363,7 +366,7 @@ fn unreachable_node_never_passes() {
 #[test]
 fn accepting_a_frontend_excuses_the_traffic_that_its_backends_lose() {
     let (conclusion, rollback) =
-        Node::after_a_minute_of(normal).canary(frontend_change(), &["web"], normal, denied);
+        Node::after_a_minute_of(normal).run_canary(frontend_change(), &["web"], normal, denied);
     assert_eq!(
         (conclusion.verdict, rollback),
         (Verdict::Inconclusive, None)

@@ -21,7 +21,7 @@ use crate::rng::Rng;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskFaults {
     /// The write during which the power fails, counting the next write as 1.
-    pub power_fails_in: Option<u64>,
+    pub writes_until_power_loss: Option<u64>,
     /// Whether the interrupted write takes effect.
     pub keeps_interrupted_write: bool,
     /// Whether writes fail for lack of space.
@@ -40,9 +40,9 @@ struct DiskContent {
     owner: Option<NodeId>,
     generation: u64,
     term: Term,
-    promised: Option<(Term, NodeId)>,
+    last_promise: Option<(Term, NodeId)>,
     is_established: bool,
-    origin: Option<FleetId>,
+    fleet_id: Option<FleetId>,
     members: BTreeMap<String, KnownMember>,
     documents: BTreeMap<DocumentKind, DocumentTables>,
 }
@@ -149,7 +149,7 @@ impl MemoryStorage {
         if state.faults.is_full {
             return Err(transaction_error("no space left on device"));
         }
-        if let Some(remaining) = &mut state.faults.power_fails_in {
+        if let Some(remaining) = &mut state.faults.writes_until_power_loss {
             *remaining = remaining.saturating_sub(1);
             if *remaining == 0 {
                 state.has_lost_power = true;
@@ -197,7 +197,7 @@ impl DocumentTables {
             }
             let record = self.history.remove(&history_key(*revision_id));
             if let Some(mut header) = record.and_then(|record| record.header) {
-                header.origin = change.lost_origin.or(header.origin);
+                header.origin = change.lost_fleet_id.or(header.origin);
                 self.insert_conflict(header, *reason, change.now_ms);
             }
         }
@@ -305,12 +305,12 @@ impl Storage for MemoryStorage {
         self.write(|state| state.is_established = true)
     }
 
-    fn origin(&self) -> Result<Option<FleetId>, StoreError> {
-        self.read(|state| state.origin)
+    fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {
+        self.read(|state| state.fleet_id)
     }
 
-    fn set_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
-        self.write(|state| state.origin = fleet_id)
+    fn set_fleet_id(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        self.write(|state| state.fleet_id = fleet_id)
     }
 
     fn highest_term(&self) -> Result<Term, StoreError> {
@@ -332,7 +332,7 @@ impl Storage for MemoryStorage {
         let check = |state: &DiskContent| {
             let promises = Promises {
                 highest: state.term,
-                last: state.promised.clone(),
+                last: state.last_promise.clone(),
             };
             promises.check(term, leader)
         };
@@ -341,7 +341,7 @@ impl Storage for MemoryStorage {
         }
         self.write(|state| {
             state.term = term;
-            state.promised = Some((term, leader.clone()));
+            state.last_promise = Some((term, leader.clone()));
             term
         })
     }
@@ -544,7 +544,7 @@ impl StorageBackend for DeviceHandle {
         if state.faults.is_full {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        if let Some(remaining) = &mut state.faults.power_fails_in {
+        if let Some(remaining) = &mut state.faults.writes_until_power_loss {
             *remaining = remaining.saturating_sub(1);
             if *remaining == 0 {
                 if state.faults.keeps_interrupted_write {

@@ -206,7 +206,7 @@ impl FlawInjector {
     }
 
     /// Returns whether the fleet's identity is persisted and announced once a quorum has stored it.
-    pub(crate) fn commits_origin(self) -> bool {
+    pub(crate) fn commits_fleet_id(self) -> bool {
         !self.injects(Flaw::OriginNotSettled)
     }
 

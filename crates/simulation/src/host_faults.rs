@@ -32,7 +32,13 @@ pub(crate) fn generate_faults(
                     true => !from_mask,
                     false => 1 << rng.index(nodes),
                 };
-                actions.push((at, Action::ClosePorts { from: from_mask, to: to_mask }));
+                actions.push((
+                    at,
+                    Action::ClosePorts {
+                        from: from_mask,
+                        to: to_mask,
+                    },
+                ));
                 actions.push((end, Action::OpenPorts));
             }
             1 => {

@@ -37,7 +37,7 @@ pub(crate) struct Machine {
     pub(crate) stalled_until: Millis,
     /// The start and end of the period in which the disk is unresponsive.
     pub(crate) disk_hang: Option<(Millis, Millis)>,
-    pub(crate) reaches_route53: bool,
+    pub(crate) reaches_aws: bool,
     pub(crate) has_revocation_list: bool,
     /// Whether the disk is full. A power failure does not reset this.
     pub(crate) is_disk_full: bool,
@@ -57,7 +57,7 @@ impl Machine {
             process: None,
             stalled_until: 0,
             disk_hang: None,
-            reaches_route53: true,
+            reaches_aws: true,
             has_revocation_list: true,
             is_disk_full: false,
         }
@@ -118,7 +118,7 @@ impl Machine {
     }
 
     /// Returns when the disk becomes responsive again, or 0 if it has not hung.
-    pub(crate) fn hangs_until(&self) -> Millis {
+    pub(crate) fn disk_hang_ends_at(&self) -> Millis {
         self.disk_hang.map_or(0, |(_, until)| until)
     }
 

@@ -29,7 +29,7 @@ impl Network {
             Action::Partition {
                 from,
                 to,
-                is_bidirectional: is_bidirectional,
+                is_bidirectional,
             } => {
                 self.partition(*from, *to);
                 if *is_bidirectional {

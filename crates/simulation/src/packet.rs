@@ -48,13 +48,13 @@ pub(crate) enum Request {
     },
     Store {
         term: Term,
-        origin: Option<FleetId>,
+        fleet_id: Option<FleetId>,
         document: Arc<Document>,
         ancestry: Vec<RevisionId>,
     },
     Fetch {
         kind: DocumentKind,
-        stamp: Option<RevisionId>,
+        revision_id: Option<RevisionId>,
     },
     Conflicts {
         kind: DocumentKind,

@@ -44,9 +44,9 @@ pub enum Action {
     PowerLoss {
         node: usize,
         /// The disk write that is interrupted, counting the next one as 1, or 0 to lose power immediately.
-        write: u64,
+        interrupted_write: u64,
         /// Whether the interrupted write takes effect.
-        is_kept: bool,
+        keeps_interrupted_write: bool,
     },
     /// A node starts, unless it is already running.
     Start {
@@ -101,9 +101,9 @@ pub enum Action {
         command: RolloutCommand,
     },
     /// A node loses or regains access to Route 53 and EC2.
-    CutRoute53 {
+    SetAwsOutage {
         node: usize,
-        is_cut: bool,
+        is_unreachable: bool,
     },
 }
 
@@ -167,13 +167,13 @@ impl fmt::Display for Action {
             ),
             Self::PowerLoss {
                 node,
-                write: 0,
-                is_kept: _,
+                interrupted_write: 0,
+                keeps_interrupted_write: _,
             } => write!(f, "n{node} loses power"),
             Self::PowerLoss {
                 node,
-                write,
-                is_kept,
+                interrupted_write: write,
+                keeps_interrupted_write: is_kept,
             } => {
                 let kept = if *is_kept { "kept" } else { "lost" };
                 write!(
@@ -211,7 +211,10 @@ impl fmt::Display for Action {
             }
             Self::Clone { node } => write!(f, "n{node} is cloned"),
             Self::Rollout { node, command } => write!(f, "a client of n{node} requests {command}"),
-            Self::CutRoute53 { node, is_cut } => {
+            Self::SetAwsOutage {
+                node,
+                is_unreachable: is_cut,
+            } => {
                 let state = if *is_cut { "cannot reach" } else { "can reach" };
                 write!(f, "n{node} {state} Route 53")
             }
@@ -518,8 +521,8 @@ impl ActionGenerator {
                     at,
                     Action::PowerLoss {
                         node,
-                        write,
-                        is_kept,
+                        interrupted_write: write,
+                        keeps_interrupted_write: is_kept,
                     },
                 );
                 schedule(until, Action::Start { node });
@@ -564,12 +567,18 @@ impl ActionGenerator {
                 }
             },
             _ => {
-                schedule(at, Action::CutRoute53 { node, is_cut: true });
+                schedule(
+                    at,
+                    Action::SetAwsOutage {
+                        node,
+                        is_unreachable: true,
+                    },
+                );
                 schedule(
                     until,
-                    Action::CutRoute53 {
+                    Action::SetAwsOutage {
                         node,
-                        is_cut: false,
+                        is_unreachable: false,
                     },
                 );
             }

@@ -102,7 +102,7 @@ impl Publication {
         if !lease.may_write() {
             return DnsDecision::NoChange;
         }
-        let nodes = node_evidence(view, probe);
+        let nodes = node_observations(view, probe);
         let previously_published = published_nodes(&nodes, &current.sets);
         let name = published_name();
         let in_service = select_nodes(&nodes, &previously_published, name.min_published);
@@ -164,7 +164,7 @@ fn published_name() -> PublishedName {
     }
 }
 
-fn node_evidence(
+fn node_observations(
     view: &View,
     probe: impl Fn(&NodeId) -> bool,
 ) -> BTreeMap<NodeId, NodeObservation> {

@@ -75,7 +75,7 @@ impl Search {
             let Ok(mut summary) = self.summary.lock() else {
                 return;
             };
-            let (acknowledged, committed) = report.acknowledged;
+            let (acknowledged, committed) = report.write_counts;
             summary.events += report.events;
             summary.acknowledged += acknowledged as u64;
             summary.committed += committed as u64;

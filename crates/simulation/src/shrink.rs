@@ -96,7 +96,7 @@ fn target_node(action: &Action) -> usize {
         | Action::HangDisk { node, .. }
         | Action::Clone { node }
         | Action::Rollout { node, .. }
-        | Action::CutRoute53 { node, .. } => *node,
+        | Action::SetAwsOutage { node, .. } => *node,
         Action::Partition { .. }
         | Action::IsolateLeader { .. }
         | Action::Heal

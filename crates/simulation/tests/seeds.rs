@@ -152,5 +152,5 @@ fn joining_nodes_do_not_give_a_minority_a_quorum() {
     };
     let report = run(&plan, false);
     // Only the majority's write is acknowledged and committed.
-    assert_eq!((report.violation, report.acknowledged), (None, (1, 1)));
+    assert_eq!((report.violation, report.write_counts), (None, (1, 1)));
 }

@@ -178,7 +178,7 @@ fn interrupted_write_is_kept_or_lost() {
         let memory = MemoryStorage::default();
         memory.raise_term(Term(1)).unwrap();
         memory.set_faults(DiskFaults {
-            power_fails_in: Some(1),
+            writes_until_power_loss: Some(1),
             keeps_interrupted_write,
             is_full: false,
         });
@@ -203,7 +203,7 @@ fn real_store_survives_power_failure_at_any_sync() {
         store.begin_generation(&node("a"), 1).unwrap();
         let mut durable = Term(0);
         device.set_faults(DiskFaults {
-            power_fails_in: Some(rng.between(1, 12)),
+            writes_until_power_loss: Some(rng.between(1, 12)),
             keeps_interrupted_write: rng.chance(50),
             is_full: false,
         });
@@ -237,7 +237,7 @@ fn failed_but_persisted_write_is_not_overwritten() {
     let documents = Documents::load(Arc::clone(&disk) as _, clock, 10, Arc::default()).unwrap();
     append(&documents, "one").unwrap();
     disk.set_faults(DiskFaults {
-        power_fails_in: Some(1),
+        writes_until_power_loss: Some(1),
         keeps_interrupted_write: true,
         is_full: false,
     });

@@ -18,7 +18,7 @@ pub struct Features {
 
 impl Features {
     /// Returns the constructor of EC2 clients. Without the feature, every call to such a client fails.
-    pub fn connect_ec2(self) -> Ec2Factory {
+    pub fn ec2_factory(self) -> Ec2Factory {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }
 

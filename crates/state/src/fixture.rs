@@ -59,7 +59,7 @@ pub(crate) async fn write(cluster: &Cluster, kind: DocumentKind, body: &str) -> 
         author: "test".into(),
         comment: String::new(),
         force: false,
-        texts: Attachments::default(),
+        attachments: Attachments::default(),
     };
     cluster.write(request).await.unwrap();
     let document = cluster.document(kind).borrow().clone();

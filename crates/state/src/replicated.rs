@@ -57,7 +57,7 @@ impl<'a> Author<'a> {
 pub struct Draft {
     body: Arc<str>,
     comment: String,
-    pub(crate) texts: Attachments,
+    pub(crate) attachments: Attachments,
 }
 
 impl Draft {
@@ -67,7 +67,7 @@ impl Draft {
         Self {
             body,
             comment,
-            texts: attachments,
+            attachments,
         }
     }
 }
@@ -165,7 +165,7 @@ impl<T: Content> Replicated<T> {
                 author: author.name.to_owned(),
                 comment: draft.comment,
                 force: author.force,
-                texts: draft.texts,
+                attachments: draft.attachments,
             };
             match self.cluster.write(request).await {
                 Ok(written) => return Ok(Some(written)),

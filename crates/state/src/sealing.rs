@@ -103,7 +103,7 @@ impl SealingLoop {
             author: format!("{} (sealing)", self.fleet.node),
             comment: "sealed: encrypted for the fleet's nodes".to_owned(),
             force: false,
-            texts: Attachments::default(),
+            attachments: Attachments::default(),
         });
         let written = written.await?;
         let revision = written.header.stamp.revision;

@@ -38,7 +38,7 @@ impl WriteResult {
             .await;
         let ConfirmedRevision {
             header,
-            replication: replication,
+            replication,
         } = confirmed;
         Self {
             is_unchanged: header.stamp == current.revision_id(),

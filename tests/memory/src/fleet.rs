@@ -50,7 +50,7 @@ impl MemoryNode {
     }
 
     /// Returns the ID of the newest spec that this node has stored.
-    pub fn spec(&self) -> Option<RevisionId> {
+    pub fn spec_revision_id(&self) -> Option<RevisionId> {
         let spec = self.cluster.document(DocumentKind::Spec).borrow().clone();
         spec.map(|spec| spec.revision_id())
     }
@@ -221,7 +221,7 @@ impl MemoryFleet {
             author: "ada (admin)".into(),
             comment: "a fleet in memory".into(),
             force: false,
-            texts: Attachments::default(),
+            attachments: Attachments::default(),
         };
         let result = self.node(leader).cluster.write(request).await;
         result.map_err(|error| error.to_string())
@@ -233,7 +233,9 @@ impl MemoryFleet {
     /// If that takes longer than `timeout`.
     pub async fn wait_until_stored(&self, revision_id: RevisionId, timeout: Duration) {
         wait_until("all nodes have stored the revision", timeout, || {
-            let is_stored = self.nodes().all(|node| node.spec() == Some(revision_id));
+            let is_stored = self
+                .nodes()
+                .all(|node| node.spec_revision_id() == Some(revision_id));
             is_stored.then_some(())
         })
         .await;

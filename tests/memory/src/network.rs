@@ -108,7 +108,7 @@ impl MemoryNetwork {
         });
         lock(&self.shared.hosts).insert(address, Arc::clone(&host));
         let port = MemoryPort {
-            place: host,
+            host,
             shared: Arc::clone(&self.shared),
         };
         (Arc::new(port), Incoming { streams })
@@ -152,7 +152,7 @@ impl MemoryNetwork {
 /// The [`Network`] through which one process opens connections.
 #[derive(Debug)]
 pub struct MemoryPort {
-    place: Arc<Host>,
+    host: Arc<Host>,
     shared: Arc<Shared>,
 }
 
@@ -164,7 +164,7 @@ impl MemoryPort {
             return Err(ConnectError::Refused { target });
         };
         let path = Path {
-            from: Arc::clone(&self.place),
+            from: Arc::clone(&self.host),
             to: Arc::clone(&host),
             shared: Arc::clone(&self.shared),
         };
@@ -173,8 +173,8 @@ impl MemoryPort {
             return Err(ConnectError::TimedOut { target });
         }
         let caller = Caller {
-            identity: self.place.identity.clone(),
-            remote: self.place.address,
+            identity: self.host.identity.clone(),
+            remote: self.host.address,
             addresses: Vec::new(),
             // There is no TLS, so the certificate is never read.
             certificate: Arc::new(Vec::new().into()),
@@ -189,7 +189,7 @@ impl MemoryPort {
 
     fn duplicate(&self) -> Self {
         Self {
-            place: Arc::clone(&self.place),
+            host: Arc::clone(&self.host),
             shared: Arc::clone(&self.shared),
         }
     }
@@ -198,7 +198,7 @@ impl MemoryPort {
 #[tonic::async_trait]
 impl Network for MemoryPort {
     fn identity(&self) -> Identity {
-        self.place.identity.clone()
+        self.host.identity.clone()
     }
 
     fn permitted_addresses(&self) -> Vec<IpAddr> {

@@ -20,7 +20,7 @@ pub struct MemoryStream {
     /// Always `Some` until the stream is dropped.
     inner: Option<DuplexStream>,
     path: Arc<Path>,
-    closed: Pin<Box<dyn Future<Output = ()> + Send>>,
+    either_killed: Pin<Box<dyn Future<Output = ()> + Send>>,
     caller: Caller,
     has_lost_bytes: bool,
 }
@@ -32,7 +32,7 @@ impl MemoryStream {
         let reverse_path = Arc::new(path.reversed());
         let new_stream = |inner, path: Arc<Path>| Self {
             inner: Some(inner),
-            closed: Box::pin(path.either_killed()),
+            either_killed: Box::pin(path.either_killed()),
             path,
             caller: caller.clone(),
             has_lost_bytes: false,
@@ -67,7 +67,7 @@ impl AsyncRead for MemoryStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.closed.as_mut().poll(context).is_ready() {
+        if self.either_killed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         self.inner()?.poll_read(context, buffer)

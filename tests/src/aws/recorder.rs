@@ -202,7 +202,7 @@ impl Drop for Route53Recorder {
 
 impl RecordedBatch {
     /// Returns the term and leader in the ownership record that the batch creates, if any.
-    pub fn writer(&self) -> Option<(u64, &str)> {
+    pub fn term_and_leader(&self) -> Option<(u64, &str)> {
         let creates_ownership =
             |change: &&RecordedChange| change.record_type == "TXT" && change.action != "DELETE";
         let ownership = self
@@ -286,7 +286,7 @@ impl Shared {
         self.state().mode(sender)
     }
 
-    fn hold(&self, sender: IpAddr) {
+    fn wait_while_held(&self, sender: IpAddr) {
         let mut state = self.state();
         if state.mode(sender) != ForwardingMode::HoldBatches {
             return;
@@ -355,7 +355,7 @@ fn serve_connection(connection: &TcpStream, sender: IpAddr, shared: &Shared) -> 
         let is_batch =
             request.start_line.starts_with("POST ") && request.start_line.contains("/rrset");
         if is_batch {
-            shared.hold(sender);
+            shared.wait_while_held(sender);
         }
         if shared.mode(sender) == ForwardingMode::Disconnect {
             break;

@@ -140,7 +140,7 @@ impl Fault for BrokenDisk {
         ] {
             assert!(reason.contains(fragment), "no {fragment:?} in: {reason}");
         }
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         assert_ne!(
             leader, self.node,
             "a node with a failed disk should not lead"

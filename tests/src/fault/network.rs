@@ -10,7 +10,7 @@ use crate::delay::{DelayedLink, LinkConditions};
 use crate::fault_runner::FaultRunner;
 use crate::fleet::Fleet;
 
-const DETECTION_TIME: Duration = Duration::from_secs(9);
+const LONGER_THAN_FAILURE_DETECTION: Duration = Duration::from_secs(9);
 /// How long a flapping link stays up or down.
 const FLAP_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -76,7 +76,7 @@ impl Fault for Partition {
         if self.isolated.len() == 1 {
             FaultDuration::UntilWrites(2)
         } else {
-            FaultDuration::Fixed(DETECTION_TIME)
+            FaultDuration::Fixed(LONGER_THAN_FAILURE_DETECTION)
         }
     }
 }

@@ -47,7 +47,7 @@ impl FaultRunner {
             fleet,
             writes: WriteLog::default(),
         };
-        if let Err(reason) = runner.settle() {
+        if let Err(reason) = runner.wait_settled() {
             panic!("the fleet did not serve its initial spec: {reason}");
         }
         runner
@@ -99,7 +99,7 @@ impl FaultRunner {
             .collect();
         let before = self.writes.counts();
         self.while_writing(scenario);
-        let settled = self.settle();
+        let settled = self.wait_settled();
         let traffic = loads
             .into_iter()
             .map(|(number, load)| (number, load.stop()))
@@ -172,7 +172,7 @@ impl FaultRunner {
 
     /// Waits until a write is accepted, every node serves it, and all agree on one leader. Returns the time that this
     /// took.
-    fn settle(&self) -> Result<Duration, String> {
+    fn wait_settled(&self) -> Result<Duration, String> {
         let start = Instant::now();
         let mut reason = String::new();
         while start.elapsed() < FLEET_TIMEOUT {

@@ -74,9 +74,9 @@ impl Fleet {
     /// Creates another machine with the ID and seeds of node `number` and a valid certificate. Its agent is not
     /// started.
     pub fn duplicate_node(&self, number: usize) -> Node {
-        static TWINS: AtomicU8 = AtomicU8::new(0);
+        static DUPLICATE_COUNT: AtomicU8 = AtomicU8::new(0);
         let original = self.node(number).settings();
-        let count = TWINS.fetch_add(1, Ordering::Relaxed);
+        let count = DUPLICATE_COUNT.fetch_add(1, Ordering::Relaxed);
         let address = Ipv4Addr::new(10, 77, 0, 100 + count % 100);
         let name = format!("twin{count}");
         let namespace = Namespace::new(&name);

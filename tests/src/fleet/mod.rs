@@ -147,7 +147,7 @@ impl Fleet {
     /// Panics if the write is not committed.
     #[track_caller]
     pub fn apply(&self, number: usize, spec: &str) -> String {
-        committed_revision(&self.client_for(number).apply(spec, &[]))
+        expect_committed(&self.client_for(number).apply(spec, &[]))
     }
 
     /// Like [`Self::apply`], but also waits until every node has applied the spec to its HAProxy.
@@ -161,7 +161,7 @@ impl Fleet {
 
 /// Asserts that a write command succeeded and was committed, and returns the new revision.
 #[track_caller]
-pub fn committed_revision(output: &CommandOutput) -> String {
+pub fn expect_committed(output: &CommandOutput) -> String {
     let output = output.clone().expect_code(0);
     let response: v1::WriteSpecResponse = output.json();
     assert!(response.committed, "{output}");

@@ -11,17 +11,17 @@ use crate::spec::MARKER_HEADER;
 
 impl Fleet {
     /// Waits until all nodes with a running agent agree on a leader, and returns its number.
-    pub fn leader(&self) -> usize {
+    pub fn wait_leader(&self) -> usize {
         let running: Vec<_> = self
             .node_numbers()
             .into_iter()
             .filter(|number| self.node(*number).is_agent_running())
             .collect();
-        self.leader_among(&running)
+        self.wait_leader_among(&running)
     }
 
     /// Waits until the nodes `numbers` agree that one of them is the leader, and returns its number.
-    pub fn leader_among(&self, numbers: &[usize]) -> usize {
+    pub fn wait_leader_among(&self, numbers: &[usize]) -> usize {
         wait_for("nodes agree on a leader", FLEET_TIMEOUT, || {
             let leaders = numbers
                 .iter()
@@ -40,7 +40,7 @@ impl Fleet {
 
     /// Waits for a leader, and returns the number of another node.
     pub fn follower(&self) -> usize {
-        let leader = self.leader();
+        let leader = self.wait_leader();
         self.node_numbers()
             .into_iter()
             .find(|number| *number != leader)

@@ -32,7 +32,7 @@ fn spec(fleet: &Fleet, pebble: &Pebble) -> String {
     )
 }
 
-fn list(fleet: &Fleet) -> v1::ListCertificatesResponse {
+fn list_certificates(fleet: &Fleet) -> v1::ListCertificatesResponse {
     let args = ["certificate", "list", "--output", "json"];
     fleet.client().run(&args).expect_code(0).json()
 }
@@ -52,7 +52,7 @@ fn wait_until_issued(fleet: &Fleet, previous: &str) -> String {
                 presented.filter(|presented| presented.iter().all(|pem| *pem == presented[0]));
             let new =
                 presented.and_then(|presented| presented.into_iter().find(|pem| pem != previous));
-            new.ok_or_else(|| format!("{:?}", list(fleet)))
+            new.ok_or_else(|| format!("{:?}", list_certificates(fleet)))
         },
     )
 }
@@ -71,11 +71,11 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     fleet.apply_and_wait(1, &spec(&fleet, &pebble));
     let processes = || {
         let numbers = fleet.node_numbers().into_iter();
-        let processes = numbers.map(|number| fleet.node(number).haproxy());
+        let processes = numbers.map(|number| fleet.node(number).wait_single_haproxy());
         processes.collect::<Vec<_>>()
     };
     let before = processes();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     fleet.node(leader).wait_logged("ordering a certificate");
     fleet.kill_agent(leader);
     fleet.node(leader).start_agent();
@@ -86,7 +86,7 @@ fn order_survives_leader_failure_and_renewal_needs_no_reload() {
     wait_until_issued(&fleet, &first);
     assert_eq!(processes(), before, "HAProxy must not reload");
 
-    let listed = list(&fleet);
+    let listed = list_certificates(&fleet);
     let order = &listed.orders[0];
     assert_eq!((order.name.as_str(), order.problem.as_str()), ("shop", ""));
     assert_eq!(listed.certificates[0].used_by, ["web"]);
@@ -129,10 +129,7 @@ fn assert_no_key_leaks(fleet: &Fleet) {
         fleet.client().run(&args).expect_code(0).stdout
     });
     for text in logs.chain(outputs) {
-        assert!(
-            !keys.iter().any(|line| text.contains(line)),
-            "{text}"
-        );
+        assert!(!keys.iter().any(|line| text.contains(line)), "{text}");
     }
 }
 
@@ -189,7 +186,7 @@ fn compromise_recovery_rotates_keys_and_revokes_old_certificates() {
         FLEET_TIMEOUT,
         || {
             let (new_thumbprint, after) = issuers();
-            let listed = list(&fleet);
+            let listed = list_certificates(&fleet);
             let is_done = new_thumbprint != thumbprint
                 && after == before
                 && listed.orders[0].unrevoked.is_empty();
@@ -256,7 +253,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     };
     let wait_for_problem = |message: &str| {
         wait_for("the order reports its problem", FLEET_TIMEOUT, || {
-            let problem = list(&fleet)
+            let problem = list_certificates(&fleet)
                 .orders
                 .first()
                 .map(|order| order.problem.clone());
@@ -289,7 +286,11 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
     knot.set_records("@", &["CAA 0 issue \"other.test\""]);
     renew();
     wait_for_problem("the CAA records of example.com do not permit this CA");
-    assert_eq!(order_counts(), [0, 0], "no order should have been placed yet");
+    assert_eq!(
+        order_counts(),
+        [0, 0],
+        "no order should have been placed yet"
+    );
 
     knot.set_records("@", &[&format!("CAA 0 issue \"{CAA_IDENTITY}\"")]);
     renew();
@@ -309,7 +310,7 @@ fn preflight_prevents_futile_orders_and_next_ca_is_used_on_failure() {
         "the next ACME CA issues the certificate",
         FLEET_TIMEOUT,
         || {
-            let listed = list(&fleet);
+            let listed = list_certificates(&fleet);
             let certificate_info = listed
                 .certificates
                 .first()
@@ -386,7 +387,7 @@ fn leader_failure_wastes_at_most_one_certificate_and_leaves_no_txt_records() {
     };
     let (mut previous_sha256, mut issued_before) = (String::new(), 0);
     for stage in stages {
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let count_logged = |message: &str| {
             let log = fleet.node(leader).log_tail(usize::MAX);
             log.matches(message).count()

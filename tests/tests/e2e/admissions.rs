@@ -24,7 +24,7 @@ fn add_intermediate(fleet: &Fleet) {
     });
 }
 
-fn issue(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
+fn issue_user(fleet: &Fleet, admin: &CliClient<'_>, name: &str, options: &[&str]) -> CommandOutput {
     let out = fleet.ca().directory().with_file_name(name);
     let out = out.display().to_string();
     let command = ["pki", "issue", "--person", name, "--out", &out];
@@ -59,9 +59,9 @@ fn revoking_an_admin_cancels_tokens_and_lists_admissions_without_quorum() {
     add_intermediate(&fleet);
     // `ada` is the harness's default admin.
     let (ada, bob) = (fleet.client_for(1), fleet.client_as("bob", &[2]));
-    issue(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
-    issue(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
-    issue(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
+    issue_user(&fleet, &ada, "bob", &["--role", "admin"]).expect_code(0);
+    issue_user(&fleet, &bob, "backup", &["--role", "admin"]).expect_code(0);
+    issue_user(&fleet, &fleet.client_as("backup", &[2]), "mallory", &[]).expect_code(0);
     let token =
         |admin: &CliClient<'_>| admin.run(&["pki", "token", "create"]).expect_code(0).stdout;
     join(&fleet, &token(&bob), "n8").expect_code(0);
@@ -112,7 +112,7 @@ fn misspelled_name_is_revoked_with_a_warning() {
     let fleet = Fleet::builder().nodes(1).start();
     add_intermediate(&fleet);
     let (ada, eve) = (fleet.client(), fleet.client_as("eve", &[1]));
-    issue(&fleet, &ada, "eve", &[]).expect_code(0);
+    issue_user(&fleet, &ada, "eve", &[]).expect_code(0);
     let revoked = ada.run(&["pki", "revoke", "--person", "Eve", "--output", "json"]);
     let revoked = revoked
         .expect_code(0)
@@ -144,7 +144,7 @@ fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
     let (fleet, _) = Fleet::start_serving();
     add_intermediate(&fleet);
     for name in ["bob", "eve"] {
-        issue(&fleet, &fleet.client_for(1), name, &["--role", "admin"]).expect_code(0);
+        issue_user(&fleet, &fleet.client_for(1), name, &["--role", "admin"]).expect_code(0);
     }
     fleet.kill_agent(3);
     // The caller's own name is revoked last, regardless of the argument order.
@@ -156,7 +156,7 @@ fn revoked_admin_gets_no_certificate_from_a_node_that_was_down() {
         // Retry without a delay, because the window for this race is a fraction of a second.
         let deadline = std::time::Instant::now() + FLEET_TIMEOUT;
         loop {
-            let attempt = issue(&fleet, &eve, "backdoor", &["--role", "admin"]);
+            let attempt = issue_user(&fleet, &eve, "backdoor", &["--role", "admin"]);
             assert!(
                 attempt.code != Some(0) && std::time::Instant::now() < deadline,
                 "{attempt}"
@@ -174,14 +174,14 @@ fn temporary_access_cannot_be_extended() {
     let fleet = Fleet::builder().nodes(1).start();
     add_intermediate(&fleet);
     let (ada, guest) = (fleet.client(), fleet.client_as("guest", &[1]));
-    let renewing = issue(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
+    let renewing = issue_user(&fleet, &ada, "staff", &["--valid-for", "5s"]).expect_code(0);
     assert!(
         renewing.stdout.contains("renewed automatically"),
         "{renewing}"
     );
 
     let contractor = fleet.client_as("contractor", &[1]);
-    issue(
+    issue_user(
         &fleet,
         &ada,
         "contractor",
@@ -192,14 +192,14 @@ fn temporary_access_cannot_be_extended() {
         .run(&["pki", "renew"])
         .expect_failure(2, &["cannot be renewed"]);
     for options in [&[][..], &["--expires-in", "2h"]] {
-        issue(&fleet, &contractor, "friend", options).expect_failure(3, &["--expires-in"]);
+        issue_user(&fleet, &contractor, "friend", options).expect_failure(3, &["--expires-in"]);
     }
 
     contractor
         .run(&["pki", "token", "create"])
         .expect_failure(3, &["cannot create join tokens"]);
 
-    let issued = issue(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
+    let issued = issue_user(&fleet, &contractor, "guest", &["--expires-in", "8s"]).expect_code(0);
     assert!(issued.stdout.contains("access ends at"), "{issued}");
     guest.run(&["nodes"]).expect_code(0);
     wait_until("access expires although it is used", FLEET_TIMEOUT, || {
@@ -221,9 +221,9 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
     let fleet = fleet.start();
     add_intermediate(&fleet);
     let temporary = ["--expires-in", "1h"];
-    issue(&fleet, &fleet.client_for(3), "guest", &temporary)
+    issue_user(&fleet, &fleet.client_for(3), "guest", &temporary)
         .expect_failure(3, &["older than 0.4.0"]);
-    issue(&fleet, &fleet.client_for(1), "guest", &temporary).expect_code(0);
+    issue_user(&fleet, &fleet.client_for(1), "guest", &temporary).expect_code(0);
     fleet
         .client_as("guest", &[2])
         .run(&["nodes"])
@@ -233,7 +233,7 @@ fn old_agent_is_protected_from_temporary_certificates_and_many_aliases() {
     // The previous release accepts fewer YAML aliases than this.
     let aliases = ["*a"; 120].join(", ");
     let spec = format!("{}vars: {{a: &a x, b: [{aliases}]}}\n", fleet.spec("first"));
-    assert_ne!(fleet.leader(), 3, "the lowest ID leads a new fleet");
+    assert_ne!(fleet.wait_leader(), 3, "the lowest ID leads a new fleet");
     fleet
         .client()
         .apply(&spec, &[])

@@ -290,7 +290,8 @@ fn adopts_a_config_directory_and_a_non_root_unit() {
                 WorkingDirectory=/etc/haproxy\nExecStart=/usr/sbin/haproxy -Ws -f conf.d\nExecReload=/bin/kill -USR2 $MAINPID\nKillMode=mixed\n\
                 SuccessExitStatus=143\n";
     let standard_config = Site::haproxy_config();
-    let (defaults, sections) = standard_config.split_at(standard_config.find("frontend").expect("a frontend"));
+    let (defaults, sections) =
+        standard_config.split_at(standard_config.find("frontend").expect("a frontend"));
     // The path is relative to HAProxy's working directory.
     let sections = sections.replace("\tbind :80\n", BIND_WITH_RELATIVE_PATH);
     let files = [

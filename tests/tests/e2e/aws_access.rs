@@ -91,7 +91,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
     let fleet = &elastic.fleet;
     elastic.add_zone(ZONE);
     let term = || fleet.status_of(1).unwrap().leadership.unwrap().term;
-    let (leader, first_term) = (fleet.leader(), term());
+    let (leader, first_term) = (fleet.wait_leader(), term());
 
     for node in fleet.node_numbers() {
         elastic.set_fault(node, AwsFault::Denied);
@@ -114,7 +114,7 @@ fn leader_hands_over_only_to_a_node_with_access() {
         &spec_with_source("ec2: {tags: {role: api}, port: 80}", &[]),
     );
     wait_until("another node leads", DNS_TIMEOUT, || {
-        fleet.leader() != leader
+        fleet.wait_leader() != leader
     });
     assert_eq!(unfit_nodes(fleet), [fleet.node(leader).id()]);
 

@@ -33,7 +33,7 @@ const TIMING_ARGS: [&str; 6] = [
 ];
 
 impl RollFixture {
-    fn serving() -> Self {
+    fn with_static_servers() -> Self {
         Self::with_backend(|_, servers| {
             let server = |server: &BackendServer| {
                 let (address, port) = (server.address().ip(), server.address().port());
@@ -59,7 +59,7 @@ impl RollFixture {
         let fixture = Self {
             fleet,
             servers,
-            state_dir: state_dir,
+            state_dir,
         };
         wait_for("all servers are up", FLEET_TIMEOUT, || {
             let finished = fixture.fleet.client().run(&["check", "up", "app"]);
@@ -109,7 +109,7 @@ impl RollFixture {
         list.json::<v1::ListOverridesResponse>().servers
     }
 
-    fn connect(&self) -> TcpStream {
+    fn connect_to_first_node(&self) -> TcpStream {
         let address = self.fleet.node(1).traffic_address();
         let outside = self.fleet.outside();
         let stream = outside.run(|| TcpStream::connect(address));
@@ -121,7 +121,7 @@ impl RollFixture {
 
     /// Returns the server that responds on a new connection with the sticky cookie of `server`.
     fn sticky_request(&self, server: &str) -> String {
-        request_with_cookie(&mut self.connect(), server)
+        request_with_cookie(&mut self.connect_to_first_node(), server)
     }
 
     fn restart_server(&self, port: u16) -> BackendServer {
@@ -135,7 +135,7 @@ impl RollFixture {
         fleet.wait_routes_to(&fleet.node_numbers(), servers);
     }
 
-    fn load(&self) -> Load {
+    fn start_load(&self) -> Load {
         let numbers = self.fleet.node_numbers().into_iter();
         let targets = numbers.map(|number| self.fleet.node(number).traffic_address());
         let plan = LoadPlan {
@@ -179,8 +179,8 @@ fn events(finished: &CommandOutput) -> Vec<Value> {
 #[test]
 #[ignore = "needs root"]
 fn rolls_all_servers_without_failed_requests() {
-    let fixture = RollFixture::serving();
-    let load = fixture.load();
+    let fixture = RollFixture::with_static_servers();
+    let load = fixture.start_load();
     let script = fixture.script("ran", "echo deploying {address}:{port} of {backend}");
     let args = ["--at-a-time", "2", "--min-up", "50%", "--output", "json"];
     let command = ["--", "sh", "-c", &script];
@@ -244,7 +244,7 @@ fn rolls_all_servers_without_failed_requests() {
 #[test]
 #[ignore = "needs root"]
 fn stops_at_the_first_failure_and_resumes() {
-    let fixture = RollFixture::serving();
+    let fixture = RollFixture::with_static_servers();
     let fixed_marker = fixture.state_dir.join("fixed");
     let script = format!(
         "test $HAFLEET_SERVER != s8102 || test -e {} || exit 7",
@@ -309,7 +309,7 @@ fn stops_at_the_first_failure_and_resumes() {
 #[test]
 #[ignore = "needs root"]
 fn unsafe_roll_is_rejected_before_any_change() {
-    let mut fixture = RollFixture::serving();
+    let mut fixture = RollFixture::with_static_servers();
     let script = fixture.script("ran", "true");
     let command = ["--", "sh", "-c", &script];
     let large_batch = ["--at-a-time", "50%", "--min-up", "80%"];
@@ -369,7 +369,7 @@ fn unsafe_roll_is_rejected_before_any_change() {
 #[test]
 #[ignore = "needs root"]
 fn server_that_stays_down_is_left_out_of_service() {
-    let mut fixture = RollFixture::serving();
+    let mut fixture = RollFixture::with_static_servers();
     // The test stops the server while its command runs, as if the command had broken it.
     let server = fixture.servers.remove(0);
     let running_marker = fixture.state_dir.join("stop");
@@ -394,7 +394,10 @@ fn server_that_stays_down_is_left_out_of_service() {
     let finished = std::thread::scope(|scope| {
         let roll = scope.spawn(|| fixture.run(&args));
         wait_for("the command runs", FLEET_TIMEOUT, || {
-            running_marker.exists().then_some(()).ok_or("not started yet")
+            running_marker
+                .exists()
+                .then_some(())
+                .ok_or("not started yet")
         });
         drop(server);
         fs::remove_file(&running_marker).expect("the command created the file");
@@ -413,7 +416,7 @@ fn server_that_stays_down_is_left_out_of_service() {
 #[test]
 #[ignore = "needs root"]
 fn interrupt_finishes_the_current_server() {
-    let fixture = RollFixture::serving();
+    let fixture = RollFixture::with_static_servers();
     // `$PPID` is the `hafleet roll` process.
     let once = fixture.script("ran", "kill -INT $PPID; sleep 0.3");
     let options = ["--at-a-time", "1", "--min-up", "50%"];
@@ -444,14 +447,14 @@ fn interrupt_finishes_the_current_server() {
 #[test]
 #[ignore = "needs root"]
 fn sticky_sessions_avoid_a_server_while_its_command_runs() {
-    let fixture = RollFixture::serving();
+    let fixture = RollFixture::with_static_servers();
     assert_eq!(fixture.sticky_request("s8102"), "s8102");
     let running = fixture.state_dir.join("running");
     let script = format!("touch {0}; sleep 1.5; rm {0}", running.display());
     let args = ["--server", "s8102", "--", "sh", "-c", &script];
     let rerouted = std::thread::scope(|scope| {
         let roll = scope.spawn(|| fixture.roll(&args));
-        let (mut rerouted, mut keep_alive) = (0, fixture.connect());
+        let (mut rerouted, mut keep_alive) = (0, fixture.connect_to_first_node());
         // Requests are continuous, so the drain always ends while they are in flight.
         while !roll.is_finished() {
             let was_running = running.exists();
@@ -491,7 +494,7 @@ fn sticky_sessions_avoid_a_server_while_its_command_runs() {
 #[test]
 #[ignore = "needs root"]
 fn down_servers_are_rolled_first_even_if_all_are_down() {
-    let mut fixture = RollFixture::serving();
+    let mut fixture = RollFixture::with_static_servers();
     let running_marker = fixture.state_dir.join("stop");
     let path = running_marker.display();
     let script = fixture.script(

@@ -54,7 +54,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     assert_served(&fleet, &attacker, &all);
     let before: Vec<_> = all
         .iter()
-        .map(|number| fleet.node(*number).haproxy())
+        .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
     fleet.kill_agent(stopped);
     let blocked = fleet
@@ -78,7 +78,7 @@ fn block_applies_to_all_nodes_and_prevents_lockout() {
     );
     let after: Vec<_> = all
         .iter()
-        .map(|number| fleet.node(*number).haproxy())
+        .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
     assert_eq!(after, before, "HAProxy must not reload");
     fleet.wait_formed();
@@ -273,14 +273,18 @@ fn blocks_survive_a_leader_of_the_previous_version() {
     // An agent that has just restarted waits before it claims leadership, so another node takes over.
     let force_leader = |should_n1_lead: bool| {
         let mut kills = 0;
-        while (fleet.leader() == 1) != should_n1_lead {
-            let leader = fleet.leader();
+        while (fleet.wait_leader() == 1) != should_n1_lead {
+            let leader = fleet.wait_leader();
             fleet.kill_agent(leader);
-            fleet.leader_among(&fleet.all_except(&[leader]));
+            fleet.wait_leader_among(&fleet.all_except(&[leader]));
             fleet.restart_agent(leader);
             fleet.wait_formed();
             kills += 1;
-            assert!(kills < 10, "node {} is still the leader", fleet.leader());
+            assert!(
+                kills < 10,
+                "node {} is still the leader",
+                fleet.wait_leader()
+            );
         }
     };
     force_leader(false);

@@ -73,7 +73,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     let before: Vec<_> = fleet
         .node_numbers()
         .into_iter()
-        .map(|number| fleet.node(number).haproxy())
+        .map(|number| fleet.node(number).wait_single_haproxy())
         .collect();
 
     let second = generate(&fleet, "two", "two.example.com", "rsa:2048");
@@ -101,7 +101,7 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     wait_until_presented(&fleet, "two.example.com");
     for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
         assert_eq!(
-            fleet.node(number).haproxy(),
+            fleet.node(number).wait_single_haproxy(),
             *process,
             "HAProxy must not reload"
         );
@@ -123,12 +123,12 @@ fn certificate_is_rotated_on_every_node_without_a_reload() {
     fs::remove_file(certificate_path(&fleet, follower)).unwrap();
     let third = generate(&fleet, "three", "three.example.com", "ec:prime256v1");
     let files = ["cert.pem", "key.pem", "chain.pem"].map(|name| third.path(name));
-    upload(&fleet, fleet.leader(), &files);
+    upload(&fleet, fleet.wait_leader(), &files);
     fleet.node(follower).start_agent();
     wait_until_presented(&fleet, "three.example.com");
     for (number, process) in fleet.node_numbers().into_iter().zip(&before) {
         assert_eq!(
-            fleet.node(number).haproxy(),
+            fleet.node(number).wait_single_haproxy(),
             *process,
             "HAProxy must not reload"
         );

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use hafleet_api::v1;
 use hafleet_tests::agent::AgentSettings;
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::other_haproxy;
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::request::KeepAliveConnection;
@@ -25,7 +25,7 @@ fn start_load(fleet: &Fleet, rate: u32) -> Load {
 }
 
 /// Waits until node `number` reports its HAProxy as up, and returns that status.
-fn haproxy_status(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
+fn wait_haproxy_up(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
     wait_for("the node reports HAProxy as up", FLEET_TIMEOUT, || {
         let status = fleet.status_of(number)?;
         let node_status = status
@@ -48,7 +48,7 @@ fn haproxy_status(fleet: &Fleet, number: usize) -> v1::HaproxyStatus {
 #[ignore = "needs root"]
 fn haproxy_outlives_its_agent_and_is_adopted() {
     let (fleet, _) = Fleet::start_serving();
-    let process = fleet.node(2).haproxy();
+    let process = fleet.node(2).wait_single_haproxy();
     let load = start_load(&fleet, 150);
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
@@ -60,11 +60,11 @@ fn haproxy_outlives_its_agent_and_is_adopted() {
     fleet.restart_agent(2);
     fleet.wait_formed();
     assert_eq!(
-        haproxy_status(&fleet, 2).pid,
+        wait_haproxy_up(&fleet, 2).pid,
         process.pid,
         "HAProxy must be adopted, not replaced"
     );
-    assert_eq!(fleet.node(2).haproxy(), process);
+    assert_eq!(fleet.node(2).wait_single_haproxy(), process);
     connection
         .get("/")
         .expect("a response after the agent restarted");
@@ -87,25 +87,25 @@ fn reloads_under_load_are_hitless() {
         let before: Vec<_> = fleet
             .node_numbers()
             .iter()
-            .map(|number| haproxy_status(&fleet, *number).pid)
+            .map(|number| wait_haproxy_up(&fleet, *number).pid)
             .collect();
         let marker = format!("round-{round}");
         fleet.apply_and_wait(1, &fleet.spec(&marker));
         fleet.wait_served(&marker);
         for (number, before) in fleet.node_numbers().into_iter().zip(before) {
             wait_until("the reload starts a new process", FLEET_TIMEOUT, || {
-                haproxy_status(&fleet, number).pid != before
+                wait_haproxy_up(&fleet, number).pid != before
             });
         }
     }
     load.stop_expecting_no_errors();
     assert!(
-        haproxy_status(&fleet, 1).handover.contains("pass-fds"),
+        wait_haproxy_up(&fleet, 1).handover.contains("pass-fds"),
         "{:?}",
-        haproxy_status(&fleet, 1)
+        wait_haproxy_up(&fleet, 1)
     );
     for number in fleet.node_numbers() {
-        fleet.node(number).haproxy();
+        fleet.node(number).wait_single_haproxy();
     }
 }
 
@@ -129,7 +129,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
     let before = fleet
         .node_numbers()
         .into_iter()
-        .map(|number| haproxy_status(&fleet, number).pid);
+        .map(|number| wait_haproxy_up(&fleet, number).pid);
     let before: Vec<_> = before.collect();
     let mut connection =
         KeepAliveConnection::open(fleet.outside(), fleet.node(2).traffic_address())
@@ -167,7 +167,7 @@ fn idle_connections_survive_automatic_and_manual_reloads() {
 #[ignore = "needs root"]
 fn killing_the_agent_during_a_reload_loses_no_requests() {
     let (fleet, _) = Fleet::start_serving();
-    let (victim, leader) = (fleet.follower(), fleet.leader());
+    let (victim, leader) = (fleet.follower(), fleet.wait_leader());
     let load = start_load(&fleet, 150);
     for round in 0_u32..12 {
         let marker = format!("round-{round}");
@@ -182,7 +182,7 @@ fn killing_the_agent_during_a_reload_loses_no_requests() {
         fleet.restart_agent(victim);
         fleet.wait_served(&marker);
     }
-    fleet.node(victim).haproxy();
+    fleet.node(victim).wait_single_haproxy();
     load.stop_expecting_no_errors();
 }
 
@@ -218,7 +218,7 @@ fn killing_the_agent_during_drop_syn_does_not_block_traffic() {
 #[ignore = "needs root"]
 fn dead_haproxy_is_restarted() {
     let (fleet, _) = Fleet::start_serving();
-    fleet.node(3).haproxy().kill();
+    fleet.node(3).wait_single_haproxy().kill();
     fleet.wait_served_by(&[3], "first");
     fleet.wait_apply_status(3, |apply| apply.state() == v1::apply_status::State::Applied);
 }
@@ -293,7 +293,7 @@ fn spec_must_be_valid_for_every_haproxy_version_in_the_fleet() {
 
     fleet.suspend_agent(3);
     let applied = fleet.client_for(1).apply(&fleet.spec("second"), &[]);
-    committed_revision(&applied);
+    expect_committed(&applied);
     applied.expect_stderr(&["n3", "did not validate the spec"]);
     fleet.resume_agent(3);
     fleet.wait_served("second");
@@ -358,9 +358,9 @@ fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
     fleet.apply_and_wait(1, &fleet.spec("first"));
     fleet.wait_served("first");
     assert!(
-        haproxy_status(&fleet, 1).handover.contains("drop-syn"),
+        wait_haproxy_up(&fleet, 1).handover.contains("drop-syn"),
         "{:?}",
-        haproxy_status(&fleet, 1)
+        wait_haproxy_up(&fleet, 1)
     );
     let load = start_load(&fleet, 150);
     for marker in ["second", "third"] {

@@ -80,7 +80,7 @@ fn node_boots_degraded_and_joins_once_the_fault_is_fixed() {
     boot(&fleet, "first");
     wait_degraded(&fleet, "damaged or not a hafleet store");
     // The degraded agent still supervises HAProxy.
-    fleet.node(NODE).haproxy().kill();
+    fleet.node(NODE).wait_single_haproxy().kill();
     fleet.wait_served_by(&[NODE], "first");
     // Apply the remedy that the message suggests.
     fs::rename(&store, store.with_extension("redb.damaged")).expect("the damaged store is removed");

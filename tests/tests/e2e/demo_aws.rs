@@ -63,12 +63,12 @@ impl Terminal<'_> {
     }
 
     /// Runs `step` up to its `sleep`. The test waits for conditions instead.
-    fn act(&self, step: &str) -> String {
+    fn run_until_sleep(&self, step: &str) -> String {
         self.run(step.split_once("; sleep ").unwrap().0)
     }
 
     /// Repeats the last command of `step` until its output satisfies `is_expected`.
-    fn observe(&self, step: &str, is_expected: impl Fn(&str) -> bool) {
+    fn wait_for_output(&self, step: &str, is_expected: impl Fn(&str) -> bool) {
         let command = step.lines().last().unwrap();
         wait_for(step, FLEET_TIMEOUT, || {
             let output = self.run(command);
@@ -76,8 +76,8 @@ impl Terminal<'_> {
         });
     }
 
-    fn expect_record(&self, step: &str, expected: &[&str]) {
-        self.observe(step, |output| {
+    fn wait_for_dns_addresses(&self, step: &str, expected: &[&str]) {
+        self.wait_for_output(step, |output| {
             let mut addresses: Vec<_> = output.split_whitespace().collect();
             addresses.sort_unstable();
             addresses == expected
@@ -120,33 +120,33 @@ fn printed_commands_work_and_reach_only_the_emulator() {
     };
 
     terminal.run(setup);
-    terminal.expect_record(setup, &all);
+    terminal.wait_for_dns_addresses(setup, &all);
 
-    let launched = terminal.act(launch);
+    let launched = terminal.run_until_sleep(launch);
     let id = launched.lines().next().unwrap();
     // The step sends two requests to each of the three nodes.
-    terminal.observe(launch, |output| {
+    terminal.wait_for_output(launch, |output| {
         let responses: Vec<_> = output.lines().collect();
         let mut per_node = responses.chunks(2);
         responses.len() == 6 && per_node.all(|pair| pair.iter().any(|body| body.contains(id)))
     });
 
-    terminal.act(terminate);
-    terminal.observe(terminate, |output| {
+    terminal.run_until_sleep(terminate);
+    terminal.wait_for_output(terminate, |output| {
         output.matches("served by").count() == 6 && !output.contains(id)
     });
-    terminal.observe("hafleet servers", |servers| !servers.contains(id));
+    terminal.wait_for_output("hafleet servers", |servers| !servers.contains(id));
 
-    terminal.act(kill);
+    terminal.run_until_sleep(kill);
     assert_eq!(others(kill).len(), 2);
-    terminal.expect_record(kill, &others(kill));
+    terminal.wait_for_dns_addresses(kill, &others(kill));
 
-    terminal.act(restart);
-    terminal.expect_record(restart, &all);
+    terminal.run_until_sleep(restart);
+    terminal.wait_for_dns_addresses(restart, &all);
 
-    terminal.act(kill_leader);
+    terminal.run_until_sleep(kill_leader);
     assert_eq!(others(kill_leader).len(), 2);
-    terminal.expect_record(kill_leader, &others(kill_leader));
+    terminal.wait_for_dns_addresses(kill_leader, &others(kill_leader));
     let nodes = terminal.run(kill_leader.lines().nth_back(1).unwrap());
     assert!(nodes.contains("lb3"), "{nodes}");
     for address in others(kill_leader) {

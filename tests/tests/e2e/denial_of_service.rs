@@ -16,7 +16,7 @@ use hafleet_tests::{Fleet, Namespace, short_or_full};
 
 /// The HTTP/2 client connection preface, including an empty SETTINGS frame (RFC 9113 section 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-const MAX_MEMORY_KB: u64 = 400_000;
+const MAX_RESIDENT_MEMORY_KB: u64 = 400_000;
 
 struct Rng(u64);
 
@@ -38,13 +38,13 @@ impl Rng {
     }
 }
 
-struct Attack<'a> {
+struct AttackState<'a> {
     target: SocketAddr,
     stop: &'a AtomicBool,
     attempts: &'a AtomicU64,
 }
 
-impl Attack<'_> {
+impl AttackState<'_> {
     /// Counts an attempt and returns whether the attack should continue.
     fn next_attempt(&self) -> bool {
         self.attempts.fetch_add(1, Ordering::Relaxed);
@@ -93,7 +93,7 @@ impl Attack<'_> {
 }
 
 /// Sends random HTTP/2 frames and gRPC messages with a valid node certificate.
-fn send_as_peer(client: &RawPeer<'_>, fleet: &Fleet, seed: u64, attack: &Attack<'_>) {
+fn send_as_peer(client: &RawPeer<'_>, fleet: &Fleet, seed: u64, attack: &AttackState<'_>) {
     let mut rng = Rng(seed);
     let paths = [
         "/hafleet.v1.Peer/Gossip",
@@ -130,7 +130,7 @@ impl Invariants {
     fn new(fleet: &Fleet) -> Self {
         let numbers = fleet.node_numbers().into_iter();
         Self {
-            leader: fleet.leader(),
+            leader: fleet.wait_leader(),
             agent_pids: numbers
                 .map(|number| fleet.node(number).agent_process().pid)
                 .collect(),
@@ -150,7 +150,7 @@ impl Invariants {
         for pid in &self.agent_pids {
             let kilobytes = memory_kb(*pid);
             assert!(
-                kilobytes < MAX_MEMORY_KB,
+                kilobytes < MAX_RESIDENT_MEMORY_KB,
                 "process {pid} uses {kilobytes} kB"
             );
         }
@@ -182,7 +182,7 @@ fn random_bytes_do_not_disrupt_the_fleet() {
     let mallory = foreign_ca.issue_user("mallory", "admin");
     let invariants = Invariants::new(&fleet);
     let (stop, attempts) = (AtomicBool::new(false), AtomicU64::new(0));
-    let attack = Attack {
+    let attack = AttackState {
         target: agent_address(&fleet, 1),
         stop: &stop,
         attempts: &attempts,
@@ -221,7 +221,7 @@ fn send_with_foreign_certificate(
     fleet: &Fleet,
     namespace: &Namespace,
     identity: &Path,
-    attack: &Attack<'_>,
+    attack: &AttackState<'_>,
 ) {
     let client = RawPeer::in_namespace(namespace, identity);
     let mut rng = Rng(3);

@@ -62,7 +62,7 @@ impl Stubs {
     }
 
     /// Like [`Self::take_calls`], but also omits requests to the instance metadata service.
-    fn take_commands(&self) -> Vec<String> {
+    fn take_calls_except_curl(&self) -> Vec<String> {
         let mut calls = self.take_calls();
         calls.retain(|call| !call.starts_with("curl"));
         calls
@@ -154,7 +154,7 @@ fn spot_instance_is_drained_within_the_interruption_notice() {
     let stubs = Stubs::new();
     stubs.add("curl", SPOT_INTERRUPTION_STUB);
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], NODE_ENV), 0);
-    let calls = stubs.take_commands();
+    let calls = stubs.take_calls_except_curl();
     let drained = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";
     assert_eq!(calls, [drained]);
 }
@@ -172,7 +172,7 @@ fn instance_is_drained_while_in_the_warm_pool() {
     stubs.add("curl", &metadata_stub(WARM_POOL_STATES));
     stubs.add("aws", "");
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], HOOK_ENV), 0);
-    let calls = stubs.take_commands();
+    let calls = stubs.take_calls_except_curl();
     let expected = [
         "hafleet node drain lb1 --wait 5m --for 1d -m balancers is moving i-1 to its warm pool",
         COMPLETE_LIFECYCLE_CALL,
@@ -205,7 +205,7 @@ fn instance_is_drained_while_in_standby() {
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], HOOK_ENV), 1);
     assert!(stubs.marker_path().exists());
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], HOOK_ENV), 0);
-    let calls = stubs.take_commands();
+    let calls = stubs.take_calls_except_curl();
     let standby_drain = "hafleet node drain lb1 -m balancers put the instance in Standby";
     let expected = [
         standby_drain,

@@ -26,7 +26,9 @@ fn start_fleet(discovery_settings: &[&str]) -> (Fleet, ServerListFile, Vec<Backe
 
 fn haproxies(fleet: &Fleet) -> Vec<Process> {
     let numbers = fleet.node_numbers().into_iter();
-    numbers.map(|number| fleet.node(number).haproxy()).collect()
+    numbers
+        .map(|number| fleet.node(number).wait_single_haproxy())
+        .collect()
 }
 
 /// Waits until all nodes have the endpoints revision that `revision` returns.
@@ -143,10 +145,13 @@ fn loopback_server_needs_opt_in_unless_already_present() {
 #[ignore = "needs root"]
 fn new_leader_resumes_discovery() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let (leader, before) = (fleet.leader(), fleet.endpoints_revision(fleet.follower()));
+    let (leader, before) = (
+        fleet.wait_leader(),
+        fleet.endpoints_revision(fleet.follower()),
+    );
     let load = start_load(&fleet);
     fleet.kill_agent(leader);
-    let next = fleet.leader();
+    let next = fleet.wait_leader();
     assert_ne!(next, leader);
     let sources = fleet.wait_sources(next, "the new leader polls the source", |sources| {
         let has_responded = |source: &v1::SourceStatus| source.answered_at.is_some();
@@ -194,9 +199,9 @@ fn failing_source_removes_no_servers() {
     }
 
     // A new leader also keeps the servers, although it has never had a response from the source.
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
-    let next = fleet.leader();
+    let next = fleet.wait_leader();
     fleet.wait_sources(next, "the new leader has polled the source", |sources| {
         sources
             .sources
@@ -295,7 +300,7 @@ fn discovery_continues_on_the_last_agent() {
             fleet.kill_agent(number);
         }
     }
-    assert_eq!(fleet.leader(), last);
+    assert_eq!(fleet.wait_leader(), last);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
     fleet.wait_routes_to(&[last], &servers);
@@ -321,7 +326,7 @@ fn restarted_agents_serve_stored_endpoints_while_the_source_is_down() {
     let (fleet, list, servers) = start_fleet(&[]);
     for number in fleet.node_numbers() {
         fleet.kill_agent(number);
-        fleet.node(number).haproxy().kill();
+        fleet.node(number).wait_single_haproxy().kill();
     }
     list.remove();
     for number in fleet.node_numbers() {
@@ -401,10 +406,10 @@ fn removing_a_source_removes_its_servers() {
 #[ignore = "needs root"]
 fn endpoints_converge_after_a_partition() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let isolated = fleet.leader();
+    let isolated = fleet.wait_leader();
     fleet.partition(isolated);
     let others = fleet.all_except(&[isolated]);
-    fleet.leader_among(&others);
+    fleet.wait_leader_among(&others);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
     // Each side has a leader, and both leaders read the same file.
@@ -423,10 +428,10 @@ fn endpoints_converge_after_a_partition() {
 #[ignore = "needs root"]
 fn resumed_leader_does_not_revert_newer_endpoints() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     fleet.suspend_agent(leader);
-    fleet.leader_among(&others);
+    fleet.wait_leader_among(&others);
     servers.extend(fleet.start_servers(8105..8107));
     list.write(addresses(&servers));
     fleet.wait_routes_to(&others, &servers);

@@ -67,9 +67,9 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         "the error is reported",
         has_failing_source,
     );
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
-    let next = fleet.leader();
+    let next = fleet.wait_leader();
     fleet.wait_sources(next, "the new leader has polled EC2", has_failing_source);
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers[1..]);
@@ -148,9 +148,9 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
     // The host also reports its containers to a new leader, which keeps them until that report arrives.
-    let (leader, before) = (fleet.leader(), fleet.endpoints_revision(host));
+    let (leader, before) = (fleet.wait_leader(), fleet.endpoints_revision(host));
     fleet.kill_agent(leader);
-    let next = fleet.leader();
+    let next = fleet.wait_leader();
     let id = fleet.node(host).id().to_owned();
     fleet.wait_sources(
         next,
@@ -163,7 +163,7 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
 
     // The containers remain servers while their host's agent is down.
     fleet.kill_agent(host);
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     docker.remove("s3");
     fleet.wait_sources(leader, "the containers remain servers", |sources| {
         let app = sources.backends.iter().find(|state| state.backend == "app");

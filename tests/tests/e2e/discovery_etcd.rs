@@ -32,7 +32,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     fleet.apply(1, &spec_with_source("etcd: {}", &[&etcd_line]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..3]);
 
-    let haproxy = fleet.node(2).haproxy();
+    let haproxy = fleet.node(2).wait_single_haproxy();
     etcd.put(&key(&servers[3]), &servers[3].address().to_string());
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     etcd.delete(&key(&servers[0]));
@@ -51,7 +51,11 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers[1..]);
     }
-    assert_eq!(fleet.node(2).haproxy(), haproxy, "HAProxy must not reload");
+    assert_eq!(
+        fleet.node(2).wait_single_haproxy(),
+        haproxy,
+        "HAProxy must not reload"
+    );
 }
 
 /// Returns a spec that defines only the frontend `web` and discovers services under `/haproxy`.
@@ -192,7 +196,7 @@ fn service_certificate_is_stored_in_the_fleet() {
         });
     };
     wait_for_name("first.test");
-    let haproxy = fleet.node(3).haproxy();
+    let haproxy = fleet.node(3).wait_single_haproxy();
     put_field("cert", &generate("second", "second.test").pem());
     wait_for_name("second.test");
 
@@ -212,5 +216,9 @@ fn service_certificate_is_stored_in_the_fleet() {
     );
     wait_for_name("second.test");
     fleet.assert_routes_to(3, &servers);
-    assert_eq!(fleet.node(3).haproxy(), haproxy, "HAProxy must not reload");
+    assert_eq!(
+        fleet.node(3).wait_single_haproxy(),
+        haproxy,
+        "HAProxy must not reload"
+    );
 }

@@ -1,7 +1,7 @@
 //! Disk failures under an agent's open store.
 
 use hafleet_tests::fault::{BrokenDisk, Fault};
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{FaultRunner, Fleet, disk, wait_for};
 
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
@@ -15,7 +15,7 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
         return;
     }
     let runner = FaultRunner::new(Fleet::builder().breakable_disks().start());
-    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
     runner.assert_survives([
         boxed(BrokenDisk::new(leader)),
         boxed(BrokenDisk::new(follower).with_restart()),
@@ -43,7 +43,7 @@ fn fleet_keeps_a_leader_when_all_disks_fail() {
             assert_ne!(rejected.code, Some(0), "{rejected}");
             fleet.node(number).wait_logged("Read-only file system");
         }
-        fleet.leader();
+        fleet.wait_leader();
         fleet
             .node_numbers()
             .into_iter()
@@ -93,7 +93,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let revision = wait_for("writes succeed again", FLEET_TIMEOUT, || {
         let finished = fleet.client().apply(&fleet.spec("third"), &[]);
         match finished.code {
-            Some(0) => Ok(committed_revision(&finished)),
+            Some(0) => Ok(expect_committed(&finished)),
             _ => Err(finished),
         }
     });
@@ -121,5 +121,5 @@ fn first_start_on_a_full_disk_completes_once_space_is_freed() {
     fleet.node(follower).start_agent();
     fleet.node(follower).wait_logged("No space left on device");
     disk::free_space(&data_dir);
-    fleet.apply_and_wait(fleet.leader(), &fleet.spec("room"));
+    fleet.apply_and_wait(fleet.wait_leader(), &fleet.spec("room"));
 }

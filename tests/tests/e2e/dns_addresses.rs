@@ -170,14 +170,17 @@ fn dynamic_updates_track_the_nodes_in_service() {
     let fixture = Rfc2136Fleet::start(DNS_NAME, |_| {});
     let fleet = &fixture.fleet;
     let initial_ownership = fixture.wait_published(DNS_NAME, &[1, 2, 3]);
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     assert_eq!(initial_ownership.leader.as_str(), fleet.node(leader).id());
 
     let id = fleet.node(follower).id().to_owned();
     fleet.client().run(&["node", "drain", &id]).expect_code(0);
     let mut others = fleet.all_except(&[follower]);
     let ownership_after_drain = fixture.wait_published(DNS_NAME, &others);
-    assert!(ownership_after_drain.sequence > initial_ownership.sequence, "{ownership_after_drain} after {initial_ownership}");
+    assert!(
+        ownership_after_drain.sequence > initial_ownership.sequence,
+        "{ownership_after_drain} after {initial_ownership}"
+    );
 
     fleet.kill_agent(leader);
     for process in fleet.node(leader).haproxy_processes() {
@@ -185,8 +188,14 @@ fn dynamic_updates_track_the_nodes_in_service() {
     }
     others.retain(|number| *number != leader);
     let ownership_after_failover = fixture.wait_published(DNS_NAME, &others);
-    assert!(ownership_after_failover.term > ownership_after_drain.term, "{ownership_after_failover} after {ownership_after_drain}");
-    assert_ne!(ownership_after_failover.leader, ownership_after_drain.leader);
+    assert!(
+        ownership_after_failover.term > ownership_after_drain.term,
+        "{ownership_after_failover} after {ownership_after_drain}"
+    );
+    assert_ne!(
+        ownership_after_failover.leader,
+        ownership_after_drain.leader
+    );
     let table = fleet.client_for(follower).run(&["dns"]).expect_code(0);
     assert!(table.stdout.contains("up to date"), "{table}");
 }

@@ -15,7 +15,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 fn write_of_a_paused_leader_is_fenced() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let (term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
@@ -46,7 +46,7 @@ fn write_of_a_paused_leader_is_fenced() {
 fn majority_publishes_when_both_sides_reach_route53() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
@@ -68,7 +68,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
     let fleet = &dns_fleet.fleet;
     let rounds = if is_long_run() { 4 } else { 1 };
     for _ in 0..rounds {
-        let (leader, follower) = (fleet.leader(), fleet.follower());
+        let (leader, follower) = (fleet.wait_leader(), fleet.follower());
         let (term, holder) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
@@ -108,7 +108,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         fleet.heal(leader);
         fleet.wait_formed();
         dns_fleet.wait_published(&fleet.node_numbers());
-        dns_fleet.wait_owner(&[fleet.leader()], term);
+        dns_fleet.wait_owner(&[fleet.wait_leader()], term);
     }
 }
 
@@ -117,7 +117,7 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
 fn minority_publishes_itself_when_only_it_reaches_route53() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
 
     for other in dns_fleet.others(leader) {
         dns_fleet.set_mode(other, ForwardingMode::Disconnect);
@@ -139,13 +139,13 @@ fn minority_publishes_itself_when_only_it_reaches_route53() {
 fn new_leader_publishes_changes_after_a_route53_outage() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
     dns_fleet.service.route53.start_outage();
     dns_fleet.kill_node(leader);
-    let new_leader = fleet.leader_among(&others);
+    let new_leader = fleet.wait_leader_among(&others);
     dns_fleet.wait_held_back(new_leader, "is unreachable");
     assert_eq!(dns_fleet.owner().0, term, "nothing could be written");
 
@@ -182,12 +182,12 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
     });
     winner.wait_published(&winner.fleet.node_numbers());
     let expected = "belongs to another fleet";
-    loser.wait_held_back(loser.fleet.leader(), expected);
+    loser.wait_held_back(loser.fleet.wait_leader(), expected);
 
     // The losing fleet's next leader has a higher term than the owner, and is still blocked.
-    let leader = loser.fleet.leader();
+    let leader = loser.fleet.wait_leader();
     loser.fleet.kill_agent(leader);
-    let new_leader = loser.fleet.leader_among(&loser.others(leader));
+    let new_leader = loser.fleet.wait_leader_among(&loser.others(leader));
     loser.wait_held_back(new_leader, expected);
     winner.wait_published(&winner.fleet.node_numbers());
     winner.recorder().assert_fenced();
@@ -234,14 +234,14 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     wait_sets(&address, 40, DNS_TIMEOUT);
     apply(["weighted", "multivalue, health_check: {port: 80}"]);
     for expected in ["the provider rejected the change", "without a health check"] {
-        dns_fleet.wait_held_back(fleet.leader(), expected);
+        dns_fleet.wait_held_back(fleet.wait_leader(), expected);
     }
     let died_at = Instant::now();
     dns_fleet.kill_node(follower);
     wait_sets(&address, 0, MAX_REMOVAL_TIME);
     println!("removed from 40 names after {:?}", died_at.elapsed());
     wait_for("`check dns` warns", DNS_TIMEOUT, || {
-        let check = fleet.client_for(fleet.leader()).run(&["check", "dns"]);
+        let check = fleet.client_for(fleet.wait_leader()).run(&["check", "dns"]);
         match check.code {
             Some(1) => Ok(()),
             _ => Err(check),

@@ -24,10 +24,10 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
             }
         });
     let fleet = &dns_fleet.fleet;
-    assert_eq!(fleet.leader(), 1);
+    assert_eq!(fleet.wait_leader(), 1);
     dns_fleet.apply_records(&records());
     dns_fleet.wait_published(&[1, 2, 3]);
-    let new_leader = fleet.leader();
+    let new_leader = fleet.wait_leader();
     assert_ne!(new_leader, 1);
     dns_fleet.wait_owner(&[new_leader], 0);
     dns_fleet.wait_unfit(1, "denied access");
@@ -37,7 +37,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
     // Node 1 leads again as soon as no better candidate is left.
     fleet.kill_agent(2);
     fleet.kill_agent(3);
-    assert_eq!(fleet.leader_among(&[1]), 1);
+    assert_eq!(fleet.wait_leader_among(&[1]), 1);
     dns_fleet.wait_held_back(1, "denied access");
     dns_fleet.recorder().assert_fenced();
 }
@@ -47,7 +47,7 @@ fn leader_without_credentials_yields_unless_it_is_the_last_node() {
 fn term_is_learned_from_the_ownership_record() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
     // An unknown leader wrote last, as if the fleet's stores had been lost.
@@ -93,7 +93,7 @@ fn leader_yields_if_only_it_cannot_reach_route53() {
     }
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let (term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
     dns_fleet.set_mode(leader, ForwardingMode::Disconnect);

@@ -17,7 +17,7 @@ fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
 }
 
 /// Returns the reasons why changes to any name are held back, joined into one string.
-fn withheld_reasons(list: &v1::ListDnsResponse) -> String {
+fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
     let reasons = list.names.iter().flat_map(|name| name.held_back.clone());
     reasons.collect::<Vec<_>>().join("; ")
 }
@@ -31,7 +31,7 @@ fn records_track_the_nodes_in_service() {
     let others = dns_fleet.others(follower);
 
     // A node whose HAProxy is unresponsive is removed, although its agent is healthy.
-    let haproxy = fleet.node(follower).haproxy();
+    let haproxy = fleet.node(follower).wait_single_haproxy();
     haproxy.signal(Signal::STOP);
     dns_fleet.wait_published(&others);
     haproxy.signal(Signal::CONT);
@@ -50,8 +50,8 @@ fn records_track_the_nodes_in_service() {
         let mut names = list.names.iter();
         names.all(|name| is_in_sync(name) && has_all(name)) && list.nodes.len() == 3
     });
-    assert_eq!(list.leader, fleet.node(fleet.leader()).id());
-    assert_eq!(withheld_reasons(&list), "");
+    assert_eq!(list.leader, fleet.node(fleet.wait_leader()).id());
+    assert_eq!(held_back_reasons(&list), "");
     assert_eq!(list.names[0].nodes, ["n1", "n2", "n3"]);
     let table = fleet.client().run(&["dns"]).expect_code(0);
     for expected in [DNS_NAME, "up to date", "in sync", "in service"] {
@@ -75,12 +75,12 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
     dns_fleet.publish("");
     dns_fleet.wait_published(&fleet.node_numbers());
 
-    for number in [fleet.follower(), fleet.leader()] {
+    for number in [fleet.follower(), fleet.wait_leader()] {
         let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
         dns_fleet.wait_published(&others);
         // The leader's probe finds that HAProxy still serves, which must not publish the node again.
-        let (leader, id) = (fleet.leader_among(&others), fleet.node(number).id());
+        let (leader, id) = (fleet.wait_leader_among(&others), fleet.node(number).id());
         dns_fleet.wait_dns_list(leader, |list| dns_state(list, id) == Standing::Doubtful);
         assert_eq!(dns_fleet.addresses().len(), 2);
         fleet.http_get(number).expect("HAProxy still serves");
@@ -95,7 +95,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
 fn dead_node_is_removed_but_node_without_agent_stays() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let id = fleet.node(follower).id().to_owned();
 
     // The leader probes the node's HAProxy and finds that it still serves.
@@ -107,7 +107,7 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
     dns_fleet.kill_node(follower);
     dns_fleet.wait_published(&dns_fleet.others(follower));
     let list = dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Out);
-    assert_eq!(withheld_reasons(&list), "");
+    assert_eq!(held_back_reasons(&list), "");
     fleet.restart_agent(follower);
     dns_fleet.wait_published(&fleet.node_numbers());
 
@@ -201,7 +201,7 @@ fn foreign_records_are_untouched_until_adopted() {
 fn min_published_is_enforced() {
     let dns_fleet = DnsFleet::start(", min_published: 3");
     let fleet = &dns_fleet.fleet;
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
 
     // A node that cannot be removed from DNS is not reported as safe to stop.
     let id = fleet.node(follower).id().to_owned();
@@ -216,7 +216,7 @@ fn min_published_is_enforced() {
         dns_fleet.kill_node(lost);
     }
     let list = dns_fleet.wait_dns_list(leader, |list| {
-        !list.has_majority && withheld_reasons(list).contains("min_published")
+        !list.has_majority && held_back_reasons(list).contains("min_published")
     });
     // The first node may have been removed before the second one died.
     let remaining = list.names[0].nodes.len();
@@ -255,7 +255,7 @@ fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
 fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let dns_fleet = DnsFleet::start("");
     let (fleet, dns) = (&dns_fleet.fleet, &dns_fleet.service.route53);
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     // Each invocation counts the TTL from when it first sees the node removed.
     for _ in 0..2 {
         assert_drain_outlasts_resolvers(&dns_fleet, follower);

@@ -144,7 +144,7 @@ fn drain_waits_for_clients_until_its_timeout() {
     assert!(response.committed, "{again}");
 
     // A node without a running HAProxy has no clients either.
-    fleet.node(number).haproxy().kill();
+    fleet.node(number).wait_single_haproxy().kill();
     fleet
         .client()
         .run(&["node", "drain", &id, "--wait", "60s"])
@@ -157,7 +157,7 @@ fn unreachable_node_is_not_reported_safe_to_stop() {
     let (fleet, _) = Fleet::start_serving();
     let number = fleet.follower();
     let id = fleet.node(number).id().to_owned();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     fleet.kill_agent(number);
     let timed_out = fleet
         .client_for(leader)

@@ -27,7 +27,7 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     elastic.wait_problem(first_holder, "elastic-ip-immovable", None);
 
     // The leader disassociates the address from a drained node, and is suspended before it can reassociate it.
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
     let before = elastic.call_count(leader, "AssociateAddress");
@@ -37,11 +37,13 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         .run(&["node", "drain", &drained])
         .expect_code(0);
     wait_until("the leader is between its two calls", FLEET_TIMEOUT, || {
-        elastic.holder(allocation_id).is_none() && elastic.call_count(leader, "AssociateAddress") > before
+        elastic.holder(allocation_id).is_none()
+            && elastic.call_count(leader, "AssociateAddress") > before
     });
     fleet.suspend_agent(leader);
-    let next_leader = fleet.leader_among(&others);
-    let second_holder = elastic.wait_held_by(allocation_id, &fleet.all_except(&[first_holder, leader]));
+    let next_leader = fleet.wait_leader_among(&others);
+    let second_holder =
+        elastic.wait_held_by(allocation_id, &fleet.all_except(&[first_holder, leader]));
     fleet.resume_agent(leader);
     elastic.set_fault(leader, AwsFault::None);
     let resumed = Instant::now();
@@ -76,7 +78,7 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
     elastic.add_zone("example.com");
     let dns = "dns: {lease_ttl: 20s, records: [{zone: example.com, name: www.example.com}]}\n";
     fleet.apply_and_wait(1, &(elastic.spec() + dns));
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     // Move the address away from the leader.
     for verb in ["drain", "undrain"] {

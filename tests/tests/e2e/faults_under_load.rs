@@ -11,11 +11,11 @@ use hafleet_tests::fault::{
     KilledHaproxy, NetworkDelay, OneWayPartition, PacketLoss, Partition, ReadOnlyDisk,
     SuspendedAgent, SuspendedHaproxy,
 };
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{FaultRunner, Fleet, wait_for};
 
-const DAY: i64 = 86_400;
+const SECONDS_PER_DAY: i64 = 86_400;
 const FIVE_MEGABYTES: usize = 5_000_000;
 
 fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
@@ -26,13 +26,13 @@ fn boxed(fault: impl Fault + 'static) -> Box<dyn Fault> {
 #[ignore = "needs root"]
 fn tolerates_partitions_packet_loss_and_delay() {
     let runner = FaultRunner::start();
-    let leader = runner.fleet().leader();
+    let leader = runner.fleet().wait_leader();
     runner.assert_survives([
         boxed(OneWayPartition::new(leader, Direction::Outbound)),
         boxed(PacketLoss::new(30)),
         boxed(NetworkDelay::new(Duration::from_millis(500))),
     ]);
-    let leader = runner.fleet().leader();
+    let leader = runner.fleet().wait_leader();
     runner.assert_survives([boxed(Partition::new(&[leader]).with_forced_writes())]);
 }
 
@@ -40,15 +40,15 @@ fn tolerates_partitions_packet_loss_and_delay() {
 #[ignore = "needs root"]
 fn tolerates_killed_and_paused_processes() {
     let runner = FaultRunner::start();
-    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
     runner.assert_survives([
         boxed(KilledHaproxy::new(follower)),
         boxed(SuspendedHaproxy::new(leader)),
         boxed(FdExhaustion::new(leader)),
     ]);
-    let leader = runner.fleet().leader();
+    let leader = runner.fleet().wait_leader();
     runner.assert_survives([boxed(SuspendedAgent::new(leader))]);
-    let leader = runner.fleet().leader();
+    let leader = runner.fleet().wait_leader();
     runner.assert_survives([boxed(KilledAgents::new(&[leader]))]);
 }
 
@@ -56,13 +56,13 @@ fn tolerates_killed_and_paused_processes() {
 #[ignore = "needs root"]
 fn tolerates_disk_and_clock_faults() {
     let runner = FaultRunner::start();
-    let (leader, follower) = (runner.fleet().leader(), runner.fleet().follower());
+    let (leader, follower) = (runner.fleet().wait_leader(), runner.fleet().follower());
     runner.assert_survives([
         boxed(ReadOnlyDisk::new(follower)),
         boxed(CorruptStore::new(follower, Corruption::Flipped(1_000, 1))),
         boxed(ClockSkew::new(leader, -3_600)),
-        boxed(ClockSkew::new(follower, -2 * DAY)),
-        boxed(ClockSkew::new(follower, 800 * DAY).with_restart()),
+        boxed(ClockSkew::new(follower, -2 * SECONDS_PER_DAY)),
+        boxed(ClockSkew::new(follower, 800 * SECONDS_PER_DAY).with_restart()),
     ]);
 }
 
@@ -121,7 +121,7 @@ fn set_weight(fleet: &Fleet, entry_node: usize, weight: u32) {
 
 /// Returns one of the `outdated` nodes, and the leader only if no other is left.
 fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = outdated.iter().find(|number| **number != leader);
     others.or_else(|| outdated.first()).copied()
 }
@@ -173,7 +173,7 @@ fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let finished = fleet.client_for(number).apply(spec, &[]);
         if finished.code == Some(0) {
-            Ok(committed_revision(&finished))
+            Ok(expect_committed(&finished))
         } else {
             Err(finished)
         }

@@ -101,7 +101,13 @@ fn slow_starting_instance_loses_no_requests() {
             std::thread::sleep(BOOT_TIME);
             BackendServer::start(&machine, (new_address, instance_port).into(), "new")
         });
-        aws(&fleet, &key, "wait instance-in-service", Some(new_address), &[]);
+        aws(
+            &fleet,
+            &key,
+            "wait instance-in-service",
+            Some(new_address),
+            &[],
+        );
         assert!(
             starting.is_finished(),
             "the instance was in service before it responded"

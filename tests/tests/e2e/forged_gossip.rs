@@ -33,7 +33,7 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
     let (fleet, _) = Fleet::start_serving();
     let operator = fleet.ca().issue_user("olga", "operator");
     let user = RawPeer::in_namespace(fleet.outside(), &operator);
-    let leader = fleet.leader_among(&[1, 2, FORGER]);
+    let leader = fleet.wait_leader_among(&[1, 2, FORGER]);
     let generation = peer_status(&fleet, leader, FORGER).generation;
     for number in fleet.node_numbers() {
         let rejected = user.announce_leave(fleet.node(number), generation, None);
@@ -58,7 +58,7 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
 
     // When the node really leaves, it first gossips that it is ineligible to lead, and then relays the same call.
     fleet.kill_agent(FORGER);
-    let leader = fleet.leader_among(&[1, 2]);
+    let leader = fleet.wait_leader_among(&[1, 2]);
     let address = fleet.node(FORGER).endpoint();
     let gossip = ForgedGossip::about(fleet.node(FORGER).id(), generation, &address);
     let unfit = gossip.with_entry("unfit", "it is leaving the fleet", 1_000_000);
@@ -99,7 +99,7 @@ fn wait_until_recovered(fleet: &Fleet, receiver: usize, number: usize, generatio
 fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     let (fleet, _) = Fleet::start_serving();
     fleet.kill_agent(FORGER);
-    fleet.leader_among(&[1, 2]);
+    fleet.wait_leader_among(&[1, 2]);
     let (receiver, victim) = (2, 1);
     let (id, address) = (fleet.node(victim).id(), fleet.node(victim).endpoint());
     let first_generation = peer_status(&fleet, receiver, victim).generation;

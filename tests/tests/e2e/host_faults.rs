@@ -57,7 +57,7 @@ fn run_on_node(fleet: &Fleet, number: usize, command_line: &str) {
 #[ignore = "needs root"]
 fn write_is_relayed_around_a_broken_path() {
     let fleet = Fleet::builder().start();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let follower = fleet.follower();
     let others = fleet.all_except(&[leader, follower]);
     let load = start_load(&fleet, &fleet.node_numbers());
@@ -137,7 +137,7 @@ fn leader_with_a_hung_disk_is_replaced() {
         return;
     }
     let fleet = Fleet::builder().breakable_disks().start();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     let load = start_load(&fleet, &fleet.node_numbers());
     let data_dir = fleet.node(leader).settings().data_dir();

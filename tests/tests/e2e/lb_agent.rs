@@ -114,7 +114,7 @@ fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     (config.replacen("defaults\n", &load, 1), marker)
 }
 
-fn up_to_date() -> (u16, Value) {
+fn success_response() -> (u16, Value) {
     let message = serde_json::json!({"success": true, "message": "Haproxy up to date"});
     (200, message)
 }
@@ -131,7 +131,7 @@ fn local_config_of(fleet: &Fleet, number: usize, observer: usize) -> Option<v1::
     node.and_then(|node| node.own_configuration)
 }
 
-fn state_of(response: &(u16, Value), server: &str) -> String {
+fn server_state_line(response: &(u16, Value), server: &str) -> String {
     let servers = response.1["message"]
         .as_array()
         .cloned()
@@ -196,7 +196,7 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     );
     let number = fleet.follower();
     let first = fleet_config(&fleet, "first", 8001);
-    assert_eq!(post(&fleet, number, &first, &[]), up_to_date());
+    assert_eq!(post(&fleet, number, &first, &[]), success_response());
     fleet.wait_served("first");
     let revision = fleet.spec_revision(number);
 
@@ -227,7 +227,7 @@ fn posted_config_becomes_the_spec_unless_invalid() {
     let padding = "# nothing, over and over again\n".repeat(5 * 1024 * 1024 / 31);
     let large = format!("{padding}{}", fleet_config(&fleet, "large", 8001));
     let chunked = ["-H", "Transfer-Encoding: chunked"];
-    assert_eq!(post(&fleet, number, &large, &chunked), up_to_date());
+    assert_eq!(post(&fleet, number, &large, &chunked), success_response());
     fleet.wait_served("large");
 
     let (status, body) = curl(
@@ -251,7 +251,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
     let fleet = start_fleet(3, "certificate = \"{pki}/ada/cert.pem\"");
     assert_eq!(
         post(&fleet, 1, &fleet_config(&fleet, "first", 8001), &[]),
-        up_to_date()
+        success_response()
     );
     let (node_url, fleet_url) = (
         format!("{LOCAL_URL}/getBackends"),
@@ -260,7 +260,7 @@ fn fleet_scope_needs_a_response_from_every_node() {
     let wait_state = |url: &str, server: &str, prefix: &str| {
         wait_for("the server has the expected state", FLEET_TIMEOUT, || {
             let response = curl(&fleet, 1, &[url]);
-            match state_of(&response, server).starts_with(prefix) {
+            match server_state_line(&response, server).starts_with(prefix) {
                 true => Ok(()),
                 false => Err(format!("{prefix}: {response:?}")),
             }
@@ -336,15 +336,15 @@ fn public_listener_requires_a_token_or_certificate() {
     assert_eq!(fleet.spec_revision(1), "", "nothing was changed");
 
     let token = format!("Authorization: Bearer {TOKEN}");
-    assert_eq!(send(&first, &["-H", &token]), up_to_date());
+    assert_eq!(send(&first, &["-H", &token]), success_response());
     fleet.wait_served("first");
     let (lua, marker) = with_lua(&fleet, &first.replace("first", "lua"));
-    assert_eq!(send(&lua, &["-H", &token]), up_to_date());
+    assert_eq!(send(&lua, &["-H", &token]), success_response());
     fleet.wait_served("lua");
     assert!(marker.exists(), "a token holder may load Lua code");
     let second = fleet_config(&fleet, "second", 8001);
     let admin = ["--cert", &pki("ada/cert.pem"), "--key", &pki("ada/key.pem")];
-    assert_eq!(send(&second, &admin), up_to_date());
+    assert_eq!(send(&second, &admin), success_response());
     fleet.wait_served("second");
 
     // Without TLS or tokens, the agent refuses to listen on a public address.
@@ -371,7 +371,7 @@ fn public_listener_requires_a_token_or_certificate() {
 fn node_keeps_its_local_config_until_follow_fleet() {
     let fleet = start_fleet(3, "scope = \"node\"");
     let config = node_config(&fleet, 2, "own", 8001);
-    assert_eq!(post(&fleet, 2, &config, &[]), up_to_date());
+    assert_eq!(post(&fleet, 2, &config, &[]), success_response());
     fleet.wait_served_by(&[2], "own");
     let reported = wait_for(
         "another node learns of the local configuration",
@@ -466,9 +466,12 @@ fn only_root_and_listed_local_users_may_write() {
         "scope = \"node\"\nusers = [\"daemon\", \"no-such-user\"]",
     );
     let config_with = |marker: &str| node_config(&fleet, 1, marker, 8001);
-    assert_eq!(post_as(&fleet, 0, &config_with("root")), up_to_date());
+    assert_eq!(post_as(&fleet, 0, &config_with("root")), success_response());
     fleet.wait_served("root");
-    assert_eq!(post_as(&fleet, 1, &config_with("daemon")), up_to_date());
+    assert_eq!(
+        post_as(&fleet, 1, &config_with("daemon")),
+        success_response()
+    );
     fleet.wait_served("daemon");
     for (uid, expected) in [
         (2, "this is bin, uid 2: write `users = [\"bin\"]`"),
@@ -540,7 +543,7 @@ fn writes_proxied_by_haproxy_are_rejected() {
         "global\n    user root\n{}listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n",
         node_config(&fleet, 1, "first", 8001)
     );
-    assert_eq!(post(&fleet, 1, &proxy_config, &[]), up_to_date());
+    assert_eq!(post(&fleet, 1, &proxy_config, &[]), success_response());
     fleet.wait_served("first");
     let via_haproxy = |path: &str, extra_args: &[&str]| {
         let url = format!("http://{address}:8081{path}");
@@ -556,7 +559,7 @@ fn writes_proxied_by_haproxy_are_rejected() {
     );
     assert_eq!(via_haproxy("/getBackends", &[]).0, 200);
     fleet.assert_serves(1, "first");
-    assert_eq!(post(&fleet, 1, &second, &[]), up_to_date());
+    assert_eq!(post(&fleet, 1, &second, &[]), success_response());
     fleet.wait_served("second");
 }
 

@@ -62,7 +62,7 @@ impl AgingFleet {
     /// Sets up three machines as the manual describes, starting at `start`. Returns `None` if systemd cannot boot here.
     fn start(start: Timestamp) -> Option<Self> {
         let mut fleet = Self::at(Site::new(), start);
-        let first = fleet.machine(1)?;
+        let first = fleet.boot_machine(1)?;
         fleet
             .run(&first, "hafleet init --fleet shop")
             .expect_code(0);
@@ -72,9 +72,9 @@ impl AgingFleet {
             .expect_code(0);
         fleet.machines.push(first);
         for number in [2, 3] {
-            fleet.add(number)?;
+            fleet.boot_and_join(number)?;
         }
-        fleet.apply();
+        fleet.apply_daily_spec();
         fleet.wait_healthy();
         Some(fleet)
     }
@@ -96,7 +96,7 @@ impl AgingFleet {
             fs::read_to_string(shared.join("made")).expect("the fleet's creation time");
         let mut fleet = Self::at(site, created_at.trim().parse().expect("a valid timestamp"));
         for number in 1..=3 {
-            let machine = fleet.machine(number)?;
+            let machine = fleet.boot_machine(number)?;
             let files = format!("/srv/lb{number}/.");
             // Give the admin an identity on every machine.
             let copied = machine.run("cp", &["-a", "/srv/lb1/root", &files, "/"]);
@@ -107,7 +107,7 @@ impl AgingFleet {
         Some(fleet)
     }
 
-    fn machine(&self, number: u8) -> Option<SiteMachine> {
+    fn boot_machine(&self, number: u8) -> Option<SiteMachine> {
         let mut environment = clock::env_for_file(Path::new(CLOCK_FILE));
         environment.insert(
             "HAFLEET_AGENT_DNS_KEYS__FLEET__SECRET_FILE".to_owned(),
@@ -116,8 +116,8 @@ impl AgingFleet {
         self.site.boot_with_agent_unit(number, &environment)
     }
 
-    fn add(&mut self, number: u8) -> Option<()> {
-        let machine = self.machine(number)?;
+    fn boot_and_join(&mut self, number: u8) -> Option<()> {
+        let machine = self.boot_machine(number)?;
         self.join(machine);
         Some(())
     }
@@ -203,7 +203,7 @@ impl AgingFleet {
     }
 
     /// Applies a spec whose server weight depends on the day, so that each day writes a new revision.
-    fn apply(&self) {
+    fn apply_daily_spec(&self) {
         let server = self.knot.address();
         let spec = format!(
             "version: 1\nfrontends: [{{name: web, binds: [{{port: 80}}], default_backend: app}}]\n\
@@ -227,7 +227,7 @@ impl AgingFleet {
             .systemd
             .systemctl_checked(&["restart", AGENT_UNIT]);
         self.wait_healthy();
-        self.apply();
+        self.apply_daily_spec();
         let (first, user) = (&self.machines[0], format!("p{}", self.day));
         let issue = format!("pki issue --person {user} --out {user}");
         self.hafleet(first, &issue).expect_code(0);
@@ -237,7 +237,8 @@ impl AgingFleet {
         );
         self.run(first, &list_nodes).expect_code(0);
 
-        self.add(TEMPORARY_NODE).expect("systemd boots again");
+        self.boot_and_join(TEMPORARY_NODE)
+            .expect("systemd boots again");
         self.wait_healthy();
         drop(self.machines.pop());
         wait_for("a dead node can be removed", WAIT_TIMEOUT, || {
@@ -301,7 +302,7 @@ fn node_rejoins_automatically_after_a_year_offline() {
     fleet
         .hafleet(&fleet.machines[0], "node remove lb1")
         .expect_code(0);
-    fleet.add(5).expect("systemd boots again");
+    fleet.boot_and_join(5).expect("systemd boots again");
     fleet.wait_healthy();
 
     fleet.advance_to(10);
@@ -375,7 +376,7 @@ fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
         return;
     };
     let create_intermediate = "hafleet pki issuer --authority /srv/authority";
-    fleet.apply();
+    fleet.apply_daily_spec();
     fleet.wait_status(": healthy");
     let output = fleet.hafleet(&fleet.machines[0], "status");
     output.expect_output(&["No intermediate CA to renew node certificates"]);
@@ -393,7 +394,7 @@ fn intermediate_ca_recovers_a_fleet_with_expired_certificates() {
     let Some(mut fleet) = AgingFleet::from_release() else {
         return;
     };
-    fleet.apply();
+    fleet.apply_daily_spec();
     fleet.wait_healthy();
     fleet.advance_to(100);
     for machine in &fleet.machines {

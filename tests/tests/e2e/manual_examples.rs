@@ -138,14 +138,14 @@ fn upgrading_page_upgrades_without_failed_requests() {
 fn api_page_calls_the_api_from_python() {
     let Some(python) = python() else { return };
     let site = Site::for_docs();
-    copy(
+    copy_recursively(
         &repository_root().join("proto"),
         &site.shared_dir().join("proto"),
     );
     let mut bin_dir = python.parent().expect("the binary has a parent directory");
     // Each machine has a private /tmp, which would hide the Python environment of a clone there.
     if bin_dir.starts_with("/tmp") {
-        copy(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
+        copy_recursively(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
         bin_dir = Path::new("/srv/venv/bin");
     }
     let Some(mut runner) = DocRunner::new("api.md", site, BTreeMap::new()).set_up_fleet() else {
@@ -157,7 +157,7 @@ fn api_page_calls_the_api_from_python() {
     runner.run_to_end();
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_recursively(from: &Path, to: &Path) {
     let mut copy = Command::new("cp");
     let copied = copy.arg("-r").arg(from).arg(to).status();
     assert!(copied.expect("cp starts").success());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hafleet_api::v1::{self, node_status::Liveness};
 use hafleet_tests::aws::{InstanceMetadata, MockAws};
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::hafleet_binary;
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
@@ -56,7 +56,7 @@ fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
 #[ignore = "needs root"]
 fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let (fleet, _) = Fleet::start_serving();
-    let leaving_node = fleet.leader();
+    let leaving_node = fleet.wait_leader();
     let name = node_id(&fleet, leaving_node);
     let others = fleet.all_except(&[leaving_node]);
     let old_generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
@@ -81,7 +81,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     assert!(response.committed, "{left}");
     assert_eq!(wait_exit_code(&fleet, leaving_node), Some(0));
     fleet.assert_serves(leaving_node, "first");
-    let next_leader = fleet.leader_among(&others);
+    let next_leader = fleet.wait_leader_among(&others);
     assert_ne!(next_leader, leaving_node);
     let status = wait_status(&fleet, others[1], "the node has left", |status| {
         node_ids(status).len() == 2 && status.majority == 2
@@ -107,7 +107,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
         status.majority == 1
     });
     assert_eq!(node_ids(&status).len(), 1);
-    fleet.leader_among(&[last]);
+    fleet.wait_leader_among(&[last]);
     fleet.apply(last, &fleet.spec("alone"));
     let rejected = fleet.client_for(last).run(&["node", "leave"]);
     rejected.expect_failure(3, &["no other live node"]);
@@ -213,7 +213,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
                 node.is_some_and(|node| node.liveness() == Liveness::Dead)
             },
         );
-        fleet.leader_among(&[number]);
+        fleet.wait_leader_among(&[number]);
         let client = fleet.client_for(number);
         let rejected = client.run(&["node", "forget", &name]).expect_code(3);
         rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
@@ -231,7 +231,7 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
             status.majority == 2 && status.removed.is_empty() && node_ids(status).len() == 2
         });
     }
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     // Both halves wrote a spec, so one revision becomes a conflict, which an operator dismisses.
     let status = wait_status(
         &fleet,
@@ -304,7 +304,7 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
 
     // When node 1 is partitioned, node 2 and the witness have a quorum, and node 1 does not.
     fleet.partition(1);
-    fleet.leader_among(&[2, 3]);
+    fleet.wait_leader_among(&[2, 3]);
     wait_status(&fleet, 2, "the partition is detected", |status| {
         status.nodes[0].liveness() == Liveness::Dead
     });
@@ -323,11 +323,11 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     // A witness that leads delegates spec checks to a node with HAProxy, and rejects writes if there is none.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
-    fleet.leader_among(&[3]);
+    fleet.wait_leader_among(&[3]);
     fleet.node(1).start_agent();
     fleet.node(2).start_agent();
     fleet.wait_formed();
-    assert_eq!(fleet.leader(), 3);
+    assert_eq!(fleet.wait_leader(), 3);
     let invalid = fleet
         .spec("bad")
         .replace("version: 1", "version: 1\nraw: {global: [nonsense]}");
@@ -379,7 +379,7 @@ fn dead_nodes_expire_only_with_a_quorum() {
             .iter()
             .any(|node| node.liveness() == Liveness::Dead)
     });
-    fleet.leader_among(&[1]);
+    fleet.wait_leader_among(&[1]);
     fleet
         .node(1)
         .wait_logged("removing a node requires a quorum");
@@ -434,7 +434,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
         let expected = instances.iter().map(|id| format!("eu-west-1/{id}"));
         reported.eq(expected)
     });
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let dead = fleet.follower();
     let name = node_id(&fleet, dead);
 
@@ -486,7 +486,7 @@ fn fleet_reforms_after_a_full_restart_with_or_without_seeds() {
             "{status:#?}"
         );
     }
-    committed_revision(&fleet.client_for(2).apply(&fleet.spec("third"), &[]));
+    expect_committed(&fleet.client_for(2).apply(&fleet.spec("third"), &[]));
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::host::{python, repository_root};
 use hafleet_tests::prometheus::{AlertTiming, Prometheus, SCRAPE_TOKEN, enable_monitoring};
 use hafleet_tests::statsd::{self, Statsd};
@@ -62,7 +62,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
     let good = client.apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"]);
-    let good = committed_revision(&good);
+    let good = expect_committed(&good);
     assert!(client.run(&["check", "health"]).code == Some(0));
 
     let bad = client.apply(&health_checked_spec(&fleet, 8199), &["--wait", "30s"]);

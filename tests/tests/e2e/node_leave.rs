@@ -16,7 +16,7 @@ const TTL: Duration = Duration::from_secs(5);
 fn node_leaves_one_ttl_after_its_dns_removal() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
-    let (leader, leaving_node) = (fleet.leader(), fleet.follower());
+    let (leader, leaving_node) = (fleet.wait_leader(), fleet.follower());
     let id = fleet.node(leaving_node).id();
     let client = fleet.client_for(leader);
 
@@ -130,15 +130,15 @@ fn node_leaves_a_mixed_version_fleet() {
         let mut removed = status.removed.iter();
         assert!(removed.any(|node| node.node_id == id), "{status:#?}");
     };
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     upgrade(others[0]);
     fleet.wait_formed();
-    assert_eq!(fleet.leader(), leader);
+    assert_eq!(fleet.wait_leader(), leader);
     leave(others[0], leader);
 
     // The last node on the previous version may be the leader until it leaves.
     upgrade(leader);
-    fleet.leader_among(&[leader, others[1]]);
+    fleet.wait_leader_among(&[leader, others[1]]);
     leave(others[1], leader);
 }

@@ -7,7 +7,7 @@ use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const FLEET_SIZE: usize = 3;
 /// The number of complete sets of machines, including the initial one.
-const GENERATIONS: usize = 2;
+const MACHINE_SETS: usize = 2;
 
 /// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
 #[track_caller]
@@ -39,7 +39,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
             .map(|number| format!("10.77.0.{}:{PORT}", 10 + number))
             .collect()
     };
-    let nodes = u8::try_from(FLEET_SIZE * GENERATIONS).unwrap_or(u8::MAX);
+    let nodes = u8::try_from(FLEET_SIZE * MACHINE_SETS).unwrap_or(u8::MAX);
     let fleet = Fleet::builder()
         .nodes(nodes)
         .settings(move |settings| settings.seeds = seeds_of(&settings.id))
@@ -55,7 +55,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
         fleet.apply(via, &fleet.spec(&format!("write-{writes}")));
     };
     write(1);
-    for next in FLEET_SIZE + 1..=FLEET_SIZE * GENERATIONS {
+    for next in FLEET_SIZE + 1..=FLEET_SIZE * MACHINE_SETS {
         let old = members.remove(0);
         fleet.node(next).start_agent();
         members.push(next);
@@ -74,10 +74,10 @@ fn writes_succeed_while_all_machines_are_replaced() {
         });
         write(next);
         // Restart all nodes in turn, as an upgrade does, so that newer nodes also become the leader.
-        if is_long_run() || next == FLEET_SIZE * GENERATIONS {
+        if is_long_run() || next == FLEET_SIZE * MACHINE_SETS {
             for number in members.clone() {
                 fleet.restart_agent(number);
-                fleet.leader_among(&members);
+                fleet.wait_leader_among(&members);
             }
         }
         wait_settled(&fleet, &members);
@@ -91,7 +91,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
             .filter(|member| *member != number)
             .collect();
         fleet.kill_agent(number);
-        fleet.leader_among(&others);
+        fleet.wait_leader_among(&others);
         write(others[0]);
         fleet.node(number).start_agent();
         wait_settled(&fleet, &members);

@@ -13,11 +13,11 @@ use hafleet_tests::spec::{MARKER_HEADER, TRAFFIC_PORT};
 use hafleet_tests::{CommandOutput, Fleet, wait_for};
 
 /// Starts three nodes whose backend `app` has the servers `s8101` to `s8104`. Each responds with its own name.
-fn serving() -> (Fleet, Vec<BackendServer>) {
-    serving_with(|_| {})
+fn start_fleet() -> (Fleet, Vec<BackendServer>) {
+    start_fleet_with(|_| {})
 }
 
-fn serving_with(adjust: impl Fn(&mut AgentSettings) + 'static) -> (Fleet, Vec<BackendServer>) {
+fn start_fleet_with(adjust: impl Fn(&mut AgentSettings) + 'static) -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().settings(adjust).start();
     let servers = fleet.start_servers(8101..8105);
     fleet.apply_and_wait(1, &spec("first", &servers));
@@ -38,10 +38,12 @@ fn spec(marker: &str, servers: &[BackendServer]) -> String {
 
 fn haproxies(fleet: &Fleet) -> Vec<Process> {
     let numbers = fleet.node_numbers().into_iter();
-    numbers.map(|number| fleet.node(number).haproxy()).collect()
+    numbers
+        .map(|number| fleet.node(number).wait_single_haproxy())
+        .collect()
 }
 
-fn load(fleet: &Fleet) -> Load {
+fn start_load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
     let targets = numbers
         .map(|number| fleet.node(number).traffic_address())
@@ -56,7 +58,7 @@ fn server_command(fleet: &Fleet, number: usize, args: &[&str]) -> CommandOutput 
     fleet.client_for(number).run(&args).expect_code(0)
 }
 
-fn overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
+fn list_overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
     let args = ["overrides", "--output", "json"];
     fleet.client_for(number).run(&args).expect_code(0).json()
 }
@@ -88,10 +90,10 @@ fn assert_no_drift(fleet: &Fleet) {
 #[test]
 #[ignore = "needs root"]
 fn overrides_apply_without_reloads_or_failed_requests() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let follower = fleet.follower();
     let before = haproxies(&fleet);
-    let load = load(&fleet);
+    let load = start_load(&fleet);
     server_command(&fleet, follower, &["drain", "app/s8101"]);
     assert_served_from(&fleet, &servers[1..]);
     server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
@@ -99,7 +101,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     server_command(&fleet, follower, &["weight", "app/s8103", "0"]);
     assert_served_from(&fleet, &servers[3..]);
 
-    let list = overrides(&fleet, follower);
+    let list = list_overrides(&fleet, follower);
     let names: Vec<_> = list
         .servers
         .iter()
@@ -138,7 +140,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     assert_served_from(&fleet, &servers);
     load.stop_expecting_no_errors();
     assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
-    assert!(overrides(&fleet, follower).servers.is_empty());
+    assert!(list_overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
     let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
     let repeated = repeated.expect_code(0);
@@ -151,11 +153,11 @@ fn overrides_apply_without_reloads_or_failed_requests() {
 #[test]
 #[ignore = "needs root"]
 fn overrides_survive_reloads_and_restarts() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     server_command(&fleet, 1, &["drain", "app/s8101"]);
     server_command(&fleet, 1, &["maint", "app/s8102"]);
     server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
-    let load = load(&fleet);
+    let load = start_load(&fleet);
     let before = haproxies(&fleet);
     fleet.apply_and_wait(1, &spec("second", &servers));
     fleet.wait_served("second");
@@ -174,12 +176,12 @@ fn overrides_survive_reloads_and_restarts() {
     load.stop_expecting_no_errors();
 
     let follower = fleet.follower();
-    fleet.node(follower).haproxy().kill();
+    fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[3..]);
     assert_no_drift(&fleet);
     // If HAProxy died while the agent was down, the agent starts it with all overrides.
     fleet.kill_agent(follower);
-    fleet.node(follower).haproxy().kill();
+    fleet.node(follower).wait_single_haproxy().kill();
     fleet.restart_agent(follower);
     fleet.wait_routes_to(&[follower], &servers[3..]);
     fleet.wait_formed();
@@ -223,7 +225,7 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let follower = fleet.follower();
     let before = haproxies(&fleet);
-    let load = load(&fleet);
+    let load = start_load(&fleet);
     server_command(&fleet, follower, &["drain", "app/s8101"]);
     server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
@@ -244,7 +246,7 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     fleet.wait_served("second");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
     load.stop_expecting_no_errors();
-    fleet.node(follower).haproxy().kill();
+    fleet.node(follower).wait_single_haproxy().kill();
     fleet.wait_routes_to(&[follower], &servers[2..]);
     fleet.wait_formed();
     server_command(&fleet, 1, &["ready", "app/s8101"]);
@@ -256,19 +258,22 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
 #[test]
 #[ignore = "needs root"]
 fn timed_override_expires_even_without_a_quorum() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let before = haproxies(&fleet);
     server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
-    let initial_revision = overrides(&fleet, 1).revision.unwrap_or_default().revision;
+    let initial_revision = list_overrides(&fleet, 1)
+        .revision
+        .unwrap_or_default()
+        .revision;
     assert_served_from(&fleet, &servers[1..]);
     // All servers receive traffic again once the override has expired.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    assert!(overrides(&fleet, 1).servers.is_empty());
+    assert!(list_overrides(&fleet, 1).servers.is_empty());
     wait_for(
         "the leader removes the expired override",
         FLEET_TIMEOUT,
         || {
-            let revision = overrides(&fleet, 2).revision.unwrap_or_default();
+            let revision = list_overrides(&fleet, 2).revision.unwrap_or_default();
             let is_expiry =
                 revision.revision != initial_revision && revision.author.contains("expiry");
             is_expiry
@@ -299,8 +304,8 @@ fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, Str
 #[test]
 #[ignore = "needs root"]
 fn override_duration_ignores_a_skewed_follower_clock() {
-    let (fleet, servers) = serving_with(clock::enable);
-    let (leader, skewed) = (fleet.leader(), fleet.follower());
+    let (fleet, servers) = start_fleet_with(clock::enable);
+    let (leader, skewed) = (fleet.wait_leader(), fleet.follower());
     clock::set_offset(fleet.node(skewed).settings(), 2 * 3_600);
     server_command(&fleet, leader, &["maint", "app/s8101", "--for", "1h"]);
     assert_served_from(&fleet, &servers[1..]);
@@ -325,19 +330,19 @@ fn override_duration_ignores_a_skewed_follower_clock() {
 #[test]
 #[ignore = "needs root"]
 fn override_duration_survives_failover_to_a_skewed_leader() {
-    let (fleet, servers) = serving_with(clock::enable);
-    let old_leader = fleet.leader();
+    let (fleet, servers) = start_fleet_with(clock::enable);
+    let old_leader = fleet.wait_leader();
     let others = fleet.all_except(&[old_leader]);
     for number in &others {
         clock::set_offset(fleet.node(*number).settings(), 2 * 3_600);
     }
     server_command(&fleet, old_leader, &["maint", "app/s8101", "--for", "1h"]);
     fleet.kill_agent(old_leader);
-    let new_leader = fleet.leader();
+    let new_leader = fleet.wait_leader();
     let drain = ["server", "drain", "app/s8102", "--for", "12s"];
     fleet.client_for(new_leader).run(&drain).expect_code(0);
     fleet.wait_routes_to(&others, &servers[2..]);
-    let list = overrides(&fleet, new_leader).servers;
+    let list = list_overrides(&fleet, new_leader).servers;
     let durations = list.iter().map(|server| {
         let provenance = server.provenance.clone().unwrap_or_default();
         let (since, until) = (provenance.since, provenance.until);
@@ -354,7 +359,7 @@ fn override_duration_survives_failover_to_a_skewed_leader() {
 #[test]
 #[ignore = "needs root"]
 fn drained_node_is_reported_and_keeps_serving() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let client = fleet.client();
     let drained = client.run(&["node", "drain", "n2", "--for", "2h", "-m", "kernel"]);
     let drained = drained.expect_code(0);
@@ -397,7 +402,7 @@ fn drained_node_is_reported_and_keeps_serving() {
 #[test]
 #[ignore = "needs root"]
 fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let run = |args: &[&str]| fleet.client().run(args);
     run(&["node", "drain", "n9"]).expect_failure(2, &["no node n9", "n1, n2, n3"]);
     run(&["server", "drain", "ap/s8101"]).expect_failure(2, &["no backend ap", "app"]);
@@ -405,14 +410,14 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     run(&["server", "drain", "app"]).expect_code(2);
     run(&["server", "weight", "app/s8101", "257"]).expect_code(2);
     run(&["node", "undrain", "n1", "--wait"]).expect_code(2);
-    assert!(overrides(&fleet, 1).servers.is_empty());
+    assert!(list_overrides(&fleet, 1).servers.is_empty());
 
     server_command(&fleet, 1, &["maint", "app/s8101"]);
     let other_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
     run(&other_expiry).expect_failure(2, &["share one expiry time"]);
     fleet.apply_and_wait(1, &spec("second", &servers[1..]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
-    let ineffective: BTreeSet<_> = overrides(&fleet, 2)
+    let ineffective: BTreeSet<_> = list_overrides(&fleet, 2)
         .servers
         .into_iter()
         .map(|item| item.without_effect)
@@ -428,13 +433,13 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     fleet.apply_and_wait(1, &spec("third", &servers));
     fleet.wait_served("third");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
-    assert_eq!(overrides(&fleet, 2).servers[0].without_effect, "");
+    assert_eq!(list_overrides(&fleet, 2).servers[0].without_effect, "");
 }
 
 #[test]
 #[ignore = "needs root"]
 fn overrides_require_a_quorum() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     server_command(&fleet, 1, &["drain", "app/s8101"]);
     let survivor = fleet.follower();
     for number in fleet.node_numbers() {
@@ -442,7 +447,7 @@ fn overrides_require_a_quorum() {
             fleet.kill_agent(number);
         }
     }
-    assert_eq!(fleet.leader(), survivor);
+    assert_eq!(fleet.wait_leader(), survivor);
     let client = fleet.client_for(survivor);
     for args in [
         &["server", "maint", "app/s8102"][..],
@@ -461,7 +466,7 @@ fn overrides_require_a_quorum() {
 #[test]
 #[ignore = "needs root"]
 fn concurrent_overrides_are_all_applied() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let set_overrides = |(index, server): (usize, &BackendServer)| {
         let path = format!("app/s{}", server.address().port());
         let client = fleet.client_for(1 + index % 3);
@@ -477,7 +482,7 @@ fn concurrent_overrides_are_all_applied() {
             scope.spawn(move || set_overrides(numbered));
         }
     });
-    let list = overrides(&fleet, fleet.leader()).servers;
+    let list = list_overrides(&fleet, fleet.wait_leader()).servers;
     assert_eq!(list.len(), servers.len() - 1, "{list:#?}");
     for server in &list {
         let actual = (server.state(), server.weight);
@@ -489,7 +494,7 @@ fn concurrent_overrides_are_all_applied() {
 #[test]
 #[ignore = "needs root"]
 fn viewers_read_overrides_and_operators_write_them() {
-    let (fleet, servers) = serving();
+    let (fleet, servers) = start_fleet();
     let follower = fleet.follower();
     fleet.ca().issue_user("vera", "viewer");
     fleet.ca().issue_user("olaf", "operator");
@@ -509,7 +514,7 @@ fn viewers_read_overrides_and_operators_write_them() {
         olaf.run(args).expect_code(0);
     }
     vera.run(&["overrides"]).expect_code(0);
-    let list = overrides(&fleet, follower);
+    let list = list_overrides(&fleet, follower);
     let provenance = list.servers[0].provenance.clone().unwrap_or_default();
     assert_eq!(provenance.author, "olaf (operator)", "{list:#?}");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);

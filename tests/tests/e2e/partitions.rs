@@ -28,7 +28,7 @@ enum Partition {
 }
 
 /// Returns the addresses that the last applied batch published.
-fn published(route53: &Route53Recorder) -> Vec<IpAddr> {
+fn published_addresses(route53: &Route53Recorder) -> Vec<IpAddr> {
     let batches = route53.batches().into_iter().rev();
     let mut applied = batches.filter(|batch| batch.is_applied);
     applied
@@ -41,24 +41,24 @@ fn address(fleet: &Fleet, number: usize) -> IpAddr {
 }
 
 /// Waits until the leader owns the DNS name and has published all nodes, and returns the leader.
-fn settle(fleet: &Fleet, route53: &Route53Recorder) -> usize {
+fn wait_for_publishing_leader(fleet: &Fleet, route53: &Route53Recorder) -> usize {
     fleet.wait_formed();
     wait_for("the leader has published all nodes", DNS_TIMEOUT, || {
-        let (leader, last) = (fleet.leader(), route53.last_applied());
+        let (leader, last) = (fleet.wait_leader(), route53.last_applied());
         let is_holder = last
             .as_ref()
             .is_some_and(|batch| batch.sender == address(fleet, leader));
-        (is_holder && published(route53).len() == 3)
+        (is_holder && published_addresses(route53).len() == 3)
             .then_some(leader)
             .ok_or(format!("{last:?}"))
     })
 }
 
 fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition) -> usize {
-    let mut leader = settle(fleet, route53);
+    let mut leader = wait_for_publishing_leader(fleet, route53);
     if partition == Partition::AfterFollowerRestart {
         fleet.restart_agent(fleet.follower());
-        leader = settle(fleet, route53);
+        leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
         // Wait until 4 s before the renewal, so that it falls between the successor's election and failure detection.
@@ -193,7 +193,7 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
     let fleet = &elastic.fleet;
     let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
     fleet.apply_and_wait(1, &(elastic.spec() + &dns));
-    let leader = settle(fleet, &route53);
+    let leader = wait_for_publishing_leader(fleet, &route53);
     let [first, second] = fleet.all_except(&[leader])[..] else {
         panic!("the fleet has three nodes");
     };
@@ -259,7 +259,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
             .any(|problem| problem.id == "no-majority")
     };
     (1..=3).for_each(|number| fleet.node(number).start_agent());
-    fleet.leader_among(&[1, 2, 3]);
+    fleet.wait_leader_among(&[1, 2, 3]);
     wait_status("three nodes form the fleet", &|status| {
         status.nodes.len() == 3 && status.nodes.iter().all(|node| !node.new)
     });
@@ -281,7 +281,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     wait_status("n1 knows the new nodes and has no quorum", &|status| {
         status.nodes.len() == 5 && lacks_quorum(status)
     });
-    fleet.leader_among(&[1, 4, 5]);
+    fleet.wait_leader_among(&[1, 4, 5]);
     let rejected = fleet.client_for(1).apply(&fleet.spec("minority"), &[]);
     rejected.expect_code(3).expect_stderr(&["1 of 3"]);
     if !is_long_run() {

@@ -97,7 +97,7 @@ fn serve_and_reload(fleet: &Fleet) -> String {
     for marker in ["first", "second"] {
         fleet.apply_and_wait(1, &fleet.spec_on_ports(marker, &[80]));
     }
-    let haproxy = fleet.node(1).haproxy();
+    let haproxy = fleet.node(1).wait_single_haproxy();
     assert_eq!(uid_and_capabilities(haproxy.pid).0, UID);
     let url = format!("http://{}/", fleet.node(1).address());
     wait_for(

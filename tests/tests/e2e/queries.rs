@@ -27,7 +27,7 @@ fn spec(servers: &[BackendServer]) -> String {
 }
 
 /// Starts a three-node fleet that serves [`spec`] with five active servers and one backup, all up.
-fn serving() -> (Fleet, Vec<BackendServer>) {
+fn start_fleet() -> (Fleet, Vec<BackendServer>) {
     let fleet = Fleet::builder().start();
     let servers = fleet.start_servers(8101..8107);
     fleet.apply_and_wait(1, &spec(&servers));
@@ -79,7 +79,7 @@ fn first_line(finished: &CommandOutput) -> &str {
 #[test]
 #[ignore = "needs root"]
 fn checks_and_queries_aggregate_all_nodes() {
-    let (fleet, mut servers) = serving();
+    let (fleet, mut servers) = start_fleet();
     let result = check(&fleet, &["rolling-restart", "app", "--at-a-time", "1"]).expect_code(0);
     assert_eq!(
         first_line(&result),
@@ -195,7 +195,7 @@ fn checks_and_queries_aggregate_all_nodes() {
 #[test]
 #[ignore = "needs root"]
 fn overridden_servers_are_distinguished_from_down_servers() {
-    let (fleet, _servers) = serving();
+    let (fleet, _servers) = start_fleet();
     let server_command = |args: &[&str]| {
         fleet
             .client()
@@ -319,7 +319,7 @@ fn unresponsive_node_makes_the_result_unknown() {
 #[test]
 #[ignore = "needs root"]
 fn queries_require_the_viewer_role() {
-    let (fleet, _servers) = serving();
+    let (fleet, _servers) = start_fleet();
     fleet.ca().issue_user("vera", "viewer");
     let viewer = fleet.client_as("vera", &[1]);
     viewer.run(&["check", "up", "app"]).expect_code(0);
@@ -338,7 +338,7 @@ fn queries_require_the_viewer_role() {
 #[test]
 #[ignore = "needs root"]
 fn security_check_reports_problems_with_remedies() {
-    let (fleet, _servers) = serving();
+    let (fleet, _servers) = start_fleet();
     let problem_ids_and_nodes = |finished: &CommandOutput| {
         let json: Value = finished.json();
         let problems = json["problems"].as_array().cloned().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Operation without a quorum: writes in a minority partition, and a cold start from the stores alone.
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::{Fleet, wait_for};
 
 /// Applies `spec` through the nodes `numbers`, retrying until they accept it, and returns the revision.
@@ -9,7 +9,7 @@ fn apply_with_retry(fleet: &Fleet, numbers: &[usize], spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
         let finished = fleet.client_as("ada", numbers).apply(spec, &[]);
         if finished.code == Some(0) {
-            Ok(committed_revision(&finished))
+            Ok(expect_committed(&finished))
         } else {
             Err(finished)
         }
@@ -121,7 +121,7 @@ fn cold_start_serves_the_last_acknowledged_spec_without_peers() {
     let second = fleet.apply_and_wait(1, &fleet.spec("second"));
     for number in fleet.node_numbers() {
         fleet.kill_agent(number);
-        fleet.node(number).haproxy().kill();
+        fleet.node(number).wait_single_haproxy().kill();
         assert!(fleet.http_get(number).is_err());
     }
 

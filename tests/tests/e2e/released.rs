@@ -102,7 +102,7 @@ fn command_lines_to_be_recorded_all_parse() {
 }
 
 /// Waits until `fleet` responds as `release` did.
-fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
+fn wait_for_recorded_responses(fleet: &RestoredFleet, release: &Release) {
     let differences_from = |released: &RecordedCommand, match_mode| {
         let current = fleet.record_command(&released.command);
         let mut differences = incompatibilities(&current.answer, &released.answer, match_mode);
@@ -134,7 +134,7 @@ fn expect_recorded_responses(fleet: &RestoredFleet, release: &Release) {
 fn stored_state_of_each_release_survives_an_upgrade() {
     for release in Release::all() {
         let fleet = RestoredFleet::start(&release, release.last_write());
-        expect_recorded_responses(&fleet, &release);
+        wait_for_recorded_responses(&fleet, &release);
         let certificate = fleet.directory().join("lb1/data/haproxy/certificates/www");
         wait_until("the certificate is decrypted", SETTLE_TIMEOUT, || {
             certificate.is_file()
@@ -164,7 +164,7 @@ fn files_blocks_vip_acme_and_paused_rollout_survive_an_upgrade() {
     assert!(!releases.is_empty());
     for release in releases {
         let fleet = RestoredFleet::start(&release, release.last_write());
-        expect_recorded_responses(&fleet, &release);
+        wait_for_recorded_responses(&fleet, &release);
         let expect_response = |source: &str, url: &str, format: &str, expected: &str| {
             let arguments = ["--interface", source, "-o/dev/null", "-w", format, url];
             wait_for(

@@ -43,7 +43,12 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
         .status();
     assert!(copied.expect("cp runs").success());
 
-    pki(&fleet, &original_ca, &["revoke", "--person", "eve", "--publish"]).expect_code(0);
+    pki(
+        &fleet,
+        &original_ca,
+        &["revoke", "--person", "eve", "--publish"],
+    )
+    .expect_code(0);
     let revoked = pki(
         &fleet,
         &copied_ca,
@@ -76,8 +81,12 @@ fn revocations_from_two_copies_of_the_root_ca_are_merged() {
 
     pki(&fleet, &original_ca, &["revoke", "--person", "nobody"])
         .expect_failure(2, &["person nobody", "--force"]);
-    pki(&fleet, &original_ca, &["revoke", "--node", "n9", "--publish"])
-        .expect_failure(2, &["node n9", "the fleet has no record of it"]);
+    pki(
+        &fleet,
+        &original_ca,
+        &["revoke", "--node", "n9", "--publish"],
+    )
+    .expect_failure(2, &["node n9", "the fleet has no record of it"]);
 }
 
 /// Encodes the request with which a leader of `term` would replicate `body` as the newest spec.

@@ -16,7 +16,7 @@ fn rounds() -> u32 {
     if is_long_run() { 20 } else { 1 }
 }
 
-fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
+fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     let targets = numbers
         .iter()
         .map(|number| fleet.node(*number).traffic_address());
@@ -47,11 +47,11 @@ fn start_canary(fleet: &Fleet, canary: usize, marker: &str, extra_args: &[&str])
 
 /// Forces an election if node `number` is the leader.
 fn ensure_follower(fleet: &Fleet, number: usize) {
-    if fleet.leader() != number {
+    if fleet.wait_leader() != number {
         return;
     }
     fleet.kill_agent(number);
-    fleet.leader_among(&fleet.all_except(&[number]));
+    fleet.wait_leader_among(&fleet.all_except(&[number]));
     fleet.restart_agent(number);
     fleet.wait_formed();
 }
@@ -86,11 +86,11 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
     ensure_capable_leader();
     fleet.apply_and_wait(1, &fleet.spec("base"));
     fleet.ca().issue_user("bob", "admin");
-    let load = load(&fleet, &fleet.node_numbers());
+    let load = start_load(&fleet, &fleet.node_numbers());
     let mut base = "base".to_owned();
     for round in 0..rounds() {
         let candidate = format!("candidate-{round}");
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader, old_version_node])[0];
         let others = fleet.all_except(&[canary]);
         let assert_stable_for = |duration| {
@@ -113,7 +113,7 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
 
         // The canary survives a leader change, and then its own restart during a partition.
         fleet.kill_agent(leader);
-        let new_leader = fleet.leader_among(&fleet.all_except(&[leader]));
+        let new_leader = fleet.wait_leader_among(&fleet.all_except(&[leader]));
         assert_stable_for(Duration::from_secs(1));
         assert_eq!(
             served_marker(&fleet, canary),
@@ -138,7 +138,8 @@ fn canary_loses_no_requests_under_crashes_and_partitions() {
         let applied = applied.expect_code(0);
         // The leader writes this warning, and release 0.3.0 words it differently.
         let names_author = applied.stderr.contains("the canary of ada (admin)")
-            || (fleet.leader() == old_version_node && applied.stderr.contains("what ada (admin) tried"));
+            || (fleet.wait_leader() == old_version_node
+                && applied.stderr.contains("what ada (admin) tried"));
         assert!(names_author, "{applied}");
         fleet.wait_served(&next);
         base = next;
@@ -157,9 +158,9 @@ fn two_node_fleet_survives_losing_its_canary() {
     let fleet = Fleet::builder().nodes(2).start();
     fleet.apply_and_wait(1, &fleet.spec("base"));
     for round in 0..rounds() {
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
-        let load = load(&fleet, &[leader]);
+        let load = start_load(&fleet, &[leader]);
         let candidate = format!("candidate-{round}");
         let started = Instant::now();
         start_canary(&fleet, canary, &candidate, &["--for", "8s"]);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hafleet_api::v1::{self, traffic_analysis::Verdict};
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, wait_for, wait_until};
 
@@ -34,14 +34,14 @@ fn spec_with_rollout(frontend_fields: &str, backend_fields: &str) -> String {
 const DENY: &str = "raw: [http-request deny]";
 const FAIL_WITH_503: &str = "raw: [http-request set-header x-fail 1]";
 
-fn fleet(nodes: u8, spec: &str) -> Fleet {
+fn start_fleet(nodes: u8, spec: &str) -> Fleet {
     let fleet = Fleet::builder().nodes(nodes).start();
     fleet.apply_and_wait(1, spec);
     fleet
 }
 
 /// Sends traffic to `nodes`, and waits until they have recorded four seconds of it.
-fn load(fleet: &Fleet, nodes: &[usize]) -> Load {
+fn start_load(fleet: &Fleet, nodes: &[usize]) -> Load {
     let targets = nodes
         .iter()
         .map(|number| fleet.node(*number).traffic_address())
@@ -90,9 +90,9 @@ fn wait_until_served(fleet: &Fleet) {
 #[test]
 #[ignore = "needs root"]
 fn active_node_of_a_pair_is_the_canary() {
-    let fleet = fleet(2, &spec_with_rollout("", ""));
-    let active = fleet.leader();
-    let _load = load(&fleet, &[active]);
+    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let active = fleet.wait_leader();
+    let _load = start_load(&fleet, &[active]);
     let renamed = spec_with_rollout(DENY, "").replace("name: web", "name: edge");
     let applied = fleet.client().apply(&renamed, &WAIT).expect_code(1);
     applied.expect_stderr(&[
@@ -125,7 +125,7 @@ fn tcp_connections_without_a_response_fail_the_canary() {
         )
     };
     fleet.apply_and_wait(1, &tcp(""));
-    let _load = load(&fleet, &[1]);
+    let _load = start_load(&fleet, &[1]);
     let applied = fleet
         .client()
         .apply(&tcp("send-proxy"), &WAIT)
@@ -136,7 +136,7 @@ fn tcp_connections_without_a_response_fail_the_canary() {
 #[test]
 #[ignore = "needs root"]
 fn idle_fleet_completes_a_rollout_as_inconclusive() {
-    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &spec_with_rollout("", ""));
     let applied = fleet
         .client()
         .apply(&spec_with_rollout("maxconn: 500", ""), &WAIT);
@@ -159,8 +159,8 @@ fn idle_fleet_completes_a_rollout_as_inconclusive() {
 #[test]
 #[ignore = "needs root"]
 fn good_change_passes() {
-    let fleet = fleet(2, &spec_with_rollout("", ""));
-    let load = load(&fleet, &[1]);
+    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let load = start_load(&fleet, &[1]);
     // Renames the backend, both where it is defined and where it is used.
     let renamed = spec_with_rollout("", "").replace("app,", "green,");
     let applied = fleet
@@ -173,9 +173,9 @@ fn good_change_passes() {
 #[test]
 #[ignore = "needs root"]
 fn failure_in_the_last_wave_is_rolled_back() {
-    let fleet = fleet(2, &spec_with_rollout("", ""));
-    let _load = load(&fleet, &[1, 2]);
-    let address = fleet.node(fleet.leader()).address();
+    let fleet = start_fleet(2, &spec_with_rollout("", ""));
+    let _load = start_load(&fleet, &[1, 2]);
+    let address = fleet.node(fleet.wait_leader()).address();
     let breaks_the_leader =
         format!("raw: ['http-request set-header x-fail 1 if {{ dst {address} }}']");
     let applied = fleet
@@ -190,9 +190,9 @@ fn failure_in_the_last_wave_is_rolled_back() {
 #[test]
 #[ignore = "needs root"]
 fn single_node_commits_immediately_and_rolls_back_automatically() {
-    let fleet = fleet(1, &spec_with_rollout("", ""));
-    let _load = load(&fleet, &[1]);
-    committed_revision(
+    let fleet = start_fleet(1, &spec_with_rollout("", ""));
+    let _load = start_load(&fleet, &[1]);
+    expect_committed(
         &fleet
             .client()
             .apply(&spec_with_rollout("", FAIL_WITH_503), &[]),
@@ -211,8 +211,8 @@ fn single_node_commits_immediately_and_rolls_back_automatically() {
 #[test]
 #[ignore = "needs root"]
 fn server_errors_trigger_a_rollback_and_show_in_status() {
-    let fleet = fleet(2, &spec("", ""));
-    let _load = load(&fleet, &[1, 2]);
+    let fleet = start_fleet(2, &spec("", ""));
+    let _load = start_load(&fleet, &[1, 2]);
     let options = ["--wait", "60s", "--rollback-on-failure"];
     let applied = fleet.client().apply(&spec("", FAIL_WITH_503), &options);
     applied
@@ -232,7 +232,7 @@ fn server_errors_trigger_a_rollback_and_show_in_status() {
 #[ignore = "needs root"]
 fn displaced_apply_exits_with_status_1() {
     let slow = |field: &str| spec_with_rollout(field, "").replace("3s", "60s");
-    let fleet = fleet(2, &slow(""));
+    let fleet = start_fleet(2, &slow(""));
     let client = fleet.client();
     // Runs `command` while `apply --wait` waits for `spec`, and asserts that the apply fails and names the user.
     let displace = |spec: &str, in_last_wave: bool, command: &(dyn Fn() + Sync)| {
@@ -274,7 +274,7 @@ fn displaced_apply_exits_with_status_1() {
 #[test]
 #[ignore = "needs root"]
 fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
-    let fleet = fleet(2, &spec_with_rollout("", ""));
+    let fleet = start_fleet(2, &spec_with_rollout("", ""));
     let client = fleet.client();
     client
         .apply(&spec_with_rollout("maxconn: 500", ""), &[])
@@ -332,7 +332,7 @@ fn queued_apply_does_not_undo_the_change_that_it_waited_for() {
 #[ignore = "needs root"]
 fn plan_warns_about_rollouts_only_if_there_are_waves() {
     const ACCESS: &str = "access: [{deny: [192.0.2.1]}]";
-    let fleet = fleet(2, &spec("", ""));
+    let fleet = start_fleet(2, &spec("", ""));
     let plan = |spec: &str| {
         let file = fleet.scratch().file("plan.yaml", spec);
         fleet

@@ -11,11 +11,13 @@ use hafleet_tests::{Fleet, wait_for};
 
 /// Adds a two-wave rollout policy to `spec`, in which each wave is observed for `settle_seconds`.
 fn with_rollout_policy(spec: &str, settle_seconds: u32) -> String {
-    format!("{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n")
+    format!(
+        "{spec}rollout: {{waves: [1, 100%], settle: {settle_seconds}s, patience: {settle_seconds}s}}\n"
+    )
 }
 
 /// Starts a three-node fleet that serves `first` and has a rollout policy.
-fn serving(settle_seconds: u32) -> Fleet {
+fn start_fleet(settle_seconds: u32) -> Fleet {
     let (fleet, _) = Fleet::start_serving();
     // Adding the policy does not affect clients, so it starts no rollout.
     let first = with_rollout_policy(&fleet.spec("first"), settle_seconds);
@@ -37,7 +39,7 @@ fn count_serving(fleet: &Fleet, marker: &str) -> usize {
     marked.count()
 }
 
-fn load(fleet: &Fleet) -> Load {
+fn start_load(fleet: &Fleet) -> Load {
     let numbers = fleet.node_numbers().into_iter();
     let targets = numbers
         .map(|number| fleet.node(number).traffic_address())
@@ -48,8 +50,8 @@ fn load(fleet: &Fleet) -> Load {
 #[test]
 #[ignore = "needs root"]
 fn change_reaches_one_node_before_the_others() {
-    let fleet = serving(3);
-    let load = load(&fleet);
+    let fleet = start_fleet(3);
+    let load = start_load(&fleet);
     let second = with_rollout_policy(&fleet.spec("second"), 3);
     let applied = fleet.client().apply(&second, &["-m", "a change"]);
     applied.expect_code(0);
@@ -77,9 +79,9 @@ fn change_reaches_one_node_before_the_others() {
 #[test]
 #[ignore = "needs root"]
 fn regression_stops_at_the_canary_and_operators_control_rollouts() {
-    let fleet = serving(30);
+    let fleet = start_fleet(30);
     let canary = fleet.follower();
-    let traffic = load(&fleet);
+    let traffic = start_load(&fleet);
     // No server listens on this port.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let bad = with_rollout_policy(&bad, 30);
@@ -127,10 +129,10 @@ fn regression_stops_at_the_canary_and_operators_control_rollouts() {
 #[test]
 #[ignore = "needs root"]
 fn new_leader_continues_the_rollout() {
-    let fleet = serving(5);
+    let fleet = start_fleet(5);
     let second = with_rollout_policy(&fleet.spec("second"), 5);
     fleet.client().apply(&second, &[]).expect_code(0);
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
     let others = fleet.all_except(&[leader]);
     fleet.wait_served_by(&others, "second");
@@ -141,7 +143,7 @@ fn new_leader_continues_the_rollout() {
 #[test]
 #[ignore = "needs root"]
 fn spec_that_later_nodes_reject_is_rolled_back() {
-    let fleet = serving(4);
+    let fleet = start_fleet(4);
     // The file is deleted after the first node has read it.
     let page = fleet.scratch().file("page.http", "HTTP/1.0 503 no\r\n\r\n");
     let marker = format!("second\n      - errorfile 503 {}", page.display());

@@ -11,7 +11,7 @@ use hafleet_tests::spec::{MARKER_HEADER, marked_spec};
 use hafleet_tests::{Fleet, wait_for};
 
 /// Starts a three-node fleet that serves `first`. Returns it with a follower to use as the canary, and the other nodes.
-fn serving() -> (Fleet, usize, Vec<usize>) {
+fn start_fleet() -> (Fleet, usize, Vec<usize>) {
     let fleet = Fleet::builder().settings(|settings| {
         let section = "[http]\nlisten = \"127.0.0.1:7443\"\n";
         settings.extra_sections.push(section.to_owned());
@@ -24,7 +24,7 @@ fn serving() -> (Fleet, usize, Vec<usize>) {
     (fleet, canary, others)
 }
 
-fn load(fleet: &Fleet, numbers: &[usize]) -> Load {
+fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     let targets = numbers
         .iter()
         .map(|number| fleet.node(*number).traffic_address());
@@ -47,9 +47,9 @@ fn rollout(fleet: &Fleet) -> v1::GetRolloutResponse {
 #[test]
 #[ignore = "needs root"]
 fn candidate_runs_on_the_canary_until_promoted() {
-    let (fleet, canary, others) = serving();
+    let (fleet, canary, others) = start_fleet();
     let id = fleet.node(canary).id().to_owned();
-    let load = load(&fleet, &others);
+    let load = start_load(&fleet, &others);
 
     // No server listens on this port, which affects only the canary's clients.
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
@@ -107,10 +107,10 @@ fn candidate_runs_on_the_canary_until_promoted() {
 #[test]
 #[ignore = "needs root"]
 fn regression_is_rolled_back_without_affecting_other_nodes() {
-    let (fleet, canary, others) = serving();
+    let (fleet, canary, others) = start_fleet();
     let id = fleet.node(canary).id().to_owned();
-    let baseline_load = load(&fleet, &others);
-    let canary_load = load(&fleet, &[canary]);
+    let baseline_load = start_load(&fleet, &others);
+    let canary_load = start_load(&fleet, &[canary]);
 
     let good = fleet.spec("second");
     let args = ["--nodes", &id, "--wait", "10s"];
@@ -128,7 +128,7 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     let outcome = canary_load.stop();
     assert_eq!(outcome.failed(), 0, "{outcome}");
 
-    let canary_load = load(&fleet, &[canary]);
+    let canary_load = start_load(&fleet, &[canary]);
     let bad = marked_spec("bad", &[(fleet.outside_address(), 9).into()]);
     let args = ["--nodes", &id, "--wait", "60s"];
     let applied = fleet.client().apply(&bad, &args).expect_code(1);
@@ -148,7 +148,10 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
     assert!(history.stdout.contains(&expected), "{history}");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "http://127.0.0.1:7443/metrics?scope="]);
-    let metrics = fleet.node(fleet.leader()).namespace().output(&mut curl);
+    let metrics = fleet
+        .node(fleet.wait_leader())
+        .namespace()
+        .output(&mut curl);
     let mut counts = metrics
         .lines()
         .filter(|line| line.starts_with("hafleet_rollouts_total"));
@@ -159,14 +162,14 @@ fn regression_is_rolled_back_without_affecting_other_nodes() {
 #[test]
 #[ignore = "needs root"]
 fn canary_expires_while_partitioned_and_without_a_leader() {
-    let (fleet, canary, others) = serving();
+    let (fleet, canary, others) = start_fleet();
     let id = fleet.node(canary).id().to_owned();
     let args = ["--nodes", &id, "--for", "15s"];
     let spec = fleet.spec("second");
     fleet.client().apply(&spec, &args).expect_code(0);
     fleet.assert_serves(canary, "second");
     fleet.partition(canary);
-    let leader = fleet.leader_among(&others);
+    let leader = fleet.wait_leader_among(&others);
     fleet.kill_agent(leader);
     wait_for("the canary expires", FLEET_TIMEOUT, || {
         match fleet.http_get(canary) {
@@ -191,14 +194,18 @@ fn canary_expires_while_partitioned_and_without_a_leader() {
 #[test]
 #[ignore = "needs root"]
 fn new_spec_ends_the_canary_permanently_and_names_its_author() {
-    let (fleet, canary, _) = serving();
+    let (fleet, canary, _) = start_fleet();
     let id = fleet.node(canary).id().to_owned();
     let first = fleet.spec("first");
     let second = fleet.spec("second");
     let applied = fleet.client().apply(&second, &["--canary"]);
     let applied = applied.expect_code(0);
     let node = rollout(&fleet).rollout.unwrap_or_default().nodes[0].clone();
-    assert_ne!(node.node_id, fleet.node(fleet.leader()).id(), "{applied}");
+    assert_ne!(
+        node.node_id,
+        fleet.node(fleet.wait_leader()).id(),
+        "{applied}"
+    );
 
     fleet
         .client()
@@ -235,12 +242,12 @@ fn new_spec_ends_the_canary_permanently_and_names_its_author() {
 #[test]
 #[ignore = "needs root"]
 fn edits_apply_to_the_candidate_or_end_the_canary() {
-    let (fleet, canary, others) = serving();
+    let (fleet, canary, others) = start_fleet();
     let id = fleet.node(canary).id().to_owned();
     let servers = fleet.start_servers(8101..=8104);
     let first = marked_spec("first", &[servers[0].address()]);
     fleet.apply_and_wait(1, &first);
-    let load = load(&fleet, &fleet.node_numbers());
+    let load = start_load(&fleet, &fleet.node_numbers());
 
     let marker = "%[str(site),map(marker.map)]";
     let second = marked_spec(marker, &[servers[0].address()]);
@@ -248,7 +255,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     let nodes = ["--nodes", &id];
     fleet.client().apply(&second, &nodes).expect_code(0);
     fleet.assert_serves(canary, "second");
-    let pid = fleet.node(canary).haproxy().pid;
+    let pid = fleet.node(canary).wait_single_haproxy().pid;
     std::thread::scope(|scope| {
         for (number, server) in servers.iter().enumerate().skip(1) {
             let (path, address) = (format!("app/n{number}"), server.address().to_string());
@@ -262,7 +269,7 @@ fn edits_apply_to_the_candidate_or_end_the_canary() {
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     fleet.assert_serves(canary, "second");
     assert_eq!(
-        fleet.node(canary).haproxy().pid,
+        fleet.node(canary).wait_single_haproxy().pid,
         pid,
         "the canary was reloaded"
     );

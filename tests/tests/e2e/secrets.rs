@@ -179,7 +179,7 @@ fn private_key_reaches_every_node_without_leaking() {
         .collect();
     fleet.node(1).start_agent();
     fleet.node(2).start_agent();
-    fleet.leader_among(&[1, 2]);
+    fleet.wait_leader_among(&[1, 2]);
     let key_fragment = put_certificate(&fleet, 1, "one.example.com");
     let revision = fleet.apply(1, &spec(&fleet, "first"));
     fleet.wait_applied(&[1, 2], &revision);
@@ -223,7 +223,7 @@ fn private_key_reaches_every_node_without_leaking() {
     fleet.node(1).kill_agent();
     fleet.node(2).kill_agent();
     fleet.node(3).kill_agent();
-    fleet.node(3).haproxy().kill();
+    fleet.node(3).wait_single_haproxy().kill();
     wait_until("HAProxy has exited", Duration::from_secs(10), || {
         fleet.node(3).haproxy_processes().is_empty()
     });
@@ -301,7 +301,7 @@ fn plaintext_secrets_are_encrypted_and_erased_automatically() {
         fleet.node(number).start_agent();
     }
     fleet.wait_formed();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let key_fragment = store_plaintext_secrets(&fleet, leader, "old.example.com");
     let erased = "erased plaintext revisions of the secrets";
     fleet.node(leader).wait_logged(erased);

@@ -48,7 +48,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     let remaining = fleet.all_except(&[stopped]);
     let before: Vec<_> = remaining
         .iter()
-        .map(|number| fleet.node(*number).haproxy())
+        .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
     fleet.node(stopped).terminate_agent();
     wait_share(&fleet, &remaining, 15);
@@ -56,7 +56,7 @@ fn connection_and_rate_limits_are_shared_across_nodes() {
     wait_share(&fleet, &fleet.node_numbers(), 10);
     let after: Vec<_> = remaining
         .iter()
-        .map(|number| fleet.node(*number).haproxy())
+        .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
     assert_eq!(before, after, "changing the share needs no reload");
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use hafleet_api::v1;
-use hafleet_tests::fleet::committed_revision;
+use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::host::{hafleet_binary, previous_hafleet};
 use hafleet_tests::{Fleet, wait_until};
 
@@ -46,7 +46,7 @@ impl<'f> SpecDir<'f> {
             .fleet
             .client()
             .run(&["apply", &spec, "--output", "json"]);
-        let revision = committed_revision(&applied);
+        let revision = expect_committed(&applied);
         self.fleet.wait_served(marker);
         revision
     }
@@ -81,7 +81,7 @@ fn files_are_versioned_with_the_spec() {
 
     // The output of `spec get` can be applied from a directory that does not have the map.
     let exported = client.run(&["spec", "get"]).expect_code(0).stdout;
-    let third = committed_revision(&client.apply(&format!("{exported}# As it is.\n"), &[]));
+    let third = expect_committed(&client.apply(&format!("{exported}# As it is.\n"), &[]));
     fleet.wait_converged(&third);
     fleet.wait_served("second");
 
@@ -95,7 +95,7 @@ fn files_are_versioned_with_the_spec() {
     assert!(map.expect_code(0).stdout.contains("site second"));
 
     let rolled_back =
-        committed_revision(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
+        expect_committed(&client.run(&["rollback", &first, "--yes", "--output", "json"]));
     fleet.wait_converged(&rolled_back);
     fleet.wait_served("first");
 }
@@ -109,7 +109,7 @@ fn restarted_and_rebuilt_nodes_fetch_the_files() {
     let follower = fleet.follower();
     let others = fleet.all_except(&[follower]);
     fleet.node(follower).terminate_agent();
-    let revision = committed_revision(&fleet.client_as("ada", &others).run(&[
+    let revision = expect_committed(&fleet.client_as("ada", &others).run(&[
         "apply",
         &spec_dir.set_marker("second"),
         "--output",
@@ -122,7 +122,7 @@ fn restarted_and_rebuilt_nodes_fetch_the_files() {
     // A rebuilt machine starts without any data.
     let node = fleet.node(follower);
     node.terminate_agent();
-    node.haproxy().kill();
+    node.wait_single_haproxy().kill();
     fs::remove_dir_all(node.settings().data_dir()).expect("the data directory is removed");
     node.start_agent();
     fleet.wait_converged(&revision);

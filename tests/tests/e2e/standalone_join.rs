@@ -27,7 +27,7 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     for number in members {
         fleet.node(number).start_agent();
     }
-    fleet.leader_among(&members);
+    fleet.wait_leader_among(&members);
     for number in 1..=4 {
         fleet.apply(1, &fleet.spec(&format!("write-{number}")));
     }
@@ -36,13 +36,13 @@ fn standalone_node_adopts_the_fleets_spec_when_it_joins() {
     let joining = fleet.node(STANDALONE);
     joining.set_seeds_enabled(false);
     joining.start_agent();
-    fleet.leader_among(&[STANDALONE]);
+    fleet.wait_leader_among(&[STANDALONE]);
     // The standalone node starts with the same text as the fleet's first spec, as is likely when a user experiments.
     fleet.apply(STANDALONE, &fleet.spec("write-1"));
     // Each restart starts a new term, which raises the node's revisions above the fleet's.
     for _ in 0..2 {
         fleet.restart_agent(STANDALONE);
-        fleet.leader_among(&[STANDALONE]);
+        fleet.wait_leader_among(&[STANDALONE]);
     }
     let standalone_revision = fleet.apply(STANDALONE, &fleet.spec("tried-alone"));
     let term = |revision: &str| -> Option<u64> { revision.split('.').next()?.parse().ok() };

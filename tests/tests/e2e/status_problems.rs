@@ -195,7 +195,7 @@ fn copy_of_haproxy(home: &Path) -> PathBuf {
 }
 
 /// Replaces `binary` with a copy that reports another version, as a package upgrade does.
-fn upgrade(binary: &Path) {
+fn simulate_package_upgrade(binary: &Path) {
     let output = Command::new(binary)
         .arg("-v")
         .output()
@@ -236,7 +236,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     wait_healthy(&fleet);
     let client = fleet.client();
 
-    upgrade(&copy_of_haproxy(&fleet.node(1).settings().home));
+    simulate_package_upgrade(&copy_of_haproxy(&fleet.node(1).settings().home));
     let problem = wait_problem(&fleet, "haproxy-outdated", |_| true);
     assert_eq!(problem.next_step, "hafleet node reload n1");
     let check = client.run(&["check", "security"]);
@@ -244,7 +244,7 @@ fn reports_outdated_hung_and_crashing_haproxy_with_a_remedy() {
     client.run(&["node", "reload", "n1"]).expect_code(0);
     wait_healthy(&fleet);
 
-    let stopped = fleet.node(1).haproxy();
+    let stopped = fleet.node(1).wait_single_haproxy();
     stopped.signal(Signal::STOP);
     let problem = wait_problem(&fleet, "haproxy-down", |_| true);
     assert_eq!(

@@ -118,7 +118,7 @@ fn assert_spec_checks_are_sandboxed(fleet: &Fleet) {
 }
 
 /// Applies a new spec that also binds a privileged port, and returns the handover that [`NODE`] used.
-fn reload(fleet: &Fleet, marker: &str) -> String {
+fn apply_and_get_handover(fleet: &Fleet, marker: &str) -> String {
     let spec = fleet.spec_on_ports(marker, &[hafleet_tests::spec::TRAFFIC_PORT, 80]);
     let revision = fleet.apply(1, &spec);
     fleet.wait_converged(&revision);
@@ -132,7 +132,7 @@ fn reload(fleet: &Fleet, marker: &str) -> String {
     last.handover.clone()
 }
 
-fn liveness(fleet: &Fleet) -> Result<Liveness, String> {
+fn liveness_seen_by_node_1(fleet: &Fleet) -> Result<Liveness, String> {
     let status = fleet.status_of(1)?;
     let node_status = status
         .nodes
@@ -147,7 +147,7 @@ fn wait_liveness(fleet: &Fleet, expected: Liveness, timeout: Duration) {
     wait_for(
         "the node has the expected liveness",
         timeout,
-        || match liveness(fleet)? {
+        || match liveness_seen_by_node_1(fleet)? {
             actual if actual == expected => Ok(()),
             other => Err(format!("{other:?}")),
         },
@@ -204,24 +204,24 @@ fn unit_runs_confines_and_restarts_the_agent() {
     assert_checks_as_its_user(&systemd);
 
     // All handovers work under the sandbox.
-    reload(&fleet, "first");
-    let haproxy = fleet.node(NODE).haproxy();
+    apply_and_get_handover(&fleet, "first");
+    let haproxy = fleet.node(NODE).wait_single_haproxy();
     assert_confined(&haproxy);
     assert_spec_checks_are_sandboxed(&fleet);
     let nfqueue_strategy = Some("hold-syn").filter(|_| host::supports_nfqueue());
     let strategies = ["pass-fds", "migrate", "drop-syn"].into_iter();
     for strategy in strategies.chain(nfqueue_strategy) {
         systemd.write(AGENT_CONFIG, &agent_config(&fleet, strategy));
-        let before = fleet.node(NODE).haproxy();
+        let before = fleet.node(NODE).wait_single_haproxy();
         systemd.systemctl_checked(&["restart", UNIT]);
         wait_liveness(&fleet, Liveness::Live, FLEET_TIMEOUT);
         fleet.wait_formed();
         assert_eq!(
-            fleet.node(NODE).haproxy(),
+            fleet.node(NODE).wait_single_haproxy(),
             before,
             "HAProxy survives the agent restart"
         );
-        let handover = reload(&fleet, &format!("by-{strategy}"));
+        let handover = apply_and_get_handover(&fleet, &format!("by-{strategy}"));
         assert!(handover.starts_with(strategy), "{strategy}: {handover}");
     }
 
@@ -235,27 +235,27 @@ fn unit_runs_confines_and_restarts_the_agent() {
     });
     assert_ne!(wait_agent_process(&fleet), before);
     fleet.wait_formed();
-    reload(&fleet, "restarted");
+    apply_and_get_handover(&fleet, "restarted");
 
     // `systemctl reload` reloads HAProxy.
-    let before = fleet.node(NODE).haproxy();
+    let before = fleet.node(NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["reload", UNIT]);
     wait_until("a new HAProxy process serves", FLEET_TIMEOUT, || {
-        fleet.node(NODE).haproxy() != before
+        fleet.node(NODE).wait_single_haproxy() != before
     });
 
     // A stopped agent notifies its peers, and its HAProxy keeps serving.
-    let haproxy = fleet.node(NODE).haproxy();
+    let haproxy = fleet.node(NODE).wait_single_haproxy();
     systemd.systemctl_checked(&["stop", UNIT]);
     assert_eq!(systemd.property(UNIT, "ActiveState"), "inactive");
     assert_eq!(systemd.property(UNIT, "Result"), "success");
     // Peers learn of the stop immediately, without waiting for the failure detector.
     wait_liveness(&fleet, Liveness::Dead, Duration::from_secs(2));
     fleet.assert_serves(NODE, "restarted");
-    assert_eq!(fleet.node(NODE).haproxy(), haproxy);
+    assert_eq!(fleet.node(NODE).wait_single_haproxy(), haproxy);
     systemd.systemctl_checked(&["start", UNIT]);
     fleet.wait_formed();
-    assert_eq!(fleet.node(NODE).haproxy(), haproxy);
+    assert_eq!(fleet.node(NODE).wait_single_haproxy(), haproxy);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::{Fleet, wait_for};
 use serde_json::Value;
 
-fn start(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
+fn start_top(fleet: &Fleet, columns: u16, numbers: &[usize]) -> Terminal {
     let client = fleet.client_as("ada", numbers);
     Terminal::start(&client, columns, &["top", "--interval", "200ms"])
 }
@@ -28,7 +28,7 @@ fn overridden_servers(fleet: &Fleet) -> Vec<String> {
 #[ignore = "needs root"]
 fn keys_drain_and_ready_a_server() {
     let (fleet, _) = Fleet::start_serving();
-    let mut screen = start(&fleet, 120, &[1]);
+    let mut screen = start_top(&fleet, 120, &[1]);
     for expected in ["3 nodes", "app/s0", "app/s1", "no check", "q quit"] {
         screen.wait_for_text(expected);
     }
@@ -60,7 +60,7 @@ fn keys_drain_and_ready_a_server() {
 fn survives_losing_nodes_and_endpoints() {
     let (fleet, _) = Fleet::start_serving();
     // The terminal is narrow, and the first of the two endpoints fails.
-    let screen = start(&fleet, 40, &[1, 2]);
+    let screen = start_top(&fleet, 40, &[1, 2]);
     screen.wait_for_text("3 nodes");
     fleet.kill_agent(1);
     screen.wait_for_text("no response: n1");

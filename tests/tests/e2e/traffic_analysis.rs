@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use hafleet_api::v1::{Problem, problem};
-use hafleet_tests::fleet::{FLEET_TIMEOUT, committed_revision};
+use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
 use hafleet_tests::load::{Load, LoadPlan};
 use hafleet_tests::{Fleet, wait_for};
 
@@ -18,7 +18,7 @@ fn spec_with_route(fleet: &Fleet, path: &str, port: u16) -> String {
     )
 }
 
-fn load(fleet: &Fleet) -> Load {
+fn start_load(fleet: &Fleet) -> Load {
     let targets = fleet.node_numbers().into_iter();
     let targets = targets
         .map(|number| fleet.node(number).traffic_address())
@@ -46,8 +46,8 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
     let _server = fleet.start_servers([8101]);
     let client = fleet.client();
     let good = client.apply(&spec_with_route(&fleet, "/", 8101), &["--wait", "30s"]);
-    let good = committed_revision(&good);
-    let load = load(&fleet);
+    let good = expect_committed(&good);
+    let load = start_load(&fleet);
     wait_for("all nodes have served requests", FLEET_TIMEOUT, || {
         let query = "lbs.all(lb, sum(lb.frontends.map(f, f.hrsp_2xx)) > 100)";
         let result = client.run(&["query", query]);
@@ -79,7 +79,7 @@ fn change_that_breaks_routing_is_reported_and_rolled_back() {
 
     // Without `--rollback-on-failure`, status reports the problem and an operator has to roll back.
     let typo_spec = spec_with_route(&fleet, "/shop", 8101);
-    let typo_revision = committed_revision(&client.apply(&typo_spec, &["--wait", "30s"]));
+    let typo_revision = expect_committed(&client.apply(&typo_spec, &["--wait", "30s"]));
     let reported = wait_problem(&fleet, "requests-unanswered", true).expect("a problem");
     assert_eq!(reported.level(), problem::Level::Critical, "{reported:?}");
     assert_eq!(reported.subject, "web");
@@ -99,7 +99,7 @@ fn identifies_the_node_whose_connect_failures_are_hidden_by_retries() {
     let client = fleet.client();
     let spec = spec_with_route(&fleet, "/", 8101);
     client.apply(&spec, &["--wait", "30s"]).expect_code(0);
-    let load = load(&fleet);
+    let load = start_load(&fleet);
 
     // On node 3 only, reset 5% of the connections to the server.
     let faulty_namespace = fleet.node(3).namespace();

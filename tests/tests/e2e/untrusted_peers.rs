@@ -166,7 +166,10 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
     ]
     .concat();
     let opening_frame = [
-        &[0x0a, u8::try_from(address_field.len()).expect("a short frame")][..],
+        &[
+            0x0a,
+            u8::try_from(address_field.len()).expect("a short frame"),
+        ][..],
         &address_field,
     ]
     .concat();
@@ -192,7 +195,11 @@ fn assert_malformed_peer_input_is_harmless(fleet: &Fleet, revision: &str) {
             gossip(&[2; 120]),
             gossip(&[255; 120]),
         ],
-        vec![opening_frame.clone(), opening_frame, vec![0x12, 0xff, 0xff, 0xff, 0x0f]],
+        vec![
+            opening_frame.clone(),
+            opening_frame,
+            vec![0x12, 0xff, 0xff, 0xff, 0x0f],
+        ],
     ];
     for messages in streams {
         let response = raw_client.call(target, "/hafleet.v1.Peer/Gossip", messages);

@@ -26,7 +26,7 @@ fn exponential_query() -> String {
 #[ignore = "needs root"]
 fn runaway_queries_block_neither_gossip_nor_writes() {
     let (fleet, _) = Fleet::start_serving();
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let term = || {
         let status = fleet.status_of(follower).expect("the agent responds");
         status.leadership.unwrap_or_default().term
@@ -83,7 +83,7 @@ fn running_checks(fleet: &Fleet, number: usize) -> usize {
 #[ignore = "needs root"]
 fn viewer_checks_are_serialized_and_do_not_block_admins() {
     let (fleet, _) = Fleet::start_serving();
-    let number = fleet.leader();
+    let number = fleet.wait_leader();
     let servers: String = (0..8_000)
         .map(|server| format!("      - {{name: s{server}, address: 192.0.2.1, port: 80}}\n"))
         .collect();

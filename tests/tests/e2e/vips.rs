@@ -180,7 +180,7 @@ fn vip_fails_over_to_a_healthy_node() {
         .into_iter()
         .for_each(|number| fleet.kill_agent(number));
     assert_eq!(fleet.holders_of(ipv4_vip), [second_holder]);
-    fleet.node(second_holder).haproxy().kill();
+    fleet.node(second_holder).wait_single_haproxy().kill();
     let third_holder = wait_for_holder(&fleet, ipv4_vip, &fleet.all_except(&[second_holder]));
     fleet.unplug(third_holder);
     let last = fleet.all_except(&[second_holder, third_holder]);

@@ -106,7 +106,7 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
         fleet.restart_agent(number);
     }
     wait_for("the full binary leads", FLEET_TIMEOUT, || {
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         (leader == 3).then_some(()).ok_or(format!("node {leader}"))
     });
     fleet.apply_and_wait(1, &format!("{spec}# applied through a follower\n"));
@@ -125,10 +125,10 @@ backends: [{{name: app, health_check: {{type: tcp}}, sources: [{{ec2: {{tags: {{
     // Once the spec no longer needs EC2, the remaining node without the feature may lead.
     fleet.node_mut(2).settings_mut().binary = hafleet_binary();
     fleet.restart_agent(2);
-    assert_eq!(fleet.leader(), 2);
+    assert_eq!(fleet.wait_leader(), 2);
     fleet.apply(1, &fleet.spec("static"));
     fleet.node(3).start_agent();
     fleet.wait_formed();
     fleet.kill_agent(2);
-    assert_eq!(fleet.leader(), 1);
+    assert_eq!(fleet.wait_leader(), 1);
 }

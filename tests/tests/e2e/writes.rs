@@ -2,7 +2,7 @@
 
 use hafleet_api::v1;
 use hafleet_tests::Fleet;
-use hafleet_tests::fleet::committed_revision;
+use hafleet_tests::fleet::expect_committed;
 
 fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
     let finished = fleet
@@ -16,7 +16,7 @@ fn revisions(fleet: &Fleet) -> Vec<v1::RevisionInfo> {
 #[ignore = "needs root"]
 fn write_through_a_follower_reaches_every_node() {
     let fleet = Fleet::builder().start();
-    let (leader, follower) = (fleet.leader(), fleet.follower());
+    let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let spec = fleet.spec("first");
     fleet.apply_and_wait(follower, &spec);
     for number in fleet.node_numbers() {
@@ -27,7 +27,11 @@ fn write_through_a_follower_reaches_every_node() {
             .expect_code(0);
         assert_eq!(stored.json::<v1::GetSpecResponse>().spec, spec);
     }
-    assert_eq!(fleet.leader(), leader, "a write does not change the leader");
+    assert_eq!(
+        fleet.wait_leader(),
+        leader,
+        "a write does not change the leader"
+    );
     let author = &revisions(&fleet)[0].author;
     assert_eq!(
         author, "ada (admin)",
@@ -54,7 +58,7 @@ fn identical_spec_creates_no_revision() {
 fn history_records_author_and_comment_and_allows_rollback() {
     let (fleet, first) = Fleet::start_serving();
     let client = fleet.client();
-    let second = committed_revision(&client.apply(
+    let second = expect_committed(&client.apply(
         &fleet.spec("second"),
         &["-m", "a better marker", "--wait", "60s"],
     ));
@@ -84,7 +88,7 @@ fn history_records_author_and_comment_and_allows_rollback() {
         "{diff}"
     );
 
-    let third = committed_revision(&client.run(&["spec", "rollback", &first, "--output", "json"]));
+    let third = expect_committed(&client.run(&["spec", "rollback", &first, "--output", "json"]));
     fleet.wait_converged(&third);
     fleet.wait_served("first");
     let text = client.run(&["spec", "get"]).expect_code(0);
@@ -165,12 +169,12 @@ fn one_of_many_conditional_writes_wins() {
 fn rejected_writes_change_nothing() {
     let (fleet, first) = Fleet::start_serving();
     let client = fleet.client();
-    let second = committed_revision(&client.apply(&fleet.spec("second"), &["--expect", &first]));
+    let second = expect_committed(&client.apply(&fleet.spec("second"), &["--expect", &first]));
     fleet.wait_converged(&second);
     let processes: Vec<_> = fleet
         .node_numbers()
         .iter()
-        .map(|number| fleet.node(*number).haproxy())
+        .map(|number| fleet.node(*number).wait_single_haproxy())
         .collect();
 
     let stale = client
@@ -234,7 +238,7 @@ fn rejected_writes_change_nothing() {
     for (number, process) in fleet.node_numbers().into_iter().zip(processes) {
         fleet.assert_serves(number, "second");
         assert_eq!(
-            fleet.node(number).haproxy(),
+            fleet.node(number).wait_single_haproxy(),
             process,
             "no HAProxy was reloaded"
         );

@@ -132,7 +132,7 @@ impl Elb for ElbAdapter {
                 let revision = written.into_inner().revision.unwrap_or_default();
                 (revision.revision.parse().ok(), true)
             }
-            Err(status) => match hafleet_api::failure::newest_revision(&status) {
+            Err(status) => match hafleet_api::failure::current_revision(&status) {
                 // The spec changed since `base`. The caller can retry once this node has the newer revision.
                 Some(newest) => (Some(newest), false),
                 None => return Err(Failure::Remote(Box::new(status))),

@@ -305,9 +305,10 @@ impl QueryApi {
             .status
             .intermediate_ca()
             .filter(|_| is_renewal_on_schedule);
-        let (not_before, not_after) = ca.map_or((node_certificate.not_before, node_certificate.not_after), |ca| {
-            (ca.not_before, ca.not_after)
-        });
+        let (not_before, not_after) = ca.map_or(
+            (node_certificate.not_before, node_certificate.not_after),
+            |ca| (ca.not_before, ca.not_after),
+        );
         expiries.push(v1::CertificateEnd {
             name: format!("of node {id}"),
             not_after: Some(to_proto(not_after)),

@@ -151,8 +151,8 @@ fn process_mode_determines_valid_keys() {
 
 #[test]
 fn published_addresses_default_to_haproxy_address() {
-    use ValueSource::{Given, Metadata};
     use NodeAddress::{Ipv6, Private, Public};
+    use ValueSource::{Given, Metadata};
     let default = Given("192.0.2.1".parse().unwrap());
     let config = load(VALID_CONFIG).unwrap();
     assert_eq!(

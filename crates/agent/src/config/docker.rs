@@ -84,7 +84,7 @@ impl DockerConfig {
 mod tests {
     use super::*;
 
-    fn read(endpoint: &str, with_tls_files: bool) -> Result<Option<DockerEngine>, String> {
+    fn parse_engine(endpoint: &str, with_tls_files: bool) -> Result<Option<DockerEngine>, String> {
         let file = |name: &str| with_tls_files.then(|| PathBuf::from(name));
         let docker = DockerConfig {
             endpoint: Some(endpoint.to_owned()),
@@ -97,14 +97,18 @@ mod tests {
 
     #[test]
     fn endpoint_must_be_local_or_use_tls() {
-        let socket = read("unix:///var/run/docker.sock", false).unwrap();
+        let socket = parse_engine("unix:///var/run/docker.sock", false).unwrap();
         assert_eq!(
             socket,
             Some(DockerEngine::Socket("/var/run/docker.sock".into()))
         );
-        assert!(read("tcp://127.0.0.1:2375", false).is_ok());
-        assert!(read("https://docker.test:2376", true).unwrap().is_some());
-        let error = |endpoint, with_files| read(endpoint, with_files).unwrap_err();
+        assert!(parse_engine("tcp://127.0.0.1:2375", false).is_ok());
+        assert!(
+            parse_engine("https://docker.test:2376", true)
+                .unwrap()
+                .is_some()
+        );
+        let error = |endpoint, with_files| parse_engine(endpoint, with_files).unwrap_err();
         assert!(error("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
         assert!(error("/var/run/docker.sock", false).contains("unix:///"));
         assert!(error("https://docker.test:2376", false).contains("docker.key"));

@@ -37,7 +37,7 @@ pub(super) fn spawn_leader_tasks(
     api: &AdminApi,
     stop: &CancellationToken,
 ) {
-    let (fleet, renderer, ec2) = (&api.fleet, &api.local.renderer, features.connect_ec2());
+    let (fleet, renderer, ec2) = (&api.fleet, &api.local.renderer, features.ec2_factory());
     let fitness = Fitness::default();
     tasks.spawn(
         "discovery",

@@ -66,7 +66,7 @@ impl Standalone {
             // deadlock.
             notify::ready();
         }
-        standalone.restore().await;
+        standalone.ensure_haproxy_running().await;
         notify::ready_within(READY_TIMEOUT);
         Ok(standalone)
     }
@@ -126,12 +126,12 @@ impl Standalone {
     async fn poll_haproxy(&mut self) {
         if let Some(proxy) = &mut self.proxy {
             proxy.observe().await;
-            self.restore().await;
+            self.ensure_haproxy_running().await;
         }
     }
 
     /// Restarts HAProxy if it is down, or else restores the parts of its configuration that it had to omit.
-    async fn restore(&mut self) {
+    async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;
         };

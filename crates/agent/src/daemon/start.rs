@@ -91,7 +91,13 @@ pub(super) fn start(
     // The documents, then the handles that the API holds.
     let mut tasks = Tasks::new(stop);
     let (name, node) = (config.fleet.clone(), config.node_id.clone());
-    let fleet = Fleet::new(name, node, cluster.clone(), resources.vault, &config.data_dir);
+    let fleet = Fleet::new(
+        name,
+        node,
+        cluster.clone(),
+        resources.vault,
+        &config.data_dir,
+    );
     let renderer = Renderer {
         shares_machine: config.haproxy.shares_machine,
         is_witness: config.witness,
@@ -112,8 +118,12 @@ pub(super) fn start(
         audit: resources.audit.clone(),
     });
     let (traces, trace_receiver) = Traces::new(config.node_id.clone(), config.traces.is_some());
-    let incoming = Incoming::with_limits(resources.listener, &credentials, config.limits.connections())
-        .map_err(|error| AgentError::Server(error.to_string()))?;
+    let incoming = Incoming::with_limits(
+        resources.listener,
+        &credentials,
+        config.limits.connections(),
+    )
+    .map_err(|error| AgentError::Server(error.to_string()))?;
     let local = LocalNode::new(renderer.clone(), resources.local_config, &config.data_dir);
     let status = StatusSource {
         fleet: fleet.clone(),
@@ -214,7 +224,7 @@ pub(super) fn start(
     let elb = elb::serve(
         resources.elb,
         api.clone(),
-        features.connect_ec2(),
+        features.ec2_factory(),
         gate.clone(),
         config.limits.clone(),
         stop.clone(),
@@ -299,7 +309,8 @@ fn spawn_haproxy(
 ) {
     let (cluster, renderer) = (&api.fleet.cluster, &api.local.renderer);
     let reload_limiter = ReloadLimiter::new(config.haproxy.reload_min_interval.duration());
-    let data_plane = DataPlaneLoop::new(proxy, api.local.clone(), reload_limiter, api.traces.clone());
+    let data_plane =
+        DataPlaneLoop::new(proxy, api.local.clone(), reload_limiter, api.traces.clone());
     let data_plane = reconcile::run(data_plane, control_loop::SCHEDULE, stop.clone());
     tasks.spawn(DATA_PLANE, data_plane);
     if let Some(blocks) = BlocklistController::new(&api.blocklist) {
@@ -334,7 +345,7 @@ fn spawn_haproxy(
     );
     if let Some(statsd) = &config.statsd {
         let metrics = StatsdLoop::new(statsd.clone(), api.local.clone());
-        let reload_limiter = metrics.pace();
+        let reload_limiter = metrics.schedule();
         tasks.reconcile(metrics, reload_limiter);
     }
 }

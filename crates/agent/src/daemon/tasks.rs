@@ -57,7 +57,10 @@ impl Tasks {
 
     /// Spawns a control loop under its `Reconcile::NAME`.
     pub(crate) fn reconcile<R: Reconcile + 'static>(&mut self, reconciler: R, schedule: Schedule) {
-        self.spawn(R::NAME, reconcile::run(reconciler, schedule, self.stop.clone()));
+        self.spawn(
+            R::NAME,
+            reconcile::run(reconciler, schedule, self.stop.clone()),
+        );
     }
 
     pub(crate) fn spawn(

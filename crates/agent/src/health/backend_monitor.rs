@@ -183,7 +183,7 @@ impl BackendMonitor {
         }
         let snapshot = BackendSnapshot {
             fingerprint: backend_fingerprint(backend),
-            failure: failure,
+            failure,
             full_count: all_serving(backend, servers),
         };
         self.backends.insert(backend.proxy().to_owned(), snapshot);

@@ -251,7 +251,7 @@ fn rejected_node_is_advised_to_rejoin() {
     for member in &mut view.members[1..] {
         let error = ConnectError::RejectedByPeer {
             target: member.report.address.to_string(),
-            refusal: TlsRejection::Revoked,
+            rejection: TlsRejection::Revoked,
         };
         member.liveness = Liveness::Dead {
             reason: error.to_string(),
@@ -275,7 +275,7 @@ fn rejected_peer_needs_rejoin_instead_of_restart() {
     let (mut view, spec) = fleet();
     let error = ConnectError::RejectedLocally {
         target: view.members[2].report.address.to_string(),
-        refusal: TlsRejection::Revoked,
+        rejection: TlsRejection::Revoked,
     };
     view.members[2].liveness = Liveness::Dead {
         reason: error.to_string(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
-use hafleet_api::call::{RpcResult, caller, this_node};
+use hafleet_api::call::{RpcResult, caller, validate_node_id};
 use hafleet_api::convert::{duration, timestamp};
 use hafleet_api::v1;
 use hafleet_changes::{CriticalProblems, rollout_message};
@@ -57,7 +57,7 @@ pub(crate) async fn node(
     request: Request<v1::GetNodeRequest>,
 ) -> RpcResult<v1::NodeDetail> {
     // Validates the node ID. The relay has already routed the call to that node.
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     let view = source.fleet.view();
     let status = source.status(&view);
     let mut nodes = status.nodes.into_iter();

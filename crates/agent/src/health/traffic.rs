@@ -34,8 +34,8 @@ pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 /// The traffic fields of the node's report, whose wire names are `answers`, `paces` and `analysis`.
 #[derive(PartialEq)]
 struct Report {
-    answers: TrafficFailures,
-    paces: Vec<BackendPerformance>,
+    failures: TrafficFailures,
+    performance: Vec<BackendPerformance>,
     analysis: Option<ChangeReport>,
 }
 
@@ -167,8 +167,8 @@ impl TrafficTracker {
         let requested = degraded.map(|stats| stats.backend.as_str()).collect();
         let monitor = self.monitor.lock();
         let new = Report {
-            answers: monitor.report(),
-            paces: monitor.reports(&requested),
+            failures: monitor.report(),
+            performance: monitor.reports(&requested),
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);
@@ -180,8 +180,8 @@ impl TrafficTracker {
             }
         }
         self.cluster.update_report(|report| {
-            report.answers = Some(new.answers.clone());
-            report.paces.clone_from(&new.paces);
+            report.answers = Some(new.failures.clone());
+            report.paces.clone_from(&new.performance);
             report.analysis.clone_from(&new.analysis);
         });
         self.reported = Some((Instant::now(), new));
@@ -192,10 +192,15 @@ impl Report {
     /// Returns the report without its numbers: each incident with its start time, and each backend with -1 if degraded,
     /// else 0.
     fn subjects(&self) -> BTreeSet<(&str, i64)> {
-        let incidents = self.answers.unanswered.iter().chain(&self.answers.failing);
+        let incidents = self
+            .failures
+            .unanswered
+            .iter()
+            .chain(&self.failures.failing);
         let incidents = incidents.map(|incident| (incident.name.as_str(), incident.since_ms));
-        let backends = self.paces.iter();
-        let backends = backends.map(|stats| (stats.backend.as_str(), -i64::from(stats.is_degraded())));
+        let backends = self.performance.iter();
+        let backends =
+            backends.map(|stats| (stats.backend.as_str(), -i64::from(stats.is_degraded())));
         incidents.chain(backends).collect()
     }
 }

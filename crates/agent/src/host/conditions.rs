@@ -44,7 +44,7 @@ pub(crate) struct HostMonitor {
     inspector: Inspector,
     specs: SpecCache,
     lists: ListsCache,
-    unserved_vips: UnsupervisedVips,
+    unsupervised_vips: UnsupervisedVips,
     reported: BTreeMap<NodeCondition, String>,
 }
 
@@ -74,7 +74,7 @@ impl HostMonitor {
             inspector: renderer.inspector.clone(),
             specs: renderer.fleet.specs.clone(),
             lists: renderer.lists.clone(),
-            unserved_vips: unsupervised_vips,
+            unsupervised_vips,
             reported: BTreeMap::new(),
         }
     }
@@ -182,7 +182,10 @@ impl Reconcile for HostMonitor {
             (NodeCondition::Address, self.lost_address(&view)),
             (NodeCondition::Path, unreachable_peers(&view)),
             (NodeCondition::Port, self.missing_ports()),
-            (NodeCondition::Keepalived, self.unserved_vips.lock().clone()),
+            (
+                NodeCondition::Keepalived,
+                self.unsupervised_vips.lock().clone(),
+            ),
             (
                 NodeCondition::Tokens,
                 self.token_files
@@ -191,7 +194,9 @@ impl Reconcile for HostMonitor {
             ),
             (
                 NodeCondition::Twin,
-                self.cluster.duplicate_node().map(|address| address.to_string()),
+                self.cluster
+                    .duplicate_node()
+                    .map(|address| address.to_string()),
             ),
         ];
         let conditions = conditions

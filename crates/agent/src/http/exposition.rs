@@ -83,7 +83,7 @@ pub(crate) struct Exposition {
     family: String,
     /// The documented label names of the current family, if it is in the catalog.
     label_names: Option<&'static [&'static str]>,
-    selection: FamilyFilter,
+    filter: FamilyFilter,
     /// Whether the current family passes the filter.
     is_included: bool,
 }
@@ -106,13 +106,13 @@ impl Exposition {
             text: String::with_capacity(CHUNK_SIZE),
             family: String::new(),
             label_names: None,
-            selection: FamilyFilter::default(),
+            filter: FamilyFilter::default(),
             is_included: true,
         }
     }
 
     pub(crate) fn set_filter(&mut self, filter: FamilyFilter) {
-        self.selection = filter;
+        self.filter = filter;
     }
 
     /// Starts the family of one of the agent's own metrics.
@@ -125,7 +125,7 @@ impl Exposition {
     /// Starts a family. All its samples must be written before the next family starts.
     pub(crate) fn family(&mut self, name: &str, kind: MetricType, help: &str) -> &mut Self {
         self.label_names = None;
-        self.is_included = self.selection.includes(name);
+        self.is_included = self.filter.includes(name);
         if !self.is_included {
             return self;
         }

@@ -130,7 +130,10 @@ fn write_node(exposition: &mut Exposition, local_node: &v1::NodeStatus, status: 
     exposition
         .metric(&catalog::DRAINED)
         .sample(&[], u8::from(local_node.drained.is_some()));
-    let ahead = local_node.clock_ahead.as_ref().map_or(0, |ahead| ahead.seconds);
+    let ahead = local_node
+        .clock_ahead
+        .as_ref()
+        .map_or(0, |ahead| ahead.seconds);
     exposition
         .metric(&catalog::CLOCK_AHEAD_SECONDS)
         .sample(&[], ahead);

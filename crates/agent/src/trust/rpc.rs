@@ -231,7 +231,11 @@ impl TrustApi {
     ) -> Result<CertificateDetails, Status> {
         // The first node of a new fleet has no peers to wait for.
         if self.fleet.specs.document().is_some() {
-            self.fleet.cluster.revocation_check().finished().await;
+            self.fleet
+                .cluster
+                .revocation_check()
+                .wait_until_finished()
+                .await;
         }
         let details = certificate::parse_der(&caller.certificate);
         let details = details.map_err(|error| Failure::Internal(error.to_string()))?;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::*;
 
-fn id(name: &str) -> NodeId {
+fn node_id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
@@ -17,7 +17,7 @@ fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),
         secret: Digest::of(b"secret"),
-        node: node.map(self::id),
+        node: node.map(self::node_id),
         addresses: Vec::new(),
         expires_at_ms: at(60_000).as_millisecond(),
         author: "ada (admin)".into(),
@@ -40,13 +40,17 @@ fn token_is_single_use_across_restarts() {
     let tokens = open(&directory);
     assert!(tokens.check("a", "secret", None, at(1)).is_ok());
     assert_eq!(
-        tokens.redeem("a", "secret", &id("lb9"), at(2)).unwrap(),
+        tokens
+            .redeem("a", "secret", &node_id("lb9"), at(2))
+            .unwrap(),
         Ok(())
     );
     for tokens in [&tokens, &open(&directory)] {
-        let second_use = tokens.redeem("a", "secret", &id("lb9"), at(3)).unwrap();
-        assert_eq!(second_use, Err(JoinTokenError::Used(id("lb9"))));
-        assert!(tokens.was_redeemed_by(&id("lb9")));
+        let second_use = tokens
+            .redeem("a", "secret", &node_id("lb9"), at(3))
+            .unwrap();
+        assert_eq!(second_use, Err(JoinTokenError::Used(node_id("lb9"))));
+        assert!(tokens.was_redeemed_by(&node_id("lb9")));
     }
 }
 
@@ -58,7 +62,7 @@ fn only_one_concurrent_redemption_succeeds() {
     let redeem = |number: u8| {
         let tokens = Arc::clone(&tokens);
         std::thread::spawn(move || {
-            let node = id(&format!("lb{number}"));
+            let node = node_id(&format!("lb{number}"));
             tokens.redeem("a", "secret", &node, at(1)).unwrap().is_ok()
         })
     };
@@ -82,10 +86,10 @@ fn rejection_states_the_reason() {
         Err(JoinTokenError::Unknown)
     );
     assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
-    let other = id("lb8");
+    let other = node_id("lb8");
     assert_eq!(
         check("a", "secret", Some(&other), at(1)),
-        Err(JoinTokenError::WrongNode(id("lb9")))
+        Err(JoinTokenError::WrongNode(node_id("lb9")))
     );
     let expired = check("a", "secret", None, at(60_000));
     assert_eq!(expired, Err(JoinTokenError::Expired(at(60_000))));
@@ -131,6 +135,10 @@ fn failed_write_does_not_redeem_the_token() {
         path: missing_directory.join("tokens.json"),
         ..tokens
     };
-    assert!(tokens.redeem("a", "secret", &id("lb9"), at(1)).is_err());
+    assert!(
+        tokens
+            .redeem("a", "secret", &node_id("lb9"), at(1))
+            .is_err()
+    );
     assert!(tokens.check("a", "secret", None, at(1)).is_ok());
 }

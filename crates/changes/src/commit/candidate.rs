@@ -121,7 +121,7 @@ impl SpecWriter {
             .files
             .resolve(text, HashMap::new())
             .map_err(rejection)?;
-        for (digest, file) in previous_candidate.texts.iter() {
+        for (digest, file) in previous_candidate.attachments.iter() {
             files.insert(digest, Arc::clone(file));
         }
         Ok((edited.text, files))

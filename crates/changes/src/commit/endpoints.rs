@@ -127,7 +127,11 @@ mod tests {
         let static_spec = spec_with_backend("servers: [{name: a, address: 192.0.2.1, port: 80}]");
         let no_endpoints = Endpoints::default();
         assert_eq!(
-            with_static_servers(&static_spec, &spec_with_backend("servers: []"), &no_endpoints),
+            with_static_servers(
+                &static_spec,
+                &spec_with_backend("servers: []"),
+                &no_endpoints
+            ),
             None
         );
         let source = spec_with_backend("sources: [{file: {path: /etc/app.json}}]");

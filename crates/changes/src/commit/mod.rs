@@ -120,7 +120,7 @@ impl SpecWriter {
                 author: author.to_owned(),
                 comment: intent.comment.clone(),
                 force: intent.force,
-                texts: spec.files,
+                attachments: spec.files,
             };
             let written = self
                 .fleet

@@ -178,7 +178,9 @@ impl Excerpt {
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
         let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
-        let start_index = end_index.checked_sub(2).filter(|_| end_index <= list.len())?;
+        let start_index = end_index
+            .checked_sub(2)
+            .filter(|_| end_index <= list.len())?;
         let lines = lines(start_index..end_index)?;
         let head = format!("{}:\n", T::LIST);
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);

@@ -63,7 +63,7 @@ impl Rollouts {
             let accepted = new_rollout.plan.as_ref().map(|plan| plan.accept.clone());
             warnings.extend(
                 self.validator
-                    .caveats(&candidate.spec, &accepted.unwrap_or_default()),
+                    .canary_warnings(&candidate.spec, &accepted.unwrap_or_default()),
             );
         }
         let patch = block_in_place(|| SpecPatch::between(base.body(), spec));
@@ -110,7 +110,8 @@ impl Rollouts {
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
-        if let Some((before, _)) = previous_rollout.filter(|(before, _)| !before.has_same_candidate(&rollout))
+        if let Some((before, _)) =
+            previous_rollout.filter(|(before, _)| !before.has_same_candidate(&rollout))
         {
             warnings.push(Diagnostic::new("", canary_ended_message(&before)));
         }

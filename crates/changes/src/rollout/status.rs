@@ -104,7 +104,7 @@ pub(crate) fn rollback_message(rollback: RollbackRecord) -> v1::TakenBack {
 /// The progress of the wave that the leader is analysing.
 #[derive(Debug, Clone)]
 pub(crate) struct RolloutStatus {
-    pub(crate) spec: Digest,
+    pub(crate) candidate_digest: Digest,
     /// All canaries, even while the wave is suspended.
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) progress: CanaryProgress,

@@ -86,7 +86,7 @@ impl Rollouts {
         let eligible = self.eligible(spec).await;
         if !options.replace {
             // Another rollout may have started while the baselines were fetched.
-            self.expect_no_waves()?;
+            self.ensure_no_automatic_rollout()?;
         }
         let NextWave::Wave(wave, nodes) =
             next_wave(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
@@ -131,7 +131,7 @@ impl Rollouts {
     }
 
     /// Fails if an automatic rollout is in progress.
-    pub(crate) fn expect_no_waves(&self) -> Result<(), Failure> {
+    pub(crate) fn ensure_no_automatic_rollout(&self) -> Result<(), Failure> {
         let current = self.fleet.specs.document();
         match current.and_then(|current| self.active_rollout(&current)) {
             Some(rollout) => Err(in_progress_error(&rollout)),

@@ -57,7 +57,11 @@ pub async fn plan(
         .warnings;
     let waves = changes.rollouts.planned_waves(spec);
     if !waves.is_empty() {
-        warnings.extend(changes.validator.caveats(&candidate.spec, &BTreeSet::new()));
+        warnings.extend(
+            changes
+                .validator
+                .canary_warnings(&candidate.spec, &BTreeSet::new()),
+        );
     }
     if !this_node_only {
         warnings.extend(check_undo(&changes.fleet, spec, &author, None, permit.as_ref()).await?);

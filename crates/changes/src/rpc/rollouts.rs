@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, WriteIntent, optional, received};
+use hafleet_api::call::{RpcResult, WriteIntent, optional, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::overrides::parse_duration;
 use hafleet_api::{Failure, v1};
@@ -26,9 +26,9 @@ pub async fn start(
     rollouts: &Rollouts,
     request: Request<v1::StartRolloutRequest>,
 ) -> RpcResult<v1::StartRolloutResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     rollouts.fleet.require_leader()?;
-    rollouts.expect_no_waves()?;
+    rollouts.ensure_no_automatic_rollout()?;
     let duration = parse_duration(request.lasting)?.unwrap_or(DEFAULT_CANARY_DURATION);
     let resolved = rollouts
         .validator
@@ -86,7 +86,7 @@ pub async fn get(
         return Ok(Response::new(response));
     };
     let status = rollouts.status.borrow().clone();
-    let status = status.filter(|status| status.spec == rollout.given);
+    let status = status.filter(|status| status.candidate_digest == rollout.given);
     let mut rollout = Rollout::clone(&rollout);
     if let Some(status) = &status {
         // The stored rollout names no nodes while it is suspended for a retry.
@@ -126,7 +126,7 @@ pub async fn promote(
     rollouts: &Rollouts,
     request: Request<v1::PromoteRolloutRequest>,
 ) -> RpcResult<v1::WriteSpecResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     rollouts.fleet.require_leader()?;
     let base = rollouts.fleet.specs.document().ok_or(Failure::NoSpec)?;
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
@@ -154,7 +154,7 @@ pub async fn pause(
     rollouts: &Rollouts,
     request: Request<v1::PauseRolloutRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} paused it"),
         comment => format!("{author} paused it: {comment}"),
@@ -168,7 +168,7 @@ pub async fn resume(
     rollouts: &Rollouts,
     request: Request<v1::ResumeRolloutRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     let comment = match request.comment.as_str() {
         "" => "resume the rollout",
         text => text,
@@ -182,7 +182,7 @@ pub async fn abort(
     rollouts: &Rollouts,
     request: Request<v1::AbortRolloutRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     rollouts.fleet.require_leader()?;
     let reason = match request.comment.as_str() {
         "" => format!("{author} aborted it"),

@@ -1,6 +1,6 @@
 //! The `GetRoute` handler, which reports how HAProxy would route a request.
 
-use hafleet_api::call::{RpcResult, caller, this_node};
+use hafleet_api::call::{RpcResult, caller, validate_node_id};
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
 use hafleet_api::{Failure, access, v1};
@@ -22,7 +22,7 @@ pub async fn get<A: Admin>(
     let caller = caller(&request)?;
     let permission = access::spec_permission(caller);
     audit_proposal(&request, &request.get_ref().spec);
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     if changes.local.renderer.is_witness {
         return forward_to_peer(&changes.fleet, client, request.into_inner()).await;
     }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use hafleet_api::call::{
-    RpcResult, WriteIntent, audit_context, caller, optional, received, required, this_node,
+    RpcResult, WriteIntent, audit_context, caller, optional, required, split_write_request,
+    validate_node_id,
 };
 use hafleet_api::{Failure, access, v1};
 use hafleet_cluster::Expect;
@@ -78,7 +79,7 @@ pub async fn render(
     let caller = caller(&request)?;
     let permission = access::spec_permission(caller);
     audit_proposal(&request, &request.get_ref().spec);
-    this_node(&request.get_ref().node_id)?;
+    validate_node_id(&request.get_ref().node_id)?;
     let permit = changes.permits.acquire_for_validation(caller).await?;
     let request = request.into_inner();
     let candidate = match request.spec.as_str() {
@@ -112,7 +113,7 @@ pub async fn apply(
     changes: &Changes,
     request: Request<v1::ApplySpecRequest>,
 ) -> RpcResult<v1::WriteSpecResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let proposal = Proposal {
         text: request.spec,
@@ -144,7 +145,7 @@ pub async fn edit(
     changes: &Changes,
     request: Request<v1::EditSpecRequest>,
 ) -> RpcResult<v1::WriteSpecResponse> {
-    let (audit, author, mut request) = received(request)?;
+    let (audit, author, mut request) = split_write_request(request)?;
     changes.fleet.require_leader()?;
     let skipped_line_warnings = changes.writer.convert_deny_lists(&mut request.edits)?;
     let edits: Arc<[v1::SpecEdit]> = request.edits.into();
@@ -169,7 +170,7 @@ pub async fn rollback(
     changes: &Changes,
     request: Request<v1::RollbackSpecRequest>,
 ) -> RpcResult<v1::WriteSpecResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.revision.as_str());
     let revision = required("revision", &request.revision)?;
     let expect = optional("expected_revision", &request.expected_revision)?;

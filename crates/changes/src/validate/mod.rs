@@ -65,7 +65,7 @@ impl Validator {
         mut stopwatch: Stopwatch,
     ) -> Result<ValidatedSpec<'a>, Failure> {
         stopwatch.start("read the spec");
-        let files = self.files.resolve(text, HashMap::new())?.texts;
+        let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
         let newest = self.fleet.specs.newest();
         rendered.enforces_tests = rendered.needs_tests(newest.as_ref().map(|newest| &newest.spec));
@@ -139,7 +139,11 @@ impl Validator {
     }
 
     /// Returns warnings about changes in `spec` that a canary cannot evaluate reliably.
-    pub(crate) fn caveats(&self, spec: &Spec, accepted: &BTreeSet<String>) -> Vec<Diagnostic> {
+    pub(crate) fn canary_warnings(
+        &self,
+        spec: &Spec,
+        accepted: &BTreeSet<String>,
+    ) -> Vec<Diagnostic> {
         let newest = self.fleet.specs.newest();
         newest.map_or_else(Vec::new, |newest| {
             canary_warnings(&newest.spec, spec, accepted)

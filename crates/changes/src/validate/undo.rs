@@ -22,7 +22,9 @@ pub(crate) async fn check_undo(
     permit: Option<&Permit>,
 ) -> Result<Vec<Diagnostic>, Failure> {
     let newest = fleet.specs.document();
-    let Some(newest) = newest.filter(|newest| is_relevant(newest, author, base_revision)) else {
+    let Some(newest) =
+        newest.filter(|newest| is_unseen_or_by_other_author(newest, author, base_revision))
+    else {
         return Ok(Vec::new());
     };
     let (fleet, spec, author) = (fleet.clone(), spec.to_owned(), author.to_owned());
@@ -30,7 +32,11 @@ pub(crate) async fn check_undo(
     parse_with_timeout(permit.cloned(), search).await?
 }
 
-fn is_relevant(revision: &Document, author: &str, base_revision: Option<Revision>) -> bool {
+fn is_unseen_or_by_other_author(
+    revision: &Document,
+    author: &str,
+    base_revision: Option<Revision>,
+) -> bool {
     base_revision.is_some_and(|base_revision| revision.revision() > base_revision)
         || revision.header().author != author
 }
@@ -55,7 +61,8 @@ fn search_history(
     for count in 1..=MAX_REVISIONS {
         let parent = revision.header().parent.map(|parent| parent.revision);
         // The last step covers all remaining unseen revisions at once.
-        let skips_to_base = count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
+        let skips_to_base =
+            count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
         let parent = if skips_to_base { base_revision } else { parent };
         let Some(parent) = parent.and_then(|parent| fleet.revision(Some(parent)).ok()) else {
             break;
@@ -71,7 +78,7 @@ fn search_history(
             }
             warnings.push(Diagnostic::new("", format!("this spec {text}")));
         }
-        if !is_relevant(&parent, author, base_revision) {
+        if !is_unseen_or_by_other_author(&parent, author, base_revision) {
             break;
         }
         (revision, after) = (parent, before);

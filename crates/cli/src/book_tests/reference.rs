@@ -156,7 +156,8 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, specific): (Vec<_>, Vec<_>) = arguments.partition(|argument| common.contains(argument));
+    let (shared, specific): (Vec<_>, Vec<_>) =
+        arguments.partition(|argument| common.contains(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
     if !specific.is_empty() || !shared.is_empty() {
         let usage = command.clone().render_usage().to_string();

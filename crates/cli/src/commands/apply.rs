@@ -94,9 +94,9 @@ pub(crate) async fn rollback(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     if revision.is_none()
-        && let Some(canary) = rollout::before_last_wave(&mut client).await?
+        && let Some(canary) = rollout::fetch_unpromoted_rollout(&mut client).await?
     {
-        return abort_only(&mut client, &canary, write, printer).await;
+        return abort_rollout_instead(&mut client, &canary, write, printer).await;
     }
     let (revision, description) = match revision {
         Some(revision) => (revision.to_string(), None),
@@ -125,7 +125,7 @@ pub(crate) async fn rollback(
 }
 
 /// Aborts `canary` without changing the fleet's spec, because the change to undo is not a revision yet.
-async fn abort_only(
+async fn abort_rollout_instead(
     client: &mut Client,
     canary: &v1::Rollout,
     write: &WriteArgs,
@@ -277,7 +277,7 @@ fn ensure_committed(response: &v1::WriteSpecResponse, write: &WriteArgs) -> Resu
     if response.committed {
         return Ok(());
     }
-    Failure::not_committed(
+    Failure::report_not_committed(
         response.stored_by.len(),
         response.known_nodes,
         write.force_without_majority,

@@ -24,7 +24,7 @@ struct BackendState {
 }
 
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
-    let overview = server_list::overview(target).await?;
+    let overview = server_list::fetch_overview(target).await?;
     let states: Vec<_> = overview.nodes.iter().flat_map(backend_states).collect();
     printer.print(&states, |states| table(states, overview.nodes.len()))
 }

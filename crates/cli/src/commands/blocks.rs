@@ -210,7 +210,11 @@ fn finish(
     if !response.committed {
         live.iter().for_each(|node| note(&describe(node)));
         let stored = response.stored_by.len();
-        return Failure::not_committed(stored, response.known_nodes, write.force_without_majority);
+        return Failure::report_not_committed(
+            stored,
+            response.known_nodes,
+            write.force_without_majority,
+        );
     }
     if live.is_empty() {
         return Ok(());

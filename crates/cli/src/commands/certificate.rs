@@ -188,7 +188,7 @@ fn finish(
     if response.committed {
         return Ok(());
     }
-    Failure::not_committed(
+    Failure::report_not_committed(
         response.stored_by.len(),
         response.known_nodes,
         write.force_without_majority,

@@ -50,9 +50,11 @@ pub(super) async fn run(
             })?;
             match response.committed {
                 true => Ok(()),
-                false => {
-                    Failure::not_committed(response.stored_by.len(), response.known_nodes, false)
-                }
+                false => Failure::report_not_committed(
+                    response.stored_by.len(),
+                    response.known_nodes,
+                    false,
+                ),
             }
         }
     }

@@ -70,10 +70,12 @@ pub(crate) async fn validate(
         file.inline_files(&mut loaded)?;
         match validate_locally(file, &loaded).await? {
             // Without a local HAProxy, the local agent, if any, can forward the spec to a node that has one.
-            local if local.skip_reason == Some(NOT_INSTALLED) => match Client::connect(target).await {
-                Ok(client) => validate_on_fleet(file, &loaded, client).await?,
-                Err(_) => local,
-            },
+            local if local.skip_reason == Some(NOT_INSTALLED) => {
+                match Client::connect(target).await {
+                    Ok(client) => validate_on_fleet(file, &loaded, client).await?,
+                    Err(_) => local,
+                }
+            }
             local => local,
         }
     } else {
@@ -232,7 +234,7 @@ impl LocalHaproxy {
         if tests.is_empty() {
             return Ok(Vec::new());
         }
-        let input = self.subject(loaded);
+        let input = self.dry_run_input(loaded);
         let routes = self.checker().trace_routes(input, tests).await;
         let routes = routes.map_err(|error| validation_failure(file, loaded, error))?;
         let routes = routes.into_iter();
@@ -250,7 +252,7 @@ impl LocalHaproxy {
         }
     }
 
-    pub(super) fn subject<'a>(&'a self, loaded: &'a LoadedSpec) -> DryRunInput<'a> {
+    pub(super) fn dry_run_input<'a>(&'a self, loaded: &'a LoadedSpec) -> DryRunInput<'a> {
         DryRunInput {
             rendered: &self.rendered,
             frontends: &loaded.spec.frontends,

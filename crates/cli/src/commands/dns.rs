@@ -311,7 +311,7 @@ fn format_age(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
 mod tests {
     use super::*;
 
-    fn set(values: &[&str], weight: Option<u32>) -> v1::DnsRecord {
+    fn record_set(values: &[&str], weight: Option<u32>) -> v1::DnsRecord {
         v1::DnsRecord {
             name: "www.example.com".into(),
             r#type: "A".into(),
@@ -328,8 +328,8 @@ mod tests {
         let name = v1::DnsName {
             zone: "Z1".into(),
             name: "www.example.com".into(),
-            wanted: vec![set(&["192.0.2.1"], None)],
-            published: vec![set(&["192.0.2.1", "192.0.2.2"], None)],
+            wanted: vec![record_set(&["192.0.2.1"], None)],
+            published: vec![record_set(&["192.0.2.1", "192.0.2.2"], None)],
             changed_at: timestamp(40),
             in_sync_at: timestamp(50),
             holder: Some(v1::DnsHolder {
@@ -386,12 +386,12 @@ mod tests {
                 zone: "Z1".into(),
                 name: "www.example.com".into(),
                 changes: vec![
-                    change(Create, set(&["192.0.2.1"], None)),
+                    change(Create, record_set(&["192.0.2.1"], None)),
                     change(
                         Replace,
                         v1::DnsRecord {
                             identifier: "hafleet-shop-lb1".into(),
-                            ..set(&["192.0.2.2"], Some(5))
+                            ..record_set(&["192.0.2.2"], Some(5))
                         },
                     ),
                 ],

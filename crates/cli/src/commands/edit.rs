@@ -74,7 +74,7 @@ pub(super) async fn submit_edit(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    if is_removal(&edit) && !write.consent.yes {
+    if takes_out_of_service(&edit) && !write.consent.yes {
         let impact = client_impact::for_spec_change(&mut client, |current| {
             spec_after_removal(current, &edit)
         })
@@ -102,7 +102,7 @@ pub(super) async fn submit_edit(
 }
 
 /// Returns whether `edit` removes something or sets a weight to 0.
-fn is_removal(edit: &v1::SpecEdit) -> bool {
+fn takes_out_of_service(edit: &v1::SpecEdit) -> bool {
     let is_zero_weight =
         serde_json::from_str::<Value>(&edit.fields).map(|fields| fields["weight"] == 0);
     edit.action() == Action::Remove

@@ -30,7 +30,7 @@ pub(crate) fn report_override_write(
         return Ok(());
     }
     let (stored, known) = (response.stored_by.len(), response.known_nodes);
-    Failure::not_committed(stored, known, write.force_without_majority)
+    Failure::report_not_committed(stored, known, write.force_without_majority)
 }
 
 fn format_write_result(response: &v1::WriteOverrideResponse, summary: &str) -> String {

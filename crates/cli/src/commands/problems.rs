@@ -60,7 +60,7 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
             print::table(&["id", "problem"], rows.collect())
         });
     }
-    let matches = args.ids.iter().map(|id| find(&all, id));
+    let matches = args.ids.iter().map(|id| find_entry(&all, id));
     let matches = matches.collect::<Result<Vec<_>, _>>()?;
     printer.print(&matches, |matches| {
         let matches = matches.iter().map(|entry| format_entry(entry));
@@ -68,7 +68,7 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
     })
 }
 
-fn find<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
+fn find_entry<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
     let requested = anchor(id);
     let names = |entry: &'e Entry| std::iter::once(&entry.id).chain(&entry.also);
     if let Some(entry) = all
@@ -277,19 +277,19 @@ The end.
             ids,
             ["troubleshooting", "messages", "twins", "drained", "last"]
         );
-        assert_eq!(find(&all, "drain-ends").unwrap().id, "drained");
-        assert_eq!(find(&all, "later").unwrap().id, "last");
-        assert_eq!(find(&all, "problems").unwrap().id, "troubleshooting");
-        let error = find(&all, "twin").unwrap_err().to_string();
+        assert_eq!(find_entry(&all, "drain-ends").unwrap().id, "drained");
+        assert_eq!(find_entry(&all, "later").unwrap().id, "last");
+        assert_eq!(find_entry(&all, "problems").unwrap().id, "troubleshooting");
+        let error = find_entry(&all, "twin").unwrap_err().to_string();
         assert!(error.contains("did you mean twins"), "{error}");
-        let error = find(&all, "zzz").unwrap_err().to_string();
+        let error = find_entry(&all, "zzz").unwrap_err().to_string();
         assert!(error.contains("list all problems"), "{error}");
     }
 
     #[test]
     fn entry_is_rendered_as_plain_text() {
         let all = entries(SAMPLE_PAGE);
-        let render = |id: &str| format_entry(find(&all, id).unwrap());
+        let render = |id: &str| format_entry(find_entry(&all, id).unwrap());
         assert_eq!(
             render("twins"),
             "twins\n\nTwo machines have one name. The first one stays, as the page on nodes says.\n\nNext: `hafleet nodes`"
@@ -319,7 +319,7 @@ The end.
             "source-shrinks",
             "dns-not-published",
         ] {
-            let entry = find(&all, id).unwrap();
+            let entry = find_entry(&all, id).unwrap();
             assert!(format_entry(entry).contains("hafleet"), "{id}");
         }
     }

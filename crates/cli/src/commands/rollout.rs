@@ -199,7 +199,7 @@ pub(crate) async fn start(
     let response = response.into_inner();
     apply::print_warnings(&response.warnings, file);
     let rollout = response.rollout.clone().unwrap_or_default();
-    follow(&mut client, &rollout, write.wait).await?;
+    follow_canary(&mut client, &rollout, write.wait).await?;
     printer.print(&response, |_| format_canary_started(&rollout))
 }
 
@@ -241,7 +241,9 @@ fn is_last_wave(rollout: &v1::Rollout) -> bool {
 }
 
 /// Returns the rollout or canary in progress, unless its candidate has already become the fleet's spec.
-pub(super) async fn before_last_wave(client: &mut Client) -> Result<Option<v1::Rollout>, Failure> {
+pub(super) async fn fetch_unpromoted_rollout(
+    client: &mut Client,
+) -> Result<Option<v1::Rollout>, Failure> {
     let rollout = fetch_rollout_if_supported(client).await?.rollout;
     Ok(rollout.filter(|rollout| !is_last_wave(rollout)))
 }
@@ -289,7 +291,7 @@ async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
 }
 
 /// Waits until the canaries run the new spec. With `wait`, also waits for the verdict.
-async fn follow(
+async fn follow_canary(
     client: &mut Client,
     started: &v1::Rollout,
     wait: Option<Duration>,

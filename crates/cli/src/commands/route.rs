@@ -89,7 +89,7 @@ async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRoute
     let local = LocalHaproxy::find(file, &loaded, args.node.clone()).await?;
     let routes = local
         .checker()
-        .trace_routes(local.subject(&loaded), &[test])
+        .trace_routes(local.dry_run_input(&loaded), &[test])
         .await;
     let routes = routes.map_err(|error| validation_failure(file, &loaded, error))?;
     let route = routes.into_iter().next();

@@ -22,7 +22,7 @@ pub(crate) async fn rotate_key(
     if response.committed {
         return Ok(());
     }
-    Failure::not_committed(
+    Failure::report_not_committed(
         response.stored_by.len(),
         response.known_nodes,
         write.force_without_majority,

@@ -33,7 +33,7 @@ struct ServerReport {
 }
 
 /// Queries the backends and servers of all load balancers, and warns about each load balancer that does not respond.
-pub(super) async fn overview(target: &Target) -> Result<Overview, Failure> {
+pub(super) async fn fetch_overview(target: &Target) -> Result<Overview, Failure> {
     let options = QueryOptions {
         allow_missing: u32::MAX,
         node_timeout: NODE_TIMEOUT,
@@ -56,7 +56,7 @@ pub(crate) async fn run(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let overview = overview(target).await?;
+    let overview = fetch_overview(target).await?;
     let nodes = overview.nodes.into_iter();
     let reports = nodes.flat_map(|node| {
         let servers = node.servers.into_iter();

@@ -43,7 +43,7 @@ pub(crate) async fn status(
         match change {
             Some(status) => {
                 if printer.is_human_readable() && print::has_colour() {
-                    print::clear()?;
+                    print::clear_screen()?;
                 }
                 printer.print(&status?, format_status)?;
                 if printer.is_human_readable() {

@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_TAIL_BYTES: u64 = 2_000;
 
 /// Fails with an installation hint if HAProxy is missing or too old.
-pub(super) async fn find_haproxy() -> Result<(), Failure> {
+pub(super) async fn ensure_haproxy_is_installed() -> Result<(), Failure> {
     match hafleet_haproxy::Binary::find(None).await {
         Ok(binary) => {
             print::note(&format!(
@@ -73,7 +73,7 @@ impl AgentProcesses {
     pub(super) fn ensure_running(&mut self) -> Result<(), Failure> {
         for agent in &mut self.agents {
             if let Ok(Some(status)) = agent.child.try_wait() {
-                let tail = tail(&agent.log).unwrap_or_default();
+                let tail = read_tail(&agent.log).unwrap_or_default();
                 return Err(Failure::new(
                     Exit::Failed,
                     format!("agent {} exited ({status}):\n{tail}", agent.id),
@@ -180,7 +180,7 @@ async fn stop_haproxy(node: &DemoNode) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn tail(log: &Path) -> std::io::Result<String> {
+fn read_tail(log: &Path) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;

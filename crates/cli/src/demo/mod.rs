@@ -39,7 +39,7 @@ pub(crate) async fn run(args: DemoArgs, printer: Printer) -> Result<(), Failure>
             .map_err(|error| Failure::invalid(format_args!("{}: {error}", file.display())))?,
         None => DEFAULT_SPEC.to_owned(),
     };
-    agents::find_haproxy().await?;
+    agents::ensure_haproxy_is_installed().await?;
     if !rustix::process::geteuid().is_root() {
         print::note(
             "not running as root: reloads hand over listening sockets, but cannot fall back to dropping SYNs",

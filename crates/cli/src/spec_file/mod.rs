@@ -90,12 +90,12 @@ impl SpecFile {
             directory: PathBuf::new(),
             parts,
         };
-        file.wrap(&Spec::default());
+        file.wrap_in_spec(&Spec::default());
         file
     }
 
     /// Wraps the haproxy.cfg in a spec, and copies the fields that are independent of HAProxy from `current`.
-    fn wrap(&mut self, current: &Spec) {
+    fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for part in &self.parts {
             joined.push_str(&part.text);
@@ -132,7 +132,7 @@ impl SpecFile {
                  cannot parse it: {diagnostics}"
             ))
         })?;
-        self.wrap(&loaded.spec);
+        self.wrap_in_spec(&loaded.spec);
         Ok(Some(revision))
     }
 

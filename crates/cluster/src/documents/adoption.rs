@@ -2,7 +2,7 @@
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
-use super::origin::origins_differ;
+use super::origin::fleet_ids_differ;
 use super::{AdoptError, AdoptOutcome, Documents, GatherOutcome};
 use crate::history::{Adoption, Classification, History, check_ancestry};
 use crate::store::{ConflictReason, StoreChange, StoreError};
@@ -47,7 +47,7 @@ impl Documents {
         {
             return Ok(GatherOutcome::Known);
         }
-        let is_foreign = origins_differ(self.origin(), document.header().origin);
+        let is_foreign = fleet_ids_differ(self.fleet_id(), document.header().origin);
         if !is_foreign && history.head().is_none_or(|head| head < revision_id) {
             return Ok(GatherOutcome::Ahead);
         }
@@ -79,7 +79,7 @@ impl Documents {
         }
         let (kind, revision_id) = (document.kind(), document.revision_id());
         if !document.missing_attachments().is_empty() {
-            return Err(AdoptError::MissingTexts(revision_id));
+            return Err(AdoptError::MissingAttachments(revision_id));
         }
         check_ancestry(revision_id, ancestry)?;
         check_parent(document.header(), ancestry)?;

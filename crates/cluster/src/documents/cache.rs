@@ -51,7 +51,7 @@ impl DocumentCache {
         let newest = records.last().and_then(|record| record.header.clone());
         let newest = newest.map_or(Ok(None), |header| read_document(store, header))?;
         let newest = newest
-            .map(|newest| attach_stored_texts(store, newest))
+            .map(|newest| add_stored_attachments(store, newest))
             .transpose()?;
         let conflicts = store.conflicts(kind)?;
         let headers = records.iter().filter_map(|record| record.header.as_ref());
@@ -100,14 +100,14 @@ impl ConflictSet {
 }
 
 /// Adds the attached files that `document` lacks and `store` has.
-pub(super) fn attach_stored_texts(
+pub(super) fn add_stored_attachments(
     store: &dyn Storage,
     document: Document,
 ) -> Result<Document, StoreError> {
     let mut attachments = Attachments::default();
     for digest in document.missing_attachments() {
         // A corrupt file has a different digest, so it remains missing.
-        if let Some(content) = store.text(digest)? {
+        if let Some(content) = store.attachment(digest)? {
             attachments.add(content);
         }
     }

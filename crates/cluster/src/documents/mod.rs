@@ -29,7 +29,7 @@ use crate::storage::Storage;
 use crate::store::{Conflict, StoreChange, StoreError};
 use crate::terms::is_far_above;
 
-pub(crate) use origin::origins_differ;
+pub(crate) use origin::fleet_ids_differ;
 
 use cache::{ConflictSet, DocumentCache, read_document};
 
@@ -75,7 +75,7 @@ pub enum AdoptError {
     #[error("{stamp} has an implausibly high term; the highest term known to this node is {known}")]
     ImplausibleTerm { stamp: RevisionId, known: Term },
     #[error("{0} is incomplete: attached files are missing")]
-    MissingTexts(RevisionId),
+    MissingAttachments(RevisionId),
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -93,7 +93,7 @@ pub struct Documents {
     changed: Arc<Notify>,
     disk_health: DiskHealth,
     revocation_check: StartupRevocationCheck,
-    origin: Mutex<Option<FleetId>>,
+    fleet_id: Mutex<Option<FleetId>>,
 }
 
 /// The result of adopting a conflict from a peer.
@@ -118,7 +118,7 @@ impl Documents {
             DocumentKind::ALL.map(|kind| DocumentCache::load(&*store, kind));
         let caches = [spec?, endpoints?, overrides?, secrets?, blocks?];
         Ok(Self {
-            origin: Mutex::new(store.origin()?),
+            fleet_id: Mutex::new(store.fleet_id()?),
             store,
             clock,
             history_limit,
@@ -155,7 +155,7 @@ impl Documents {
 
     /// Adds the locally available attached files to `document`. Files of the newest revision are shared rather than
     /// copied.
-    pub fn attach_texts(&self, document: Document) -> Result<Document, StoreError> {
+    pub fn add_attachments(&self, document: Document) -> Result<Document, StoreError> {
         if document.missing_attachments().is_empty() {
             return Ok(document);
         }
@@ -164,11 +164,11 @@ impl Documents {
             Some(newest) => document.with_attachments(newest.attachments()),
             None => document,
         };
-        cache::attach_stored_texts(&*self.store, document)
+        cache::add_stored_attachments(&*self.store, document)
     }
 
     /// Returns the content of a spec's attached file, by its digest.
-    pub fn text(&self, digest: Digest) -> Result<Option<Arc<str>>, StoreError> {
+    pub fn attachment(&self, digest: Digest) -> Result<Option<Arc<str>>, StoreError> {
         let newest = self.newest(DocumentKind::Spec);
         if let Some(text) = newest
             .as_ref()
@@ -178,7 +178,7 @@ impl Documents {
         }
         // `Attachments` indexes by the actual digest, so a corrupt file is not returned.
         let mut verified = Attachments::default();
-        if let Some(text) = self.store.text(digest)? {
+        if let Some(text) = self.store.attachment(digest)? {
             verified.add(text);
         }
         Ok(verified.get(digest).cloned())
@@ -411,7 +411,7 @@ impl Documents {
     fn read(&self, header: Option<Header>) -> Result<Option<Document>, StoreError> {
         let document = header.map_or(Ok(None), |header| read_document(&*self.store, header))?;
         document
-            .map(|document| self.attach_texts(document))
+            .map(|document| self.add_attachments(document))
             .transpose()
     }
 

@@ -8,38 +8,38 @@ use crate::history::History;
 use crate::store::{ConflictReason, StoreChange, StoreError};
 
 /// Returns whether both fleet IDs are known and differ.
-pub(crate) fn origins_differ(left: Option<FleetId>, right: Option<FleetId>) -> bool {
+pub(crate) fn fleet_ids_differ(left: Option<FleetId>, right: Option<FleetId>) -> bool {
     left.zip(right).is_some_and(|(left, right)| left != right)
 }
 
 impl Documents {
     /// Returns the fleet ID, once a quorum is known to have stored it.
-    pub fn origin(&self) -> Option<FleetId> {
-        *self.origin.lock()
+    pub fn fleet_id(&self) -> Option<FleetId> {
+        *self.fleet_id.lock()
     }
 
     /// Returns the fleet ID to put in new revisions: the committed ID, or else the ID in the newest spec.
-    pub fn effective_origin(&self) -> Option<FleetId> {
+    pub fn effective_fleet_id(&self) -> Option<FleetId> {
         let spec = self.newest(DocumentKind::Spec);
-        self.origin().or_else(|| spec?.header().origin)
+        self.fleet_id().or_else(|| spec?.header().origin)
     }
 
     /// Persists the fleet ID of the local documents. If the store cannot be written, the ID is unchanged.
-    pub fn set_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
-        self.store.set_origin(fleet_id)?;
-        *self.origin.lock() = fleet_id;
+    pub fn set_fleet_id(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        self.store.set_fleet_id(fleet_id)?;
+        *self.fleet_id.lock() = fleet_id;
         self.changed.notify_one();
         Ok(())
     }
 
     /// Returns whether the revision is stored as a conflict from another fleet.
     pub fn is_foreign_conflict(&self, kind: DocumentKind, revision_id: RevisionId) -> bool {
-        let local_fleet_id = self.effective_origin();
+        let local_fleet_id = self.effective_fleet_id();
         let conflicts = self.conflicts(kind);
         let mut matching = conflicts
             .iter()
             .filter(|conflict| conflict.header.stamp == revision_id);
-        matching.any(|conflict| origins_differ(local_fleet_id, conflict.header.origin))
+        matching.any(|conflict| fleet_ids_differ(local_fleet_id, conflict.header.origin))
     }
 
     /// Returns whether a revision belongs to another fleet.
@@ -52,7 +52,7 @@ impl Documents {
         header: &Header,
         ancestry: &[RevisionId],
     ) -> bool {
-        let Some(local_fleet_id) = self.origin() else {
+        let Some(local_fleet_id) = self.fleet_id() else {
             return false;
         };
         if history.contains(header.stamp) {
@@ -86,8 +86,8 @@ impl Documents {
 
     /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If it is interrupted, the next call
     /// resumes the work.
-    pub fn switch_origin(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
-        let old_fleet_id = self.effective_origin().unwrap_or(FleetId::NONE);
+    pub fn switch_fleet(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        let old_fleet_id = self.effective_fleet_id().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {
             let mut history = self.lock_for_update(kind)?;
             let lost = history.revision_ids().iter();
@@ -95,13 +95,13 @@ impl Documents {
                 lost: lost
                     .map(|revision_id| (*revision_id, ConflictReason::Fork))
                     .collect(),
-                lost_origin: Some(old_fleet_id),
+                lost_fleet_id: Some(old_fleet_id),
                 ..self.empty_change(kind)
             };
             self.commit(kind, &change)?;
             *history = History::default();
             self.cache(kind).newest.send_replace(None);
         }
-        self.set_origin(fleet_id)
+        self.set_fleet_id(fleet_id)
     }
 }

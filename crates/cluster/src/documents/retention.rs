@@ -16,7 +16,7 @@ use crate::store::{Conflict, StoreError};
 pub(super) struct RevisionSize {
     body: usize,
     /// The digest and size of each attached file.
-    texts: Vec<(Digest, usize)>,
+    attachments: Vec<(Digest, usize)>,
 }
 
 impl RevisionSize {
@@ -24,7 +24,7 @@ impl RevisionSize {
         let texts = document.attachments().iter();
         Self {
             body: document.body().len(),
-            texts: texts.map(|(digest, text)| (digest, text.len())).collect(),
+            attachments: texts.map(|(digest, text)| (digest, text.len())).collect(),
         }
     }
 
@@ -40,7 +40,7 @@ impl RevisionSize {
                 revision_id,
                 Self {
                     body,
-                    texts: Vec::new(),
+                    attachments: Vec::new(),
                 },
             )
         };
@@ -50,11 +50,11 @@ impl RevisionSize {
         if headers.peek().is_none() {
             return Ok(sizes);
         }
-        let attachment_lengths = store.text_lengths()?;
+        let attachment_lengths = store.attachment_lengths()?;
         for header in headers {
             if let Some(size) = sizes.get_mut(&header.stamp) {
                 let digests = header.kept.iter();
-                size.texts = digests
+                size.attachments = digests
                     .filter_map(|digest| Some((*digest, *attachment_lengths.get(digest)?)))
                     .collect();
             }
@@ -80,7 +80,7 @@ fn over_limit<'s>(
         let Some(size) = size(*revision_id) else {
             continue;
         };
-        let added = size.texts.iter();
+        let added = size.attachments.iter();
         let added = added.filter(|(digest, _)| counted.insert(*digest));
         let added: usize = added.map(|(_, length)| length).sum();
         let added = if age > 0 { added } else { 0 };
@@ -185,7 +185,7 @@ mod tests {
         let revision_ids: Vec<_> = (1..=5).map(revision_id).collect();
         let size = RevisionSize {
             body: 10,
-            texts: Vec::new(),
+            attachments: Vec::new(),
         };
         let size_of =
             |revision_id: RevisionId| (revision_id.revision.sequence != 3).then_some(&size);
@@ -209,7 +209,7 @@ mod tests {
         };
         let with_attachment = |text: &str| RevisionSize {
             body: 1,
-            texts: vec![(Digest::of(text.as_bytes()), 100)],
+            attachments: vec![(Digest::of(text.as_bytes()), 100)],
         };
         let sizes = [
             with_attachment("old"),

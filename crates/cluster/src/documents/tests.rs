@@ -367,7 +367,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let common = append(&documents, 1, "the same text in both");
     let local = append(&documents, 1, "ours");
-    documents.set_origin(Some(local_fleet_id)).unwrap();
+    documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     let higher = child_of(Some(common.revision_id()), 7, "theirs").with_fleet_id(foreign_fleet_id);
     for is_final in [false, true] {
         let outcome = documents.adopt(higher.clone(), &[common.revision_id()], is_final);
@@ -375,7 +375,9 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     }
     // An older agent sends no fleet ID, so the ancestry decides.
     let without_fleet_id = child_of(None, 8, "from an old agent");
-    let outcome = documents.adopt(without_fleet_id.clone(), &[], false).unwrap();
+    let outcome = documents
+        .adopt(without_fleet_id.clone(), &[], false)
+        .unwrap();
     assert_eq!(outcome, AdoptOutcome::OtherFleet);
     assert_eq!(
         documents.newest(KIND).unwrap().revision_id(),
@@ -394,18 +396,18 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     let documents = open(&directory, 10);
     let (new_fleet_id, old_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let standalone = append(&documents, 7, "standalone");
-    documents.set_origin(Some(old_fleet_id)).unwrap();
+    documents.set_fleet_id(Some(old_fleet_id)).unwrap();
     let first = child_of(None, 1, "first").with_fleet_id(new_fleet_id);
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         AdoptOutcome::OtherFleet
     );
-    documents.switch_origin(Some(new_fleet_id)).unwrap();
+    documents.switch_fleet(Some(new_fleet_id)).unwrap();
     assert!(documents.newest(KIND).is_none());
     drop(documents);
 
     let documents = open(&directory, 10);
-    assert_eq!(documents.origin(), Some(new_fleet_id));
+    assert_eq!(documents.fleet_id(), Some(new_fleet_id));
     assert_eq!(
         documents.adopt(first.clone(), &[], true).unwrap(),
         AdoptOutcome::Adopted { lost: 0 }
@@ -423,7 +425,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     let other = tempfile::tempdir().unwrap();
     let other = open(&other, 10);
     other.adopt(first, &[], true).unwrap();
-    other.set_origin(Some(new_fleet_id)).unwrap();
+    other.set_fleet_id(Some(new_fleet_id)).unwrap();
     let standalone = documents
         .revision_by_id(KIND, standalone.revision_id())
         .unwrap()

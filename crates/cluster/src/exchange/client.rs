@@ -114,7 +114,7 @@ impl PeerHandle {
                 .stamp
                 .as_ref()
                 .ok_or(WireError::Missing { field: "stamp" })?;
-            heads.push((wire::kind(&head.kind)?, wire::stamp(revision_id)?));
+            heads.push((wire::kind(&head.kind)?, wire::revision_id(revision_id)?));
         }
         Ok(heads)
     }
@@ -142,14 +142,15 @@ impl PeerHandle {
         let request = || proto::StoreDocumentRequest {
             term: term.0,
             document: Some(wire::document_message(document)),
-            ancestry: wire::ancestry_message(ancestry),
-            origin: wire::origin_text(fleet_id),
+            ancestry: wire::revision_ids_message(ancestry),
+            origin: wire::fleet_id_message(fleet_id),
         };
         let timeout = self.timeout + transfer_time(document.body().len());
         let mut reply = call_with_timeout(timeout, self.client.store_document(request())).await?;
         if reply.outcome() == proto::Outcome::NeedsTexts {
             let missing = wire::digests(&reply.lacking)?.into_iter();
-            let attachments = missing.filter_map(|digest| document.attachments().get(digest).cloned());
+            let attachments =
+                missing.filter_map(|digest| document.attachments().get(digest).cloned());
             let attachments: Vec<Arc<str>> = attachments.collect();
             let bytes = attachments.iter().map(|text| text.len()).sum();
             let attachments = attachments.into_iter();
@@ -180,7 +181,7 @@ impl PeerHandle {
             kind: kind.as_str().to_owned(),
         };
         let reply = call_with_timeout(self.timeout, self.client.conflicts(request)).await?;
-        Ok(wire::ancestry(&reply.stamps)?)
+        Ok(wire::revision_ids(&reply.stamps)?)
     }
 
     /// Fetches a revision, or else the newest, together with its full known ancestry.
@@ -191,7 +192,7 @@ impl PeerHandle {
     ) -> Result<(Document, Vec<RevisionId>), PeerCallError> {
         let request = proto::FetchDocumentRequest {
             kind: kind.as_str().to_owned(),
-            stamp: revision_id.map(wire::stamp_message),
+            stamp: revision_id.map(wire::revision_id_message),
         };
         let reply = call_with_timeout(self.timeout, self.client.fetch_document(request)).await?;
         let document = wire::document(reply.document)?;
@@ -204,11 +205,14 @@ impl PeerHandle {
             }
             .into());
         }
-        Ok((document, wire::ancestry(&reply.ancestry)?))
+        Ok((document, wire::revision_ids(&reply.ancestry)?))
     }
 
     /// Fetches attached files and verifies their digests.
-    pub(crate) async fn texts(&mut self, digests: &[Digest]) -> Result<Attachments, PeerCallError> {
+    pub(crate) async fn fetch_attachments(
+        &mut self,
+        digests: &[Digest],
+    ) -> Result<Attachments, PeerCallError> {
         let mut attachments = Attachments::default();
         for digest in digests {
             let request = proto::FetchTextRequest {

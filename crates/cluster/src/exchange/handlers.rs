@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hafleet_model::{Digest, Document, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
-use crate::documents::{AdoptError, AdoptOutcome, Documents, origins_differ};
+use crate::documents::{AdoptError, AdoptOutcome, Documents, fleet_ids_differ};
 use crate::store::StoreError;
 use crate::terms::is_far_above;
 
@@ -58,7 +58,7 @@ pub fn heads(
 pub struct Leader<'l> {
     pub id: &'l NodeId,
     pub term: Term,
-    pub origin: Option<FleetId>,
+    pub fleet_id: Option<FleetId>,
 }
 
 /// Stores a revision pushed by `leader`. A revision from another fleet becomes a conflict.
@@ -72,7 +72,11 @@ pub fn store(
     ancestry: &[RevisionId],
 ) -> Result<AdoptOutcome, HandlerError> {
     require_revocation_check(documents)?;
-    let Leader { id, term, origin } = leader;
+    let Leader {
+        id,
+        term,
+        fleet_id: origin,
+    } = leader;
     if document.revision().term > term {
         return Err(HandlerError::Invalid(
             "the revision's term is higher than its leader's term".to_owned(),
@@ -81,7 +85,7 @@ pub fn store(
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
     let adopted = documents.with_promise((id, term), || {
-        match origins_differ(documents.effective_origin(), origin) {
+        match fleet_ids_differ(documents.effective_fleet_id(), origin) {
             true => documents.store_foreign(document),
             false => documents.adopt(document, ancestry, false),
         }
@@ -120,7 +124,7 @@ pub fn fetch(
     revision_id: Option<RevisionId>,
 ) -> Result<(Document, Vec<RevisionId>), HandlerError> {
     // Read the fleet ID before the history, because a switch of fleets clears the history first.
-    let local_fleet_id = documents.origin();
+    let local_fleet_id = documents.fleet_id();
     let stored = match revision_id {
         Some(revision_id) => documents.revision_by_id(kind, revision_id)?,
         None => documents.newest(kind).map(|document| (*document).clone()),
@@ -139,8 +143,8 @@ pub fn fetch(
 ///
 /// # Errors
 /// Fails if the file is not stored, or if the store fails.
-pub fn text(documents: &Documents, digest: Digest) -> Result<Arc<str>, HandlerError> {
-    documents.text(digest)?.ok_or(HandlerError::NotFound)
+pub fn attachment(documents: &Documents, digest: Digest) -> Result<Arc<str>, HandlerError> {
+    documents.attachment(digest)?.ok_or(HandlerError::NotFound)
 }
 
 pub fn conflicts(documents: &Documents, kind: DocumentKind) -> Vec<RevisionId> {

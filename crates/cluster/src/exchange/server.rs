@@ -27,7 +27,7 @@ use crate::proto::store_part::Content;
 use crate::storage::offload;
 
 /// The maximum length of a key ID or public key, in bytes.
-const MAX_KEY_TEXT_LEN: usize = 256;
+const MAX_KEY_FIELD_LEN: usize = 256;
 
 /// How long `who_leads` waits for a membership refresh to release the lock.
 const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,7 +91,7 @@ impl Peer for PeerService {
             .await?;
         let head = |(kind, revision_id): (DocumentKind, RevisionId)| proto::Head {
             kind: kind.as_str().to_owned(),
-            stamp: Some(wire::stamp_message(revision_id)),
+            stamp: Some(wire::revision_id_message(revision_id)),
         };
         Ok(Response::new(proto::HeadsReply {
             heads: heads
@@ -171,7 +171,7 @@ impl Peer for PeerService {
             .get_ref()
             .stamp
             .as_ref()
-            .map(wire::stamp)
+            .map(wire::revision_id)
             .transpose()
             .map_err(invalid_message)?;
         let (document, ancestry) = self
@@ -179,7 +179,7 @@ impl Peer for PeerService {
             .await?;
         Ok(Response::new(proto::FetchDocumentReply {
             document: Some(wire::document_message(&document)),
-            ancestry: wire::ancestry_message(&ancestry),
+            ancestry: wire::revision_ids_message(&ancestry),
         }))
     }
 
@@ -189,7 +189,7 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::FetchTextReply>, Status> {
         calling_node(&request)?;
         let digest = wire::digest(&request.get_ref().digest).map_err(invalid_message)?;
-        let text = self.run_handler(move |documents| handlers::text(documents, digest));
+        let text = self.run_handler(move |documents| handlers::attachment(documents, digest));
         let text = text.await?.as_ref().to_owned();
         Ok(Response::new(proto::FetchTextReply { text }))
     }
@@ -202,7 +202,7 @@ impl Peer for PeerService {
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
         let revision_ids = handlers::conflicts(&self.documents, kind);
         Ok(Response::new(proto::ConflictsReply {
-            stamps: wire::ancestry_message(&revision_ids),
+            stamps: wire::revision_ids_message(&revision_ids),
         }))
     }
 
@@ -212,7 +212,7 @@ impl Peer for PeerService {
     ) -> Result<Response<proto::ShareKeyReply>, Status> {
         let (caller, _) = calling_node(&request)?;
         let proto::ShareKeyRequest { key, recipient } = request.into_inner();
-        if key.len() > MAX_KEY_TEXT_LEN || recipient.len() > MAX_KEY_TEXT_LEN {
+        if key.len() > MAX_KEY_FIELD_LEN || recipient.len() > MAX_KEY_FIELD_LEN {
             return Err(Status::invalid_argument(
                 "the key ID or recipient is too long",
             ));
@@ -243,14 +243,14 @@ impl PeerService {
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
         let term = wire::term(request.term).map_err(invalid_message)?;
         let document = wire::document(request.document).map_err(invalid_message)?;
-        let ancestry = wire::ancestry(&request.ancestry).map_err(invalid_message)?;
-        let fleet_id = wire::origin(&request.origin).map_err(invalid_message)?;
+        let ancestry = wire::revision_ids(&request.ancestry).map_err(invalid_message)?;
+        let fleet_id = wire::fleet_id(&request.origin).map_err(invalid_message)?;
         let stored = self.run_handler(move |documents| {
             let mut received = Attachments::default();
             for text in attachments {
                 received.add(text);
             }
-            let document = documents.attach_texts(document.with_attachments(&received))?;
+            let document = documents.add_attachments(document.with_attachments(&received))?;
             let missing = document.missing_attachments();
             if !missing.is_empty() {
                 // The inner error is not a failure: it asks the leader to resend the revision with these attachments.
@@ -259,7 +259,7 @@ impl PeerService {
             let leader = Leader {
                 id: &leader,
                 term,
-                origin: fleet_id,
+                fleet_id,
             };
             handlers::store(documents, leader, document, &ancestry).map(Ok)
         });

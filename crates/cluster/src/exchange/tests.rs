@@ -137,7 +137,7 @@ impl TestNode {
         .await
     }
 
-    async fn gossip(&self, frames: Vec<proto::Frame>) -> Status {
+    async fn gossip_error(&self, frames: Vec<proto::Frame>) -> Status {
         self.peer()
             .await
             .gossip(tokio_stream::iter(frames))
@@ -223,7 +223,7 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
         ),
     ];
     for (frames, code, expected) in cases {
-        let status = fixture.gossip(frames).await;
+        let status = fixture.gossip_error(frames).await;
         assert_eq!(status.code(), code, "{status:?}");
         assert!(
             status.message().contains(expected),
@@ -444,6 +444,6 @@ fn forced_write(body: &str) -> WriteRequest {
         author: String::new(),
         comment: String::new(),
         force: true,
-        texts: Attachments::default(),
+        attachments: Attachments::default(),
     }
 }

@@ -11,7 +11,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 use crate::facts::MAX_TERM;
-use crate::limits::{MAX_ANCESTRY, MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
+use crate::limits::{MAX_ANCESTRY, MAX_ATTACHMENTS, MAX_BODY_LEN, MAX_COMMENT_LEN};
 use crate::proto;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -87,7 +87,7 @@ pub(crate) fn later_term_of(status: &Status) -> Option<Term> {
     term(value.parse().ok()?).ok()
 }
 
-pub(crate) fn stamp(message: &proto::Stamp) -> Result<RevisionId, WireError> {
+pub(crate) fn revision_id(message: &proto::Stamp) -> Result<RevisionId, WireError> {
     let revision = Revision::new(term(message.term)?, message.sequence);
     Ok(RevisionId {
         revision,
@@ -101,10 +101,10 @@ pub(crate) fn digest(text: &str) -> Result<Digest, WireError> {
 
 /// Parses the digests of a revision's attached files.
 pub(crate) fn digests(texts: &[String]) -> Result<Vec<Digest>, WireError> {
-    if texts.len() > MAX_TEXTS {
+    if texts.len() > MAX_ATTACHMENTS {
         return Err(invalid_field(
             "kept",
-            format!("more than {MAX_TEXTS} attached files"),
+            format!("more than {MAX_ATTACHMENTS} attached files"),
         ));
     }
     texts.iter().map(|text| digest(text)).collect()
@@ -114,7 +114,7 @@ pub(crate) fn digests_message(digests: &[Digest]) -> Vec<String> {
     digests.iter().map(ToString::to_string).collect()
 }
 
-pub(crate) fn stamp_message(revision_id: RevisionId) -> proto::Stamp {
+pub(crate) fn revision_id_message(revision_id: RevisionId) -> proto::Stamp {
     proto::Stamp {
         term: revision_id.revision.term.0,
         sequence: revision_id.revision.sequence,
@@ -123,31 +123,31 @@ pub(crate) fn stamp_message(revision_id: RevisionId) -> proto::Stamp {
 }
 
 /// Parses a fleet ID. An empty string means that there is none.
-pub(crate) fn origin(text: &str) -> Result<Option<FleetId>, WireError> {
+pub(crate) fn fleet_id(text: &str) -> Result<Option<FleetId>, WireError> {
     let text = Some(text).filter(|text| !text.is_empty());
     let origin = text.map(str::parse).transpose();
     origin.map_err(|error| invalid_field("origin", error))
 }
 
-pub(crate) fn origin_text(origin: Option<FleetId>) -> String {
+pub(crate) fn fleet_id_message(origin: Option<FleetId>) -> String {
     origin.map(|origin| origin.to_string()).unwrap_or_default()
 }
 
-pub(crate) fn ancestry(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, WireError> {
+pub(crate) fn revision_ids(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, WireError> {
     if messages.len() > MAX_ANCESTRY {
         return Err(invalid_field(
             "ancestry",
             format!("more than {MAX_ANCESTRY} revision IDs"),
         ));
     }
-    messages.iter().map(stamp).collect()
+    messages.iter().map(revision_id).collect()
 }
 
-pub(crate) fn ancestry_message(revision_ids: &[RevisionId]) -> Vec<proto::Stamp> {
+pub(crate) fn revision_ids_message(revision_ids: &[RevisionId]) -> Vec<proto::Stamp> {
     revision_ids
         .iter()
         .take(MAX_ANCESTRY)
-        .map(|revision_id| stamp_message(*revision_id))
+        .map(|revision_id| revision_id_message(*revision_id))
         .collect()
 }
 
@@ -175,12 +175,12 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
     proto::Document {
         header: Some(proto::Header {
             kind: header.kind.as_str().to_owned(),
-            stamp: Some(stamp_message(header.stamp)),
-            parent: header.parent.map(stamp_message),
+            stamp: Some(revision_id_message(header.stamp)),
+            parent: header.parent.map(revision_id_message),
             author: header.author.clone(),
             comment: header.comment.clone(),
             written_at_ms: header.written_at_ms,
-            origin: origin_text(header.origin),
+            origin: fleet_id_message(header.origin),
             kept: digests_message(&header.kept),
         }),
         body: document.body().to_owned(),
@@ -197,17 +197,17 @@ fn header(message: &proto::Header) -> Result<Header, WireError> {
     };
     Ok(Header {
         kind: kind(&message.kind)?,
-        stamp: stamp(
+        stamp: revision_id(
             message
                 .stamp
                 .as_ref()
                 .ok_or(WireError::Missing { field: "stamp" })?,
         )?,
-        parent: message.parent.as_ref().map(stamp).transpose()?,
+        parent: message.parent.as_ref().map(revision_id).transpose()?,
         author: text("author", &message.author)?,
         comment: text("comment", &message.comment)?,
         written_at_ms: message.written_at_ms,
-        origin: origin(&message.origin)?,
+        origin: fleet_id(&message.origin)?,
         kept: digests(&message.kept)?,
     })
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PeerHandle};
 use crate::links::Links;
-use crate::repair::{RepairError, fetch_missing_texts};
+use crate::repair::{RepairError, fetch_missing_attachments};
 use crate::storage::offload;
 use crate::store::StoreError;
 use crate::view::View;
@@ -90,7 +90,7 @@ impl ConflictGatherer {
             let fetched = peer.fetch(sync.kind(), Some(revision_id)).await;
             let fetched = match fetched {
                 Ok((document, _)) => {
-                    fetch_missing_texts(&self.documents, &mut peer, document).await
+                    fetch_missing_attachments(&self.documents, &mut peer, document).await
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };

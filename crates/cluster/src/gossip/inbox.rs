@@ -73,7 +73,7 @@ impl Inbox {
         )
     }
 
-    pub(crate) fn rejected(&self) -> u64 {
+    pub(crate) fn rejected_frames(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 

@@ -224,10 +224,12 @@ impl LinkRunner {
     fn log_failure(&mut self, error: &ConnectError) {
         let message = error.to_string();
         match error {
-            ConnectError::RejectedLocally { refusal, .. }
-            | ConnectError::RejectedByPeer { refusal, .. }
-                if self.last_logged_error.as_ref() != Some(&message) =>
-            {
+            ConnectError::RejectedLocally {
+                rejection: refusal, ..
+            }
+            | ConnectError::RejectedByPeer {
+                rejection: refusal, ..
+            } if self.last_logged_error.as_ref() != Some(&message) => {
                 tracing::warn!(address = %self.address, "{message}; {}", refusal.remedy());
                 self.last_logged_error = Some(message);
             }

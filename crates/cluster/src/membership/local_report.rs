@@ -66,7 +66,7 @@ impl LocalReport {
         self.is_handing_over.load(Ordering::Relaxed)
     }
 
-    pub(super) fn resigned(&self) -> Option<String> {
+    pub(super) fn resignation_reason(&self) -> Option<String> {
         self.resigned.lock().clone()
     }
 

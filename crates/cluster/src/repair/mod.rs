@@ -58,14 +58,14 @@ async fn fetch(
     revision_id: Option<RevisionId>,
 ) -> Result<(), RepairError> {
     let (document, ancestry) = peer.fetch(kind, revision_id).await?;
-    let document = fetch_missing_texts(documents, &mut peer, document).await?;
+    let document = fetch_missing_attachments(documents, &mut peer, document).await?;
     let documents = Arc::clone(documents);
     let result = offload(move || adopt_fetched(&documents, document, &ancestry)).await;
     result.ok_or(RepairError::Stopping)?
 }
 
 /// Adds the attached files to `document`, fetching from `peer` those that are not stored locally.
-pub(crate) async fn fetch_missing_texts(
+pub(crate) async fn fetch_missing_attachments(
     documents: &Arc<Documents>,
     peer: &mut PeerHandle,
     document: Document,
@@ -74,9 +74,11 @@ pub(crate) async fn fetch_missing_texts(
         return Ok(document);
     }
     let documents = Arc::clone(documents);
-    let document = offload(move || documents.attach_texts(document)).await;
+    let document = offload(move || documents.add_attachments(document)).await;
     let document = document.ok_or(RepairError::Stopping)??;
-    let attachments = peer.texts(&document.missing_attachments()).await?;
+    let attachments = peer
+        .fetch_attachments(&document.missing_attachments())
+        .await?;
     Ok(document.with_attachments(&attachments))
 }
 
@@ -96,7 +98,7 @@ impl Repairer {
     pub(crate) async fn run(mut self) {
         tokio::select! {
             () = self.stop.cancelled() => return,
-            () = self.documents.revocation_check().finished() => {}
+            () = self.documents.revocation_check().wait_until_finished() => {}
         }
         let mut states =
             DocumentKind::ALL.map(|kind| RepairState::new(kind, self.grace, self.interval));

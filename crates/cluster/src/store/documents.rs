@@ -70,7 +70,7 @@ pub struct StoreChange {
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
     /// The fleet ID to record in the `lost` revisions, when this node switches fleets.
-    pub lost_origin: Option<FleetId>,
+    pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
     /// Revisions whose bodies are deleted but whose headers remain.
@@ -202,13 +202,13 @@ impl Store {
     pub(crate) fn apply(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut tables = Tables::open(transaction, kind)?;
-            let stored_attachments = tables.newest_texts()?;
+            let stored_attachments = tables.newest_attachments()?;
             // Losing revisions leave the history first, because their replacements may have the same keys.
             for (revision_id, reason) in &change.lost {
                 tables.move_to_conflicts(*revision_id, *reason, change)?;
             }
             for revision_id in &change.between {
-                tables.put_between(*revision_id)?;
+                tables.put_id_only(*revision_id)?;
             }
             if let Some(document) = &change.put {
                 tables.put(document)?;
@@ -231,7 +231,7 @@ impl Store {
                 tables.trim_conflicts(limit)?;
             }
             // Store new attachments, and delete those that no stored body references any more.
-            let mut released_attachments = std::mem::take(&mut tables.released_texts);
+            let mut released_attachments = std::mem::take(&mut tables.released_attachments);
             drop(tables);
             let put = change.put.iter();
             for document in put.chain(change.conflict.iter().map(|(document, _)| document)) {
@@ -260,7 +260,7 @@ struct Tables<'t> {
     bodies: Table<'t, RevisionIdKey, &'static str>,
     conflicts: Table<'t, RevisionIdKey, &'static str>,
     /// The files attached to deleted bodies, which may now be unreferenced.
-    released_texts: BTreeSet<Digest>,
+    released_attachments: BTreeSet<Digest>,
 }
 
 impl<'t> Tables<'t> {
@@ -273,12 +273,12 @@ impl<'t> Tables<'t> {
             history: transaction.open_table(HISTORY)?,
             bodies: transaction.open_table(BODIES)?,
             conflicts: transaction.open_table(CONFLICTS)?,
-            released_texts: BTreeSet::new(),
+            released_attachments: BTreeSet::new(),
         })
     }
 
     /// Returns the digests of the newest revision's attachments, which the header stores as `kept`.
-    fn newest_texts(&self) -> Result<Vec<Digest>, TransactionError> {
+    fn newest_attachments(&self) -> Result<Vec<Digest>, TransactionError> {
         let kind = kind_code(self.kind);
         let mut history = self.history.range((kind, 0, 0)..(kind + 1, 0, 0))?;
         let Some(newest) = history.next_back() else {
@@ -289,8 +289,8 @@ impl<'t> Tables<'t> {
     }
 
     /// Marks the attached files of a deleted body for garbage collection.
-    fn release_texts(&mut self, header: Option<&Header>) {
-        self.released_texts
+    fn release_attachments(&mut self, header: Option<&Header>) {
+        self.released_attachments
             .extend(header.iter().flat_map(|header| &header.kept));
     }
 
@@ -326,7 +326,7 @@ impl<'t> Tables<'t> {
     ///
     /// The header is reused if the revision was a conflict, which it then ceases to be, or if it is already in the
     /// history because an apparently failed change reached the disk.
-    fn put_between(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
+    fn put_id_only(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let header = self
             .take_conflict(revision_id)?
             .map(|conflict| conflict.header);
@@ -388,7 +388,7 @@ impl<'t> Tables<'t> {
             .remove(history_key(self.kind, revision_id.revision))?;
         match record.header {
             Some(mut header) => {
-                header.origin = change.lost_origin.or(header.origin);
+                header.origin = change.lost_fleet_id.or(header.origin);
                 self.put_conflict(&header, reason, change.now_ms)
             }
             None => Ok(()),
@@ -408,7 +408,7 @@ impl<'t> Tables<'t> {
         let Some(conflict) = self.take_conflict(revision_id)? else {
             return Ok(());
         };
-        self.release_texts(Some(&conflict.header));
+        self.release_attachments(Some(&conflict.header));
         self.remove_body(revision_id)
     }
 
@@ -421,7 +421,7 @@ impl<'t> Tables<'t> {
 
     fn evict_body(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let record = self.record(revision_id.revision)?;
-        self.release_texts(record.and_then(|record| record.header).as_ref());
+        self.release_attachments(record.and_then(|record| record.header).as_ref());
         self.remove_body(revision_id)
     }
 

@@ -42,7 +42,7 @@ const PROMISED_TERM: &str = "promised_term";
 const PROMISED_TO: &str = "promised_to";
 const ESTABLISHED: &str = "established";
 const NODE: &str = "node";
-const ORIGIN: &str = "origin";
+const FLEET_ID: &str = "origin";
 
 /// An error from the store. Each message names the file and, if there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -226,22 +226,22 @@ impl Store {
         })
     }
 
-    pub(crate) fn origin(&self) -> Result<Option<FleetId>, StoreError> {
+    pub(crate) fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {
         self.read(|transaction| {
             let strings = transaction.open_table(META_TEXT)?;
-            let Some(origin) = strings.get(ORIGIN)? else {
+            let Some(origin) = strings.get(FLEET_ID)? else {
                 return Ok(None);
             };
             Ok(Some(origin.value().parse()?))
         })
     }
 
-    pub(crate) fn set_origin(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
+    pub(crate) fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut strings = transaction.open_table(META_TEXT)?;
             match origin {
-                Some(origin) => drop(strings.insert(ORIGIN, origin.to_string().as_str())?),
-                None => drop(strings.remove(ORIGIN)?),
+                Some(origin) => drop(strings.insert(FLEET_ID, origin.to_string().as_str())?),
+                None => drop(strings.remove(FLEET_ID)?),
             }
             Ok(())
         })

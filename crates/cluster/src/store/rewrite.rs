@@ -14,7 +14,7 @@ use redb::{
 
 use super::documents::{BODIES, CONFLICTS, HISTORY};
 use super::members::MEMBERS;
-use super::texts::{TEXTS, is_texts_table};
+use super::texts::{ATTACHMENTS, is_attachments_table};
 use super::{META, META_TEXT, OpenMode, Store, StoreError, TransactionError, open_database};
 
 impl Store {
@@ -72,8 +72,11 @@ fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     record(copy_table(&read, &write, BODIES)?);
     record(copy_table(&read, &write, CONFLICTS)?);
     record(copy_table(&read, &write, MEMBERS)?);
-    if read.list_tables()?.any(|table| is_texts_table(&table)) {
-        record(copy_table(&read, &write, TEXTS)?);
+    if read
+        .list_tables()?
+        .any(|table| is_attachments_table(&table))
+    {
+        record(copy_table(&read, &write, ATTACHMENTS)?);
     }
     // Fail rather than lose a table that was added to the store but not to this list.
     let mut tables = read.list_tables()?;

@@ -341,7 +341,7 @@ fn erased_bodies_leave_no_trace_in_the_file() {
 }
 
 /// Returns the revision `sequence` with one attachment for each of `contents`.
-fn with_texts(sequence: u64, contents: &[&str]) -> Document {
+fn with_attachments(sequence: u64, contents: &[&str]) -> Document {
     let mut attached = Attachments::default();
     let digests = contents.iter().map(|text| attached.add(*text)).collect();
     let plain = document(1, sequence, &format!("body {sequence}"));
@@ -360,7 +360,7 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     let path = directory.path().join("state.redb");
     let store = Store::open(&path).unwrap();
     let kind = DocumentKind::Spec;
-    let file_count = |store: &Store| store.text_lengths().unwrap().len();
+    let file_count = |store: &Store| store.attachment_lengths().unwrap().len();
     assert_eq!(file_count(&store), 0);
     let digests = |names: &[&str]| {
         names
@@ -371,15 +371,18 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     let (old_digests, new_digests): (Vec<_>, Vec<_>) =
         (digests(&["map", "page"]), digests(&["map", "new"]));
     let (first, second, third) = (
-        with_texts(1, &["map", "page"]),
-        with_texts(2, &["map", "page"]),
-        with_texts(3, &["map", "new"]),
+        with_attachments(1, &["map", "page"]),
+        with_attachments(2, &["map", "page"]),
+        with_attachments(3, &["map", "new"]),
     );
     for document in [&first, &second, &third] {
         store.apply(kind, &put(document)).unwrap();
     }
     assert_eq!(file_count(&store), 3);
-    assert_eq!(store.text(old_digests[1]).unwrap().as_deref(), Some("page"));
+    assert_eq!(
+        store.attachment(old_digests[1]).unwrap().as_deref(),
+        Some("page")
+    );
 
     let trim = StoreChange {
         trimmed: vec![first.revision_id()],
@@ -403,12 +406,12 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         ..StoreChange::default()
     };
     store.apply(kind, &evict).unwrap();
-    assert_eq!(store.text(old_digests[1]).unwrap(), None);
+    assert_eq!(store.attachment(old_digests[1]).unwrap(), None);
     store.rewrite().unwrap();
     drop(store);
     let store = Store::open(&path).unwrap();
     for digest in new_digests {
-        assert!(store.text(digest).unwrap().is_some(), "{digest}");
+        assert!(store.attachment(digest).unwrap().is_some(), "{digest}");
     }
     assert_eq!(file_count(&store), 2);
 }

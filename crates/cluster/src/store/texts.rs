@@ -13,15 +13,15 @@ use super::{Store, StoreError, TransactionError};
 
 /// Digest in hexadecimal → content. The table is created on first use, so a store without files stays compatible with
 /// older releases.
-pub(super) const TEXTS: TableDefinition<'_, &str, &str> = TableDefinition::new("texts");
+pub(super) const ATTACHMENTS: TableDefinition<'_, &str, &str> = TableDefinition::new("texts");
 
-pub(super) fn is_texts_table(table: &UntypedTableHandle) -> bool {
-    table.name() == TEXTS.name()
+pub(super) fn is_attachments_table(table: &UntypedTableHandle) -> bool {
+    table.name() == ATTACHMENTS.name()
 }
 
 impl Store {
-    pub(crate) fn text(&self, digest: Digest) -> Result<Option<String>, StoreError> {
-        self.read(|transaction| match transaction.open_table(TEXTS) {
+    pub(crate) fn attachment(&self, digest: Digest) -> Result<Option<String>, StoreError> {
+        self.read(|transaction| match transaction.open_table(ATTACHMENTS) {
             Err(TableError::TableDoesNotExist(_)) => Ok(None),
             table => {
                 let table = table?;
@@ -31,9 +31,9 @@ impl Store {
         })
     }
 
-    pub(crate) fn text_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
+    pub(crate) fn attachment_lengths(&self) -> Result<BTreeMap<Digest, usize>, StoreError> {
         self.read(|transaction| {
-            let table = match transaction.open_table(TEXTS) {
+            let table = match transaction.open_table(ATTACHMENTS) {
                 Err(TableError::TableDoesNotExist(_)) => return Ok(BTreeMap::new()),
                 table => table?,
             };
@@ -53,12 +53,14 @@ pub(super) fn put(
     attachments: &Attachments,
     known: &[Digest],
 ) -> Result<(), TransactionError> {
-    let mut new = attachments.iter().filter(|(digest, _)| !known.contains(digest));
+    let mut new = attachments
+        .iter()
+        .filter(|(digest, _)| !known.contains(digest));
     // Opening the table would create it, so return early if there is nothing to store.
     let Some(first) = new.next() else {
         return Ok(());
     };
-    let mut table = transaction.open_table(TEXTS)?;
+    let mut table = transaction.open_table(ATTACHMENTS)?;
     for (digest, text) in [first].into_iter().chain(new) {
         let digest = digest.to_string();
         // An older revision may still reference the file, and reading is cheaper than writing.
@@ -100,7 +102,7 @@ pub(super) fn sweep(
         let conflict: Conflict = serde_json::from_str(conflict.value())?;
         mark_referenced(key.value().0, &conflict.header)?;
     }
-    let mut table = transaction.open_table(TEXTS)?;
+    let mut table = transaction.open_table(ATTACHMENTS)?;
     for digest in candidates {
         table.remove(digest.to_string().as_str())?;
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use hafleet_model::{Attachments, DocumentKind, Header, NodeId, Revision};
 
 use crate::absent_node::{self, AbsentNode};
-use crate::limits::MAX_TEXTS;
+use crate::limits::MAX_ATTACHMENTS;
 use crate::store::StoreError;
 
 pub(crate) use writer::Writer;
@@ -51,7 +51,7 @@ pub struct WriteRequest {
     /// Whether to write without a quorum. Endpoints never need one, so that discovery continues in every partition.
     pub force: bool,
     /// The files that the body references, at most [`Attachments::MAX_BYTES`] bytes in total.
-    pub texts: Attachments,
+    pub attachments: Attachments,
 }
 
 impl std::fmt::Debug for WriteRequest {
@@ -138,7 +138,7 @@ pub enum WriteError {
         limit: usize,
     },
     #[error("{0} attached files exceed the limit of {MAX_TEXTS}")]
-    TooManyTexts(usize),
+    TooManyAttachments(usize),
     /// This leader's term was superseded while the write was being prepared.
     #[error("another node has become the leader: try again")]
     Superseded,

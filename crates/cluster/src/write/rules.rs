@@ -16,7 +16,7 @@ use crate::absent_node::AbsentNode;
 use crate::documents::Documents;
 use crate::exchange::client::{PeerCallError, PushOutcome};
 use crate::leadership::Role;
-use crate::limits::{MAX_BODY_LEN, MAX_COMMENT_LEN, MAX_TEXTS};
+use crate::limits::{MAX_ATTACHMENTS, MAX_BODY_LEN, MAX_COMMENT_LEN};
 use crate::repair::RepairError;
 use crate::store::StoreError;
 use crate::terms::is_far_above;
@@ -133,7 +133,7 @@ impl PendingWrite {
             return reject(self.too_few_responses(responders.len(), responses));
         }
         // Catch up first if a peer of this fleet has a newer revision.
-        let fleet_id = documents.effective_origin();
+        let fleet_id = documents.effective_fleet_id();
         let is_foreign = |id: &NodeId| {
             let holder = self.view.member(id);
             holder.is_some_and(|holder| self.view.is_foreign(fleet_id, holder))
@@ -184,9 +184,9 @@ impl PendingWrite {
         entropy: u128,
         still_leads: impl FnOnce(Term) -> bool,
     ) -> Result<Arc<Document>, WriteError> {
-        let fleet_id = documents.effective_origin();
+        let fleet_id = documents.effective_fleet_id();
         let fleet_id = fleet_id.or_else(|| {
-            self.can_generate_origin()
+            self.can_generate_fleet_id()
                 .then(|| FleetId::generate(self.view.known_count(), entropy))
         });
         let append = || {
@@ -212,9 +212,9 @@ impl PendingWrite {
 
     /// Returns whether this write may generate the fleet ID. Only spec writes do, because the next spec's writer learns
     /// of the ID from its quorum.
-    fn can_generate_origin(&self) -> bool {
+    fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
-        is_spec && !self.request.force && self.view.can_generate_origin()
+        is_spec && !self.request.force && self.view.can_generate_fleet_id()
     }
 
     /// Checks the precondition and builds the successor of `newest`.
@@ -249,9 +249,13 @@ impl PendingWrite {
             comment: request.comment.clone(),
             written_at_ms: self.now_ms,
             origin: fleet_id,
-            kept: request.texts.iter().map(|(digest, _)| digest).collect(),
+            kept: request
+                .attachments
+                .iter()
+                .map(|(digest, _)| digest)
+                .collect(),
         });
-        Ok(document.with_attachments(&request.texts))
+        Ok(document.with_attachments(&request.attachments))
     }
 
     /// Completes the write. `stored` lists the peers that acknowledged `document`.
@@ -271,17 +275,21 @@ impl PendingWrite {
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
-    pub fn commit_origin(
+    pub fn commit_fleet_id(
         &self,
         documents: &Documents,
         receipt: &WriteReceipt,
     ) -> Result<(), StoreError> {
-        let Header { kind, origin: fleet_id, .. } = receipt.header;
+        let Header {
+            kind,
+            origin: fleet_id,
+            ..
+        } = receipt.header;
         let is_committed = receipt.committed && kind == DocumentKind::Spec && !self.request.force;
-        match fleet_id.filter(|_| is_committed && documents.origin().is_none()) {
+        match fleet_id.filter(|_| is_committed && documents.fleet_id().is_none()) {
             Some(fleet_id) => {
                 tracing::info!(origin = %fleet_id, "a quorum has stored the fleet identity");
-                documents.set_origin(Some(fleet_id))
+                documents.set_fleet_id(Some(fleet_id))
             }
             None => Ok(()),
         }
@@ -433,13 +441,13 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
         ("comment", request.comment.len(), MAX_COMMENT_LEN),
         (
             "total content of the attached files",
-            request.texts.total_bytes(),
+            request.attachments.total_bytes(),
             Attachments::MAX_BYTES,
         ),
     ];
-    let files = request.texts.iter().count();
-    if files > MAX_TEXTS {
-        return Err(WriteError::TooManyTexts(files));
+    let files = request.attachments.iter().count();
+    if files > MAX_ATTACHMENTS {
+        return Err(WriteError::TooManyAttachments(files));
     }
     match parts.into_iter().find(|(_, len, limit)| len > limit) {
         Some((part, len, limit)) => Err(WriteError::TooLarge {

@@ -12,16 +12,16 @@ use crate::view::{LeadershipStatus, Liveness, Member};
 /// An arbitrary random number, from which a write may generate the fleet ID.
 const ENTROPY: u128 = 1 << 64;
 
-fn node() -> NodeId {
+fn local_id() -> NodeId {
     NodeId::new("a").unwrap()
 }
 
 /// Returns the view of the single node `a`, which leads `term`.
-fn view(term: Term) -> Arc<View> {
-    fleet(&["a"], term)
+fn single_node_view(term: Term) -> Arc<View> {
+    fleet_view(&["a"], term)
 }
 
-fn fleet(names: &[&str], term: Term) -> Arc<View> {
+fn fleet_view(names: &[&str], term: Term) -> Arc<View> {
     let member = |name: &&str| Member {
         report: std::sync::Arc::new(blank_report(
             NodeId::new(*name).unwrap(),
@@ -39,12 +39,12 @@ fn fleet(names: &[&str], term: Term) -> Arc<View> {
         members: names.iter().map(member).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
-        leadership: LeadershipStatus::from_role(&Role::Leader(term), &node(), term),
+        leadership: LeadershipStatus::from_role(&Role::Leader(term), &local_id(), term),
     })
 }
 
 fn begin(view: &Arc<View>) -> PendingWrite {
-    begin_as(&node(), view)
+    begin_as(&local_id(), view)
 }
 
 fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
@@ -55,7 +55,7 @@ fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
         author: "ada".into(),
         comment: String::new(),
         force: false,
-        texts: Attachments::default(),
+        attachments: Attachments::default(),
     };
     PendingWrite::begin(leader, request, view, None, 0)
         .unwrap()
@@ -68,7 +68,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
     documents.raise_term(Term(5)).unwrap();
-    let view = view(Term(5));
+    let view = single_node_view(Term(5));
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
     assert!(first.append(&documents, ENTROPY, |_| true).is_ok());
@@ -80,7 +80,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let late = second.append(&documents, ENTROPY, |_| true);
     assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
-    let stale = handlers::heads(&documents, &node(), Term(5));
+    let stale = handlers::heads(&documents, &local_id(), Term(5));
     assert!(matches!(stale, Err(HandlerError::LaterTerm(Term(6)))));
 }
 
@@ -97,24 +97,24 @@ fn term_is_promised_to_one_leader_across_restarts() {
     assert!(handlers::heads(&documents, &other, Term(5)).is_ok());
     drop(documents);
     let documents = load();
-    let write = begin(&view(Term(5)));
+    let write = begin(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, |_| true);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
     // The node raises its term, so it cannot lead the term in which the other leader writes.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
-    let rival = handlers::heads(&documents, &node(), Term(5));
+    let rival = handlers::heads(&documents, &local_id(), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
         "{rival:?}"
     );
-    assert!(handlers::heads(&documents, &node(), Term(7)).is_ok());
+    assert!(handlers::heads(&documents, &local_id(), Term(7)).is_ok());
 }
 
 fn leader_of(id: &NodeId, term: Term) -> Leader<'_> {
     Leader {
         id,
         term,
-        origin: None,
+        fleet_id: None,
     }
 }
 
@@ -130,7 +130,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let [a, b, c] = ["a", "b", "c"].map(|name| open(&directory, name));
     let names = ["a", "b", "c"];
     // The leader of term 1 writes, but its push reaches no peer.
-    let first_view = fleet(&names, Term(1));
+    let first_view = fleet_view(&names, Term(1));
     let first = begin(&first_view).append(&a, ENTROPY, |_| true).unwrap();
     // A quorum makes its promise to the leader of term 2, and one of its members then fetches that write.
     for documents in [&b, &c] {
@@ -147,7 +147,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let status = replication_status(&first_view, &ids(&["a"]), &ids(&["a", "c"]));
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
-    let later = begin_as(&id("b"), &fleet(&names, Term(2)));
+    let later = begin_as(&id("b"), &fleet_view(&names, Term(2)));
     let later = later.append(&b, ENTROPY, |_| true).unwrap();
     let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
@@ -162,12 +162,12 @@ fn revision_adopted_before_the_fleet_id_is_served_as_local() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let foreign = begin(&fleet(&["a", "b"], Term(1))).append(&a, ENTROPY, |_| true);
+    let foreign = begin(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, |_| true);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
     let other = open(&directory, "other");
     other.adopt(foreign.clone(), &[], true).unwrap();
     for documents in [&other, &b] {
-        documents.set_origin(Some(local_fleet_id)).unwrap();
+        documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
     let (document, ancestry) = handlers::fetch(&other, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
@@ -185,7 +185,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
         matches!(promised, Err(HandlerError::Invalid(_))),
         "{promised:?}"
     );
-    let pushed = begin(&view(Term(8))).append(&documents, 0, |_| true);
+    let pushed = begin(&single_node_view(Term(8))).append(&documents, 0, |_| true);
     let document = (*pushed.unwrap()).clone();
     let stored = handlers::store(&documents, leader_of(&liar, implausible), document, &[]);
     assert!(
@@ -195,7 +195,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
     assert_eq!(documents.learn_term(implausible).unwrap(), Term(8));
     assert_eq!(documents.highest_term().unwrap(), Term(8));
     // A heads response with an implausible term counts as no response, and does not abort the write.
-    let fleet = fleet(&["a", "b", "c"], Term(9));
+    let fleet = fleet_view(&["a", "b", "c"], Term(9));
     let responses = [
         (
             NodeId::new("b").unwrap(),
@@ -208,8 +208,8 @@ fn implausible_term_is_neither_promised_nor_learned() {
 }
 
 /// Returns a view in which all agents except `old` support fleet IDs.
-fn with_origin_support(names: &[&str], old: &[&str]) -> Arc<View> {
-    let mut view = View::clone(&fleet(names, Term(1)));
+fn with_fleet_id_support(names: &[&str], old: &[&str]) -> Arc<View> {
+    let mut view = View::clone(&fleet_view(names, Term(1)));
     for member in &mut view.members {
         let report = Arc::make_mut(&mut member.report);
         report.knows_origins = !old.contains(&report.id.as_str());
@@ -229,8 +229,8 @@ fn identity_is_committed_by_a_quorum_write() {
         (write, document)
     };
     let (upgraded, mixed) = (
-        with_origin_support(&names, &[]),
-        with_origin_support(&names, &["c"]),
+        with_fleet_id_support(&names, &[]),
+        with_fleet_id_support(&names, &["c"]),
     );
     assert_eq!(write(&mixed, false).1.header().origin, None);
     assert_eq!(write(&upgraded, true).1.header().origin, None, "forced");
@@ -239,12 +239,12 @@ fn identity_is_committed_by_a_quorum_write() {
     assert!(generated.is_some());
     // The ID takes effect once a quorum has it, and no other ID is generated in the meantime.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
-    first.commit_origin(&documents, &uncommitted).unwrap();
-    assert_eq!(documents.origin(), None);
+    first.commit_fleet_id(&documents, &uncommitted).unwrap();
+    assert_eq!(documents.fleet_id(), None);
     let (second, document) = write(&upgraded, false);
     assert_eq!(document.header().origin, generated);
     let committed = second.finish(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
-    second.commit_origin(&documents, &committed).unwrap();
-    assert_eq!(documents.origin(), generated);
+    second.commit_fleet_id(&documents, &committed).unwrap();
+    assert_eq!(documents.fleet_id(), generated);
     assert_eq!(write(&mixed, true).1.header().origin, generated);
 }

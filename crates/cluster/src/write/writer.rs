@@ -62,7 +62,9 @@ impl Writer {
             {
                 // Repeat the write if this node is re-elected in a later term.
                 Err(WriteError::Superseded)
-                    if self.is_reelected(view.leadership.term, deadline).await => {}
+                    if self
+                        .wait_for_reelection(view.leadership.term, deadline)
+                        .await => {}
                 result => return result,
             }
         }
@@ -72,7 +74,7 @@ impl Writer {
     ///
     /// A candidate that loses an election leaves promises behind, and the leader may only discover them at its next write. That write has
     /// stored nothing, so it can be repeated once the leader has claimed a higher term.
-    async fn is_reelected(&self, term: Term, deadline: tokio::time::Instant) -> bool {
+    async fn wait_for_reelection(&self, term: Term, deadline: tokio::time::Instant) -> bool {
         let is_superseded = self
             .documents
             .highest_term()
@@ -100,10 +102,7 @@ impl Writer {
                 WriteStep::Fetch { from } => {
                     write.on_fetched(self.fetch(&from, write.kind()).await)
                 }
-                WriteStep::Reject {
-                    error,
-                    later_term,
-                } => {
+                WriteStep::Reject { error, later_term } => {
                     if let Some(later) = later_term {
                         self.learn_term(later).await;
                     }
@@ -117,7 +116,7 @@ impl Writer {
         let document = self.append(&write).await?;
         let receipt = self.push(&write, &document).await;
         let (documents, task_receipt) = (Arc::clone(&self.documents), receipt.clone());
-        let commit = offload(move || write.commit_origin(&documents, &task_receipt));
+        let commit = offload(move || write.commit_fleet_id(&documents, &task_receipt));
         if let Some(Err(error)) = commit.await {
             tracing::error!(%error, "failed to persist the fleet identity");
         }
@@ -262,7 +261,7 @@ impl Writer {
             .filter_map(|id| {
                 let (peer, document) = (self.peer(&id)?, Arc::clone(document));
                 let push = Push::new(Arc::clone(&ancestry));
-                let leader = (write.term(), self.documents.origin());
+                let leader = (write.term(), self.documents.fleet_id());
                 Some(async move { (push_to(peer, &id, leader, &document, push).await, id) })
             })
             .collect();

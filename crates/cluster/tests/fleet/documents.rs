@@ -5,13 +5,13 @@ use std::time::Duration;
 use hafleet_cluster::{Cluster, Expect, WriteError, WriteRequest};
 use hafleet_model::{Digest, DocumentKind, NodeId};
 
-use crate::support::{Fleet, Node, write_spec};
+use crate::support::{Fleet, Node, spec_request};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
     let fleet = Fleet::launch(3).await;
-    let leader = fleet.agreed_leader().await;
-    let receipt = leader.cluster.write(write_spec("one", Expect::Absent));
+    let leader = fleet.wait_for_leader().await;
+    let receipt = leader.cluster.write(spec_request("one", Expect::Absent));
     let receipt = receipt.await.unwrap();
     assert!(receipt.committed, "{receipt:?}");
     assert_eq!(receipt.stored_by.len(), 3);
@@ -37,8 +37,13 @@ async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_precondition_changes_nothing() {
     let fleet = Fleet::launch(1).await;
-    let leader = fleet.agreed_leader().await;
-    let create = async |body| leader.cluster.write(write_spec(body, Expect::Absent)).await;
+    let leader = fleet.wait_for_leader().await;
+    let create = async |body| {
+        leader
+            .cluster
+            .write(spec_request(body, Expect::Absent))
+            .await
+    };
     let first = create("one").await.unwrap();
     let error = create("two").await.unwrap_err();
     assert!(
@@ -55,7 +60,7 @@ async fn failed_precondition_changes_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_node_fetches_the_whole_history() {
     let mut fleet = Fleet::launch(3).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let offline = &followers[0];
     fleet.kill(offline).await;
     for number in 0..30 {
@@ -74,7 +79,7 @@ async fn restarted_node_fetches_the_whole_history() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_quorum_requires_force() {
     let mut fleet = Fleet::launch(3).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     fleet.node(&followers[0]).cluster.shutdown().await;
     fleet.kill_all_except(&leader).await;
     let survivor = fleet.node(&leader);
@@ -149,7 +154,7 @@ async fn write_without_quorum_requires_force() {
 fn forced(body: &str) -> WriteRequest {
     WriteRequest {
         force: true,
-        ..write_spec(body, Expect::Any)
+        ..spec_request(body, Expect::Any)
     }
 }
 
@@ -172,10 +177,10 @@ async fn write_divergently(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
     let mut fleet = Fleet::launch(3).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let endpoints = |body: &str| WriteRequest {
         kind: DocumentKind::Endpoints,
-        ..write_spec(body, Expect::Any)
+        ..spec_request(body, Expect::Any)
     };
     let receipt = fleet.node(&leader).cluster.write(endpoints("all")).await;
     assert!(receipt.unwrap().committed);
@@ -197,7 +202,7 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn divergent_writes_converge_with_one_conflict() {
     let mut fleet = Fleet::launch(2).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let other = &followers[0];
     fleet.node(&leader).write("common").await;
     fleet.node(other).wait_for_spec("common").await;
@@ -219,11 +224,11 @@ async fn divergent_writes_converge_with_one_conflict() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_document_replicates_and_oversized_one_is_rejected() {
     let fleet = Fleet::launch(2).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     let receipt = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
     assert_eq!(receipt.stored_by.len(), 2);
     let too_large = "x".repeat(hafleet_cluster::MAX_BODY_LEN + 1);
-    let receipt = leader.cluster.write(write_spec(&too_large, Expect::Any));
+    let receipt = leader.cluster.write(spec_request(&too_large, Expect::Any));
     let error = receipt.await.unwrap_err();
     assert!(
         matches!(error, WriteError::TooLarge { what: "body", .. }),
@@ -232,10 +237,10 @@ async fn large_document_replicates_and_oversized_one_is_rejected() {
 }
 
 /// Returns a spec write that has one attachment for each of `contents`.
-fn write_with_texts(body: &str, contents: &[&str]) -> WriteRequest {
-    let mut request = write_spec(body, Expect::Any);
+fn write_with_attachments(body: &str, contents: &[&str]) -> WriteRequest {
+    let mut request = spec_request(body, Expect::Any);
     for text in contents {
-        request.texts.add(*text);
+        request.attachments.add(*text);
     }
     request
 }
@@ -243,12 +248,12 @@ fn write_with_texts(body: &str, contents: &[&str]) -> WriteRequest {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attached_files_replicate_with_the_spec() {
     let mut fleet = Fleet::launch(3).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
     let offline = &followers[0];
     let leader_cluster = &fleet.node(&leader).cluster;
     let receipt = leader_cluster
-        .write(write_with_texts("one", &[&map, &page]))
+        .write(write_with_attachments("one", &[&map, &page]))
         .await;
     let receipt = receipt.unwrap();
     assert_eq!(receipt.stored_by.len(), 3, "{receipt:?}");
@@ -267,7 +272,7 @@ async fn attached_files_replicate_with_the_spec() {
     // A node that was down fetches the files that it lacks.
     fleet.kill(offline).await;
     let leader_cluster = &fleet.node(&leader).cluster;
-    let receipt = leader_cluster.write(write_with_texts("two", &[&map, "new"]));
+    let receipt = leader_cluster.write(write_with_attachments("two", &[&map, "new"]));
     receipt.await.unwrap();
     fleet.start(offline).await;
     let restarted = fleet.node(offline);

@@ -10,10 +10,10 @@ use crate::support::Fleet;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_leader_is_replaced_and_writes_continue() {
     let mut fleet = Fleet::launch(3).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     let (old_id, first) = (leader.id.clone(), leader.write("one").await);
     fleet.kill(&old_id).await;
-    let next = fleet.agreed_leader().await;
+    let next = fleet.wait_for_leader().await;
     assert_ne!(next.id, old_id);
     let next_id = next.id.clone();
     let first = first.header.stamp.revision;
@@ -28,7 +28,7 @@ async fn killed_leader_is_replaced_and_writes_continue() {
     fleet.start(&old_id).await;
     let restarted = fleet.node(&old_id);
     restarted.wait_for_spec("two").await;
-    let agreed = fleet.agreed_leader().await;
+    let agreed = fleet.wait_for_leader().await;
     assert_eq!(
         agreed.id, next_id,
         "a joining node with a lower ID does not preempt the leader"
@@ -38,7 +38,7 @@ async fn killed_leader_is_replaced_and_writes_continue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reports_and_graceful_shutdown_reach_peers() {
     let fleet = Fleet::launch(3).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     let observer = fleet.nodes().find(|node| node.id != leader.id).unwrap();
     leader
         .cluster
@@ -68,7 +68,7 @@ async fn reports_and_graceful_shutdown_reach_peers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
     let fleet = Fleet::launch(3).await;
-    let (leader, followers) = fleet.leader_and_others().await;
+    let (leader, followers) = fleet.wait_for_leader_and_followers().await;
     let leader = fleet.node(&leader);
     leader.write("one").await;
     let mut freeze_guards = Vec::new();
@@ -86,7 +86,7 @@ async fn stopping_leader_rejects_writes_even_if_its_successor_is_late() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ineligible_leader_is_replaced() {
     let fleet = Fleet::launch(3).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     let term = leader.view().leadership.term;
     leader
         .cluster
@@ -121,7 +121,7 @@ async fn node_from_another_ca_cannot_join() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_that_lost_its_store_rejoins_with_the_same_id() {
     let mut fleet = Fleet::launch(3).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     let wiped = leader.id.clone();
     leader.write("one").await;
     fleet.kill(&wiped).await;
@@ -132,7 +132,7 @@ async fn node_that_lost_its_store_rejoins_with_the_same_id() {
         node.wait_until("all nodes are live", |node| node.view().live_count() == 3)
             .await;
     }
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     assert_eq!(leader.write("two").await.stored_by.len(), 3);
     let conflicts = leader.cluster.conflicts(DocumentKind::Spec);
     assert!(conflicts.is_empty(), "{conflicts:?}");
@@ -171,7 +171,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
         })
         .await;
     }
-    let receipt = fleet.agreed_leader().await.write("one").await;
+    let receipt = fleet.wait_for_leader().await.write("one").await;
     assert!(receipt.committed, "{receipt:?}");
     assert_eq!(receipt.stored_by, ids[..2]);
 }
@@ -179,7 +179,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_minority_has_no_quorum() {
     let mut fleet = Fleet::launch(3).await;
-    fleet.agreed_leader().await;
+    fleet.wait_for_leader().await;
     let ids = fleet.ids();
     for id in &ids {
         fleet.kill(id).await;
@@ -203,7 +203,7 @@ async fn restarted_minority_has_no_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_restart_supersedes_the_previous_generation() {
     let mut fleet = Fleet::launch(2).await;
-    fleet.agreed_leader().await;
+    fleet.wait_for_leader().await;
     let ids = fleet.ids();
     let mut last = fleet.node(&ids[1]).generation();
     for _ in 0..3 {
@@ -221,13 +221,13 @@ async fn each_restart_supersedes_the_previous_generation() {
             .await;
         assert_eq!(observer.view().members.len(), 2);
     }
-    fleet.agreed_leader().await;
+    fleet.wait_for_leader().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_healthy_fleet_rejects_no_gossip() {
     let fleet = Fleet::launch(4).await;
-    let leader = fleet.agreed_leader().await;
+    let leader = fleet.wait_for_leader().await;
     for number in 0..150 {
         for node in fleet.nodes() {
             node.cluster

@@ -17,7 +17,7 @@ use tokio::runtime::{Builder, Runtime};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
+pub(crate) fn spec_request(body: &str, expect: Expect) -> WriteRequest {
     WriteRequest {
         kind: DocumentKind::Spec,
         body: body.into(),
@@ -25,7 +25,7 @@ pub(crate) fn write_spec(body: &str, expect: Expect) -> WriteRequest {
         author: "ada (admin)".into(),
         comment: "test".into(),
         force: false,
-        texts: Attachments::default(),
+        attachments: Attachments::default(),
     }
 }
 
@@ -85,19 +85,22 @@ impl Node {
     }
 
     pub(crate) async fn write(&self, body: &str) -> WriteReceipt {
-        let result = self.cluster.write(write_spec(body, Expect::Any)).await;
+        let result = self.cluster.write(spec_request(body, Expect::Any)).await;
         result.unwrap()
     }
 
     /// Writes a spec on the condition that the newest revision is `revision`.
     pub(crate) async fn write_after(&self, revision: Revision, body: &str) -> WriteReceipt {
         let expect = Expect::Revision(revision);
-        self.cluster.write(write_spec(body, expect)).await.unwrap()
+        self.cluster
+            .write(spec_request(body, expect))
+            .await
+            .unwrap()
     }
 
     /// Attempts a spec write that must fail, and returns the error.
     pub(crate) async fn write_error(&self) -> WriteError {
-        let result = self.cluster.write(write_spec("x", Expect::Any)).await;
+        let result = self.cluster.write(spec_request("x", Expect::Any)).await;
         result.unwrap_err()
     }
 
@@ -261,8 +264,8 @@ impl Fleet {
     }
 
     /// Returns the IDs of the agreed leader and of the other running nodes.
-    pub(crate) async fn leader_and_others(&self) -> (NodeId, Vec<NodeId>) {
-        let leader = self.agreed_leader().await.id.clone();
+    pub(crate) async fn wait_for_leader_and_followers(&self) -> (NodeId, Vec<NodeId>) {
+        let leader = self.wait_for_leader().await.id.clone();
         let others = self.running.keys().filter(|id| **id != leader);
         (leader.clone(), others.cloned().collect())
     }
@@ -295,7 +298,7 @@ impl Fleet {
     }
 
     /// Waits until all running nodes, including the leader itself, agree on the leader.
-    pub(crate) async fn agreed_leader(&self) -> &Node {
+    pub(crate) async fn wait_for_leader(&self) -> &Node {
         let agreed = tokio::time::timeout(WAIT_TIMEOUT, async {
             loop {
                 if let Some(leader) = self.leader() {

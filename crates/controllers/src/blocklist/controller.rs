@@ -39,7 +39,7 @@ pub struct BlocklistController {
     blocker: Blocker,
     document: watch::Receiver<Option<Arc<Document>>>,
     status: watch::Sender<BlocklistStatus>,
-    served_by: Option<ProcessId>,
+    haproxy_process: Option<ProcessId>,
     next_expiry: Option<Instant>,
 }
 
@@ -51,7 +51,7 @@ impl BlocklistController {
             cache: blocklist.fleet.blocks.clone(),
             blocker: blocklist.blocker.clone()?,
             status: blocklist.status.clone(),
-            served_by: None,
+            haproxy_process: None,
             next_expiry: None,
         })
     }
@@ -63,14 +63,14 @@ impl Reconcile for BlocklistController {
     async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.document.changed() => {}
-            () = self.blocker.wait_for_new_process(self.served_by) => {}
+            () = self.blocker.wait_for_new_process(self.haproxy_process) => {}
             () = wait_until(self.next_expiry) => {}
         }
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         self.document.mark_unchanged();
-        self.served_by = self.blocker.process();
+        self.haproxy_process = self.blocker.process();
         let stored = self.cache.newest();
         let active = stored.unexpired();
         let next_expiry_ms = active.next_expiry();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::join_all;
-use hafleet_api::call::{RpcResult, WriteIntent, caller, optional, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, caller, optional, required, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
 use hafleet_api::overrides::parse_duration;
@@ -30,7 +30,7 @@ pub async fn block(
     request: Request<v1::BlockNetworksRequest>,
 ) -> RpcResult<v1::WriteBlocksResponse> {
     let remote_ip = caller(&request)?.remote.ip();
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.networks.join(" "));
     let networks = parse_client_networks(&request.networks)?;
     check_size(&networks, &request.comment)?;
@@ -80,7 +80,7 @@ pub async fn unblock(
     blocklist: &BlocklistHandle,
     request: Request<v1::UnblockNetworksRequest>,
 ) -> RpcResult<v1::WriteBlocksResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.networks.join(" "));
     let networks = parse_client_networks(&request.networks)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);

@@ -1,6 +1,6 @@
 //! RPC handlers for the access keys of the ELB-compatible API. Responses never include a key's secret.
 
-use hafleet_api::call::{RpcResult, WriteIntent, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, required, split_write_request};
 use hafleet_api::{Failure, v1};
 use hafleet_identity::{Credentials, certificate};
 use hafleet_model::secrets::{AccessKey, CertificateName, Confidential};
@@ -17,7 +17,7 @@ pub async fn put(
     credentials: &Credentials,
     request: Request<v1::PutAccessKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.access_key_id.as_str());
     let id: CertificateName = required("access_key_id", &request.access_key_id)?;
 
@@ -53,7 +53,7 @@ pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveAccessKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.access_key_id.as_str());
     let id = required("access_key_id", &request.access_key_id)?;
     let intent = WriteIntent::new(author, request.comment, false);

@@ -1,6 +1,6 @@
 //! RPC handlers for the fleet's certificates. Responses never include a private key.
 
-use hafleet_api::call::{RpcResult, WriteIntent, caller, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, caller, required, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::{Failure, v1};
 use hafleet_identity::Bundle;
@@ -64,7 +64,7 @@ pub async fn put(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Put {
@@ -80,7 +80,7 @@ pub async fn remove(
     writer: &CertificateWriter,
     request: Request<v1::RemoveCertificateRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.name.as_str());
     let name = required("name", &request.name)?;
     let change = CertificateChange::Remove {
@@ -95,7 +95,7 @@ pub async fn rotate_key(
     writer: &CertificateWriter,
     request: Request<v1::RotateSecretsKeyRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     let intent = WriteIntent::new(author, request.comment, request.force_without_majority);
     let written = writer.rotate_key(&intent).await?;
     Ok(written.into_response(&audit))

@@ -242,7 +242,7 @@ pub struct CertificateMonitor {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
     secrets: watch::Receiver<Option<Arc<Document>>>,
-    runs: RunningState,
+    running_state: RunningState,
     follow_ups_left: u32,
     /// The earliest time at which a change may trigger the next check.
     next_check: Instant,
@@ -258,7 +258,7 @@ impl CertificateMonitor {
             view: cluster.view(),
             secrets: cluster.document(DocumentKind::Secrets),
             cluster,
-            runs: RunningState::default(),
+            running_state: RunningState::default(),
             follow_ups_left: FOLLOW_UP_CHECKS,
             next_check: Instant::now(),
             certificates,
@@ -269,7 +269,7 @@ impl CertificateMonitor {
     fn problems(&self, served: &[LoadedCertificate]) -> CertificateWarnings {
         let newest = self.renderer.fleet.specs.document();
         // The first element of the running state is the spec revision.
-        let newest = newest.filter(|newest| Some(newest.revision()) == self.runs.0);
+        let newest = newest.filter(|newest| Some(newest.revision()) == self.running_state.0);
         let loaded = newest.and_then(|newest| self.renderer.fleet.specs.read(&newest).ok());
         let spec = loaded.as_ref().map(|loaded| &loaded.spec);
         find_problems(served, spec, Timestamp::now())
@@ -280,7 +280,7 @@ impl Reconcile for CertificateMonitor {
     const NAME: &'static str = "certificates";
 
     async fn changed(&mut self) {
-        let previous = self.runs;
+        let previous = self.running_state;
         tokio::select! {
             () = watch_for(&mut self.view, |view| running_state(view) != previous) => {}
             Ok(()) = self.secrets.changed() => {}
@@ -290,7 +290,7 @@ impl Reconcile for CertificateMonitor {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.runs = running_state(&self.view.borrow_and_update());
+        self.running_state = running_state(&self.view.borrow_and_update());
         match query_certificates(&self.renderer).await {
             Ok(served) => {
                 let problems = self.problems(&served);

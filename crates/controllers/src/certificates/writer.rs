@@ -35,7 +35,7 @@ pub(crate) enum CertificateChange {
     PutAccessKey(AccessKey),
     /// Stores the fleet's intermediate CA.
     PutIntermediateCa {
-        issuer: IntermediateCaKey,
+        ca_key: IntermediateCaKey,
         /// Replaces an existing intermediate CA.
         replace: bool,
     },
@@ -177,7 +177,8 @@ impl CertificateWriter {
         intent: &WriteIntent,
     ) -> Result<WriteResult, Failure> {
         let invalid = |problem: String| Failure::invalid("certificate_pem", problem);
-        if !intermediate_ca.is_fleet_wide() || !credentials.trusts_intermediate_ca(intermediate_ca) {
+        if !intermediate_ca.is_fleet_wide() || !credentials.trusts_intermediate_ca(intermediate_ca)
+        {
             let problem = "not signed by a root CA of this fleet as a fleet-wide intermediate CA, or revoked; \
                  create one with `hafleet pki intermediate`";
             return Err(invalid(problem.to_owned()));
@@ -191,7 +192,7 @@ impl CertificateWriter {
         let is_trusted =
             current.is_some_and(|current| credentials.trusts_intermediate_ca(&current));
         let change = CertificateChange::PutIntermediateCa {
-            issuer: intermediate_ca.to_secret(),
+            ca_key: intermediate_ca.to_secret(),
             replace: replace || !is_trusted,
         };
         let name = CertificateName::new(IntermediateCaKey::NAME);
@@ -267,7 +268,13 @@ impl CertificateWriter {
                 let result = secrets.put_access_key(name.clone(), key.clone());
                 result.map_err(|error| Failure::invalid("access_key_id", error.to_string()))?
             }
-            (CertificateChange::PutIntermediateCa { issuer, replace }, _) => {
+            (
+                CertificateChange::PutIntermediateCa {
+                    ca_key: issuer,
+                    replace,
+                },
+                _,
+            ) => {
                 let should_store = *replace || secrets.intermediate_ca().is_none();
                 let result = should_store.then(|| secrets.put_intermediate_ca(issuer.clone()));
                 let result = result
@@ -343,7 +350,9 @@ fn users_in(current: &RenderedSpec, name: &CertificateName) -> Vec<String> {
     let frontends = frontends.filter(|_| !is_template);
     let mut users: Vec<_> = frontends.map(|frontend| frontend.name.clone()).collect();
     let mut installed = current.rendered().certificates().iter();
-    if users.is_empty() && installed.any(|installed: &InstalledCertificate| installed.name() == name) {
+    if users.is_empty()
+        && installed.any(|installed: &InstalledCertificate| installed.name() == name)
+    {
         let text = if is_template { "template" } else { "raw text" };
         users.push(text.to_owned());
     }

@@ -47,7 +47,7 @@ pub struct DiscoveryController {
     fitness: Fitness,
     certificates: CertificateWriter,
     handle: DiscoveryHandle,
-    launch: Arc<dyn SourceFactory>,
+    source_factory: Arc<dyn SourceFactory>,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
@@ -86,7 +86,7 @@ impl DiscoveryController {
             fleet: certificates.fleet.clone(),
             fitness,
             certificates,
-            launch: source_factory,
+            source_factory,
         }
     }
 
@@ -98,7 +98,7 @@ impl DiscoveryController {
             .is_none_or(|term_state| term_state.term != term)
         {
             let name = self.fleet.name.as_str();
-            self.term_state = Some(TermState::new(name, term, Arc::clone(&self.launch)));
+            self.term_state = Some(TermState::new(name, term, Arc::clone(&self.source_factory)));
         }
         let document = self.spec.borrow_and_update().clone();
         let (Some(term_state), Some(document)) = (&mut self.term_state, document) else {
@@ -142,7 +142,8 @@ impl DiscoveryController {
     async fn write_endpoints(&mut self, author: &str) -> Result<Option<Header>, String> {
         let (writer, controller_author) = (self.certificates.clone(), self.author());
         let certificate_error = Mutex::new(None);
-        let (writer, controller_author, certificate_error) = (&writer, &controller_author, &certificate_error);
+        let (writer, controller_author, certificate_error) =
+            (&writer, &controller_author, &certificate_error);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
             let decision = self.decide(&newest.readable.endpoints);
             async move {
@@ -190,7 +191,7 @@ impl DiscoveryController {
         self.fitness
             .set_inaccessible(ResourceKind::Source, inaccessible_sources(&status));
         let mut conditions = source_conditions(&status);
-        conditions.extend(address_conditions(&status, &self.misplaced_instances()));
+        conditions.extend(address_conditions(&status, &self.invalid_elb_instances()));
         self.conditions.update(&conditions);
         let sources = list_response(status);
         self.handle.set_status(Some(v1::ListSourcesResponse {
@@ -200,7 +201,7 @@ impl DiscoveryController {
     }
 
     /// Returns the ELB instances whose addresses are unknown or not allowed for registered servers.
-    fn misplaced_instances(&self) -> Vec<InvalidInstance> {
+    fn invalid_elb_instances(&self) -> Vec<InvalidInstance> {
         let Some(spec) = self.fleet.specs.newest() else {
             return Vec::new();
         };

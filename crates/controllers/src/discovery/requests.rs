@@ -49,7 +49,9 @@ pub enum ApprovalError {
         known: Vec<String>,
     },
     /// The held removals differ from those that the user saw.
-    Changed { removals: usize },
+    Changed {
+        removals: usize,
+    },
     WriteFailed(String),
 }
 

@@ -99,10 +99,9 @@ fn backend_message(status: BackendStatus) -> v1::BackendStatus {
 fn held_message(held: DeferredRemoval<String>) -> v1::HeldBack {
     let reason = match held.reason {
         DeferralReason::Empty => "all servers would be removed at once".to_owned(),
-        DeferralReason::Shrink {
-            removed: removed,
-            total: total,
-        } => format!("{removed} of {total} servers would be removed at once"),
+        DeferralReason::Shrink { removed, total } => {
+            format!("{removed} of {total} servers would be removed at once")
+        }
         DeferralReason::Flapping => "servers are flapping".to_owned(),
     };
     v1::HeldBack {

@@ -162,7 +162,7 @@ impl DnsController {
     ///
     /// An isolated leader detects the loss of its peers one at a time, and would blame the first for the partition.
     /// While the view still shows a quorum, a failed probe therefore counts only if that quorum responds.
-    async fn evidence(
+    async fn observe_nodes(
         &self,
         term_state: &TermState,
         state: &ServiceState,
@@ -174,10 +174,12 @@ impl DnsController {
             );
             let is_needed =
                 !term_state.publication.records.is_empty() && state.has_unreachable_node();
-            is_needed && state.has_majority && confirmation.await != Ok(true)
+            is_needed && state.has_quorum && confirmation.await != Ok(true)
         };
-        let (mut nodes, is_view_stale) =
-            tokio::join!(term_state.listeners.evidence(&state.nodes), is_view_stale);
+        let (mut nodes, is_view_stale) = tokio::join!(
+            term_state.listeners.observe_nodes(&state.nodes),
+            is_view_stale
+        );
         if is_view_stale {
             for node in nodes.values_mut().filter(|node| !node.is_live) {
                 node.probe = Some(ProbeResult::Inconclusive);
@@ -192,14 +194,14 @@ impl DnsController {
         term_state: &TermState,
         state: &ServiceState,
     ) -> PublicationInput {
-        let nodes = self.evidence(term_state, state).await;
+        let nodes = self.observe_nodes(term_state, state).await;
         PublicationInput {
             claimant: Claimant {
                 fleet: self.fleet.name.clone(),
                 ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
-                has_quorum: state.has_majority
+                has_quorum: state.has_quorum
                     && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
             nodes,
@@ -218,7 +220,7 @@ impl DnsController {
             term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
         }
         let input = self.publication_input(&term_state, state).await;
-        let is_unconfirmed = state.has_majority && !input.claimant.has_quorum;
+        let is_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
         let mut plans = Vec::new();
         for request in self.handle.take_requests() {
             handle_request(&mut term_state.publisher, &input, request, &mut plans).await;
@@ -238,7 +240,7 @@ impl DnsController {
         let is_uncertain = input
             .nodes
             .values()
-            .any(|node| matches!(node.service_state(), PublicationState::Uncertain(_)));
+            .any(|node| matches!(node.publication_state(), PublicationState::Uncertain(_)));
         self.term_state = Some(term_state);
         let (delay, reason) = match is_uncertain || is_unconfirmed {
             true => (

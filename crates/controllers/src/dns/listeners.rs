@@ -34,14 +34,21 @@ impl Listeners {
     /// Selects the ports of the health checks in `publication`. Without health checks, selects the leader's HTTP
     /// listeners that are reachable at its address, since all nodes have the same listeners. Other listeners are
     /// skipped because a connection to them would reach a backend server.
-    pub(crate) fn new(publication: &Publication, local: &[Listener], local_address: IpAddr) -> Self {
+    pub(crate) fn new(
+        publication: &Publication,
+        local: &[Listener],
+        local_address: IpAddr,
+    ) -> Self {
         let is_reachable = |listener: &&Listener| {
             listener
                 .address
                 .is_none_or(|address| address == local_address || address.is_unspecified())
         };
         let reachable: Vec<_> = local.iter().filter(is_reachable).collect();
-        let tls = reachable.iter().filter(|local| local.tls).map(|local| local.port);
+        let tls = reachable
+            .iter()
+            .filter(|local| local.tls)
+            .map(|local| local.port);
         let tls = tls.collect();
         let checks = publication.records.iter().filter_map(|record| {
             let check = record.health_check.as_ref()?;
@@ -69,7 +76,7 @@ impl Listeners {
     }
 
     /// Probes the nodes whose HAProxy state is unknown, and returns the observations of all `nodes`.
-    pub(crate) async fn evidence(
+    pub(crate) async fn observe_nodes(
         &self,
         nodes: &BTreeMap<NodeId, NodeServiceState>,
     ) -> BTreeMap<NodeId, NodeObservation> {
@@ -120,7 +127,7 @@ impl Listeners {
 mod tests {
     use super::*;
 
-    const OWN: [u8; 4] = [192, 0, 2, 1];
+    const LOCAL_ADDRESS: [u8; 4] = [192, 0, 2, 1];
 
     fn listener(address: Option<[u8; 4]>, port: u16, http: bool) -> Listener {
         Listener {
@@ -140,14 +147,14 @@ mod tests {
         let local = [
             tls,
             listener(None, 80, true),
-            listener(Some(OWN), 81, true),
+            listener(Some(LOCAL_ADDRESS), 81, true),
             listener(Some([127, 0, 0, 1]), 82, true),
             listener(None, 3306, false),
         ];
         let targets = |dns: &str| {
             let text = format!("version: 1\ndns: {{records: [{dns}]}}\n");
             let spec = hafleet_model::spec::load(&text).unwrap().spec;
-            Listeners::new(&spec.dns, &local, OWN.into()).targets
+            Listeners::new(&spec.dns, &local, LOCAL_ADDRESS.into()).targets
         };
         let plain = "{zone: example.com, name: www.example.com}";
         // Port 82 is on loopback, and port 3306 is not HTTP.

@@ -82,7 +82,7 @@ mod tests {
         address
     }
 
-    fn page(path: &str) -> HttpCheck {
+    fn http_check(path: &str) -> HttpCheck {
         HttpCheck {
             host: "www.example.com".to_owned(),
             path: path.to_owned(),
@@ -95,7 +95,7 @@ mod tests {
         let address = listener("").await;
         assert_eq!(probe(address, None, LIMIT).await, ProbeResult::Succeeded);
         let short = Duration::from_millis(50);
-        let no_response = probe(address, Some(&page("/")), short).await;
+        let no_response = probe(address, Some(&http_check("/")), short).await;
         assert_eq!(no_response, ProbeResult::Failed);
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let closed = free.local_addr().unwrap();
@@ -115,7 +115,7 @@ mod tests {
             ("SSH-2.0-OpenSSH_9.6\r\n", ProbeResult::Failed),
         ] {
             let address = listener(response).await;
-            let result = probe(address, Some(&page("/up")), LIMIT).await;
+            let result = probe(address, Some(&http_check("/up")), LIMIT).await;
             assert_eq!(result, expected, "{response}");
         }
     }

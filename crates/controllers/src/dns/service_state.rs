@@ -14,7 +14,7 @@ use hafleet_state::{OverridesCache, leader_term};
 pub(crate) struct ServiceState {
     /// The current term, if this node is the leader.
     pub(crate) term: Option<Term>,
-    pub(crate) has_majority: bool,
+    pub(crate) has_quorum: bool,
     /// The state of all known nodes except witnesses, before probing.
     pub(crate) nodes: BTreeMap<NodeId, NodeServiceState>,
 }
@@ -28,7 +28,7 @@ pub(crate) struct NodeServiceState {
     pub(super) needs_probe: bool,
     /// Whether a majority of the fleet receives no gossip from the node.
     is_dead_to_quorum: bool,
-    evidence: NodeObservation,
+    observation: NodeObservation,
 }
 
 impl ServiceState {
@@ -56,14 +56,14 @@ impl ServiceState {
         });
         Self {
             term: leader_term(view),
-            has_majority: has_quorum,
+            has_quorum,
             nodes: nodes.collect(),
         }
     }
 
     /// Returns whether the agent of any node does not respond.
     pub(super) fn has_unreachable_node(&self) -> bool {
-        self.nodes.values().any(|node| !node.evidence.is_live)
+        self.nodes.values().any(|node| !node.observation.is_live)
     }
 }
 
@@ -94,7 +94,7 @@ impl NodeServiceState {
             data_address: report.data_address,
             needs_probe: !is_live || (has_spec && health == DataPlaneHealth::Idle),
             is_dead_to_quorum: false,
-            evidence: NodeObservation {
+            observation: NodeObservation {
                 addresses: report.addresses.clone(),
                 weight: report.weight,
                 is_live,
@@ -117,7 +117,7 @@ impl NodeServiceState {
         };
         NodeObservation {
             probe: self.needs_probe.then_some(probe.unwrap_or(fallback)),
-            ..self.evidence.clone()
+            ..self.observation.clone()
         }
     }
 }

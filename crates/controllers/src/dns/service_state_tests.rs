@@ -41,7 +41,7 @@ fn suspect(id: &str) -> Member {
 }
 
 /// Returns the state as the leader `own` sees it, with the node named `drained` drained.
-fn state(others: Vec<Member>) -> ServiceState {
+fn leader_state(others: Vec<Member>) -> ServiceState {
     let own = Member {
         is_self: true,
         link: None,
@@ -60,40 +60,40 @@ fn state(others: Vec<Member>) -> ServiceState {
     ServiceState::from_view(&view, &[NodeId::new("drained").unwrap()].into())
 }
 
-fn standing(
+fn publication_state(
     state: &ServiceState,
     id: &str,
     probe: impl Into<Option<ProbeResult>>,
 ) -> service::PublicationState {
     let node = &state.nodes[&NodeId::new(id).unwrap()];
-    node.with_probe(probe.into()).service_state()
+    node.with_probe(probe.into()).publication_state()
 }
 
 #[test]
 fn broken_link_counts_only_while_most_links_are_up() {
-    let most_links_up = state(vec![suspect("a"), member("b", Liveness::Live)]);
+    let most_links_up = leader_state(vec![suspect("a"), member("b", Liveness::Live)]);
     assert!(matches!(
-        standing(&most_links_up, "a", ProbeResult::Failed),
+        publication_state(&most_links_up, "a", ProbeResult::Failed),
         service::PublicationState::OutOfService(_)
     ));
     assert_eq!(
-        standing(&most_links_up, "b", ProbeResult::Succeeded),
+        publication_state(&most_links_up, "b", ProbeResult::Succeeded),
         service::PublicationState::InService
     );
 
     assert!(
         matches!(
-            standing(&most_links_up, "a", None),
+            publication_state(&most_links_up, "a", None),
             service::PublicationState::Uncertain(_)
         ),
         "the node is still live in gossip"
     );
 
-    let most_links_down = state(vec![suspect("a"), suspect("b")]);
+    let most_links_down = leader_state(vec![suspect("a"), suspect("b")]);
     // Suspect nodes are still live in gossip, so they count towards the quorum.
-    assert!(most_links_down.has_majority);
+    assert!(most_links_down.has_quorum);
     assert_eq!(
-        standing(&most_links_down, "a", None),
+        publication_state(&most_links_down, "a", None),
         service::PublicationState::InService
     );
 }
@@ -104,8 +104,8 @@ fn quorum_decides_when_no_listener_can_be_probed() {
         let reason = "no answer".to_owned();
         member("a", Liveness::Dead { reason })
     };
-    let with_quorum = state(vec![dead(), member("b", Liveness::Live)]);
-    let state_of_a = |state: &ServiceState| standing(state, "a", None);
+    let with_quorum = leader_state(vec![dead(), member("b", Liveness::Live)]);
+    let state_of_a = |state: &ServiceState| publication_state(state, "a", None);
     assert!(matches!(
         state_of_a(&with_quorum),
         service::PublicationState::OutOfService(_)
@@ -114,7 +114,7 @@ fn quorum_decides_when_no_listener_can_be_probed() {
         report: member("b", Liveness::Live).report,
         ..dead()
     };
-    let without_quorum = state(vec![dead(), partitioned]);
+    let without_quorum = leader_state(vec![dead(), partitioned]);
     assert!(matches!(
         state_of_a(&without_quorum),
         service::PublicationState::Uncertain(_)
@@ -134,7 +134,9 @@ fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
     let mut with_spec = waiting.clone();
     let report = Arc::make_mut(&mut with_spec.report);
     report.held.insert(DocumentKind::Spec, revision_id);
-    let state_of = |member: Member| standing(&state(vec![member]), "a", ProbeResult::Succeeded);
+    let state_of = |member: Member| {
+        publication_state(&leader_state(vec![member]), "a", ProbeResult::Succeeded)
+    };
     assert!(matches!(
         state_of(with_spec),
         service::PublicationState::Uncertain(_)
@@ -147,9 +149,9 @@ fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
 
 #[test]
 fn drained_node_is_draining() {
-    let state = state(vec![member("drained", Liveness::Live)]);
+    let state = leader_state(vec![member("drained", Liveness::Live)]);
     assert_eq!(
-        standing(&state, "drained", ProbeResult::Succeeded),
+        publication_state(&state, "drained", ProbeResult::Succeeded),
         service::PublicationState::Draining
     );
     assert_eq!(state.term, Some(Term(3)));
@@ -159,7 +161,11 @@ fn drained_node_is_draining() {
 fn node_with_local_config_needs_no_spec() {
     let mut node = member("lb2", Liveness::Live);
     Arc::make_mut(&mut node.report).apply = ApplyState::Waiting;
-    let without_config = standing(&state(vec![node.clone()]), "lb2", ProbeResult::Succeeded);
+    let without_config = publication_state(
+        &leader_state(vec![node.clone()]),
+        "lb2",
+        ProbeResult::Succeeded,
+    );
     assert_eq!(
         without_config,
         service::PublicationState::OutOfService("no spec applied yet")
@@ -171,6 +177,6 @@ fn node_with_local_config_needs_no_spec() {
             since_ms: 1,
             error: None,
         });
-    let with_config = standing(&state(vec![node]), "lb2", ProbeResult::Succeeded);
+    let with_config = publication_state(&leader_state(vec![node]), "lb2", ProbeResult::Succeeded);
     assert_eq!(with_config, service::PublicationState::InService);
 }

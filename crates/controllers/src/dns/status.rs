@@ -72,7 +72,7 @@ fn holder_message(ownership: &Ownership) -> v1::DnsHolder {
 
 fn node_message(id: &NodeId, node: &NodeObservation) -> v1::DnsNode {
     use v1::dns_node::Standing as ApiStanding;
-    let (state, reason) = match node.service_state() {
+    let (state, reason) = match node.publication_state() {
         PublicationState::InService => (ApiStanding::InService, ""),
         PublicationState::Draining => (ApiStanding::Draining, ""),
         PublicationState::OutOfService(reason) => (ApiStanding::Out, reason),

@@ -40,7 +40,7 @@ const SPARE_DESCRIPTORS: usize = 16;
 /// The handle through which leader tasks report the jobs that they cannot do. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct Fitness {
-    pub(crate) inabilities: Arc<watch::Sender<BTreeMap<Job, JobFault>>>,
+    pub(crate) faults: Arc<watch::Sender<BTreeMap<Job, JobFault>>>,
 }
 
 impl Fitness {
@@ -70,7 +70,7 @@ impl Fitness {
         is_replaced: impl Fn(&Job) -> bool,
         new: impl IntoIterator<Item = (Job, JobFault)>,
     ) {
-        self.inabilities.send_if_modified(|current| {
+        self.faults.send_if_modified(|current| {
             let before = current.clone();
             current.retain(|job, _| !is_replaced(job));
             current.extend(new);
@@ -83,9 +83,9 @@ impl Fitness {
 pub struct FitnessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
-    inabilities: watch::Receiver<BTreeMap<Job, JobFault>>,
+    faults: watch::Receiver<BTreeMap<Job, JobFault>>,
     fitness: Fitness,
-    machine: HostCheck,
+    host: HostCheck,
     features: FeatureCheck,
     required: RequiredResources,
     rule: FitnessRule,
@@ -102,9 +102,9 @@ impl FitnessLoop {
     ) -> Self {
         Self {
             view: cluster.view(),
-            inabilities: fitness.inabilities.subscribe(),
+            faults: fitness.faults.subscribe(),
             fitness: fitness.clone(),
-            machine: host,
+            host,
             features,
             required,
             cluster,
@@ -216,7 +216,7 @@ impl Reconcile for FitnessLoop {
     async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.view.changed() => {}
-            Ok(()) = self.inabilities.changed() => {}
+            Ok(()) = self.faults.changed() => {}
             else => std::future::pending().await,
         }
     }
@@ -228,15 +228,15 @@ impl Reconcile for FitnessLoop {
         if activation == Activation::Timer || !leadership.is_leader {
             let storage_fault = match self.cluster.storage_error() {
                 Some(error) => Some(JobFault::Denied(error)),
-                None if leadership.is_leader => self.machine.check_storage().await,
+                None if leadership.is_leader => self.host.check_storage().await,
                 None => disk_condition(&self.view.borrow()).map(JobFault::Denied),
             };
             self.fitness.set(&Job::Storage, storage_fault);
-            let host = leadership.is_leader.then_some(&self.machine);
+            let host = leadership.is_leader.then_some(&self.host);
             let clock_fault = host.and_then(|host| host.check_clock(Timestamp::now()));
             self.fitness.set(&Job::Identity, clock_fault);
         }
-        let mut faults = self.inabilities.borrow_and_update().clone();
+        let mut faults = self.faults.borrow_and_update().clone();
         let view = Arc::clone(&self.view.borrow());
         // Stepping down for a resource helps only if a peer can access it.
         faults.retain(|job, _| {
@@ -244,7 +244,7 @@ impl Reconcile for FitnessLoop {
                 .is_none_or(|resource| resources::is_accessible_to_peer(&view, resource))
         });
         self.rule
-            .release_unless(|resource| self.required.current().contains_key(resource));
+            .release_hold_unless(|resource| self.required.current().contains_key(resource));
         let now = tokio::time::Instant::now();
         let unfit = self.rule.decide(now, leadership, &faults);
         let unfit = self.features.missing().or(unfit);

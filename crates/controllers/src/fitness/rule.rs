@@ -69,7 +69,7 @@ pub(crate) struct FitnessRule {
     /// The job that made this node unfit, the reason, and the end of the hold.
     unfit: Option<(Job, String, Instant)>,
     /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.
-    holds: Backoff,
+    hold_backoff: Backoff,
     /// The time since which this node has led without faults.
     healthy_since: Option<Instant>,
     due: Option<Instant>,
@@ -80,7 +80,7 @@ impl Default for FitnessRule {
         Self {
             failing_since: BTreeMap::new(),
             unfit: None,
-            holds: Backoff::new(INITIAL_HOLD, MAX_HOLD),
+            hold_backoff: Backoff::new(INITIAL_HOLD, MAX_HOLD),
             healthy_since: None,
             due: None,
         }
@@ -161,7 +161,7 @@ impl FitnessRule {
         if !leadership.is_another_fit {
             return None;
         }
-        let until = now + self.holds.next_delay();
+        let until = now + self.hold_backoff.next_delay();
         let reason = fault.to_string();
         self.unfit = Some((job.clone(), reason.clone(), until));
         self.due = Some(until);
@@ -169,7 +169,7 @@ impl FitnessRule {
     }
 
     /// Releases the hold if the resource that caused it is no longer required.
-    pub(crate) fn release_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
+    pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self.unfit.as_ref().and_then(|(job, ..)| job.resource());
         if cause.is_some_and(|resource| !is_required(resource)) {
             *self = Self::default();
@@ -182,7 +182,7 @@ impl FitnessRule {
             true => {
                 let since = *self.healthy_since.get_or_insert(now);
                 if now.saturating_duration_since(since) >= HOLD_RESET_PERIOD {
-                    self.holds.reset();
+                    self.hold_backoff.reset();
                 }
             }
         }

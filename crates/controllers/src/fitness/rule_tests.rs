@@ -153,8 +153,8 @@ fn hold_ends_when_its_resource_leaves_the_spec() {
     assert!(fixture.decide_at(3).is_some());
     fixture.leadership.is_leader = false;
     fixture.faults.clear();
-    fixture.rule.release_unless(|_| true);
+    fixture.rule.release_hold_unless(|_| true);
     assert!(fixture.decide_at(4).is_some());
-    fixture.rule.release_unless(|_| false);
+    fixture.rule.release_hold_unless(|_| false);
     assert_eq!(fixture.decide_at(5), None);
 }

@@ -78,7 +78,7 @@ impl MembersController {
             .terminations
             .terminated(plan::dead_instances(&view))
             .await;
-        match plan::recovery(&view, terminated) {
+        match plan::removal_restoring_quorum(&view, terminated) {
             Some(change) => self.apply(&change, true).await,
             None => Outcome::Idle("the new nodes are not admitted, so there is no quorum"),
         }
@@ -140,7 +140,7 @@ impl LeaderTask for MembersController {
             return Outcome::Idle("removing a node requires a quorum");
         }
         // Assign the fleet ID (`origin`) if the fleet has none yet.
-        if let Err(error) = self.fleet.cluster.ensure_origin(&self.author()).await {
+        if let Err(error) = self.fleet.cluster.ensure_fleet_id(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
         }
         let Some(change) = self.plan_change().await else {

@@ -5,7 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hafleet_api::call::{RpcResult, audit_context, author, caller, received, this_node};
+use hafleet_api::call::{
+    RpcResult, audit_context, author, caller, split_write_request, validate_node_id,
+};
 use hafleet_api::overrides::OverrideWrite;
 use hafleet_api::relay::InProcessClient;
 use hafleet_api::v1::admin_server::Admin;
@@ -62,8 +64,8 @@ pub async fn leave<A: Admin>(
     client: &InProcessClient<A>,
     request: Request<v1::LeaveFleetRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
-    this_node(&request.node_id)?;
+    let (audit, author, request) = split_write_request(request)?;
+    validate_node_id(&request.node_id)?;
     audit.set_subject(fleet.node.as_str());
     let _guard = leaving.lock.lock().await;
     if fleet.live_peers().is_empty() {

@@ -59,7 +59,10 @@ pub(crate) fn next_change(
 }
 
 /// Returns the removal of one terminated member, if the fleet has a quorum once all terminated members are removed.
-pub(crate) fn recovery(view: &View, terminated: &BTreeSet<NodeId>) -> Option<MembershipChange> {
+pub(crate) fn removal_restoring_quorum(
+    view: &View,
+    terminated: &BTreeSet<NodeId>,
+) -> Option<MembershipChange> {
     let is_terminated =
         |member: &Member| is_dead_member(member) && terminated.contains(&member.report.id);
     let first = view.members.iter().find(|member| is_terminated(member))?;

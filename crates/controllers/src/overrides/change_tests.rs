@@ -23,7 +23,7 @@ fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
 }
 
 /// Returns a request with the comment "disks".
-fn state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
+fn set_state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
         state,
@@ -32,7 +32,7 @@ fn state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite 
     write(change, "disks")
 }
 
-fn weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
+fn set_weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::Weight {
         server: server(name),
         weight,
@@ -183,7 +183,7 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
     };
     let error = apply(&Overrides::default(), &write(drain, "")).unwrap_err();
     assert!(error.to_string().contains("known nodes: n1, n2"), "{error}");
-    let ready = state("app/s1", AdminState::Ready, None);
+    let ready = set_state("app/s1", AdminState::Ready, None);
     assert!(apply(&Overrides::default(), &ready).is_err());
     let cleared = apply(&draining("app/s1", None), &ready).unwrap().unwrap();
     assert_eq!(cleared.overrides, Overrides::default());
@@ -193,8 +193,8 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
     let drains = draining("app/s1", until_ms);
-    assert!(apply(&drains, &weight("app/s1", Some(3), Some(9))).is_err());
-    let both = apply(&drains, &weight("app/s1", Some(3), None));
+    assert!(apply(&drains, &set_weight("app/s1", Some(3), Some(9))).is_err());
+    let both = apply(&drains, &set_weight("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
     let entry = &both.servers[&path];
     assert_eq!(entry.state, Some(AdminState::Drain));
@@ -204,18 +204,18 @@ fn state_and_weight_share_one_expiry() {
     );
     assert_eq!(entry.provenance.comment, "disks");
 
-    let weight_only = apply(&both, &state("app/s1", AdminState::Ready, None));
+    let weight_only = apply(&both, &set_state("app/s1", AdminState::Ready, None));
     let weight_only = weight_only.unwrap().unwrap().overrides;
     let entry = &weight_only.servers[&path];
     assert_eq!((entry.state, entry.weight), (None, Some(3)));
     assert_eq!(entry.provenance.until_ms, until_ms);
-    let cleared = apply(&weight_only, &weight("app/s1", None, None));
+    let cleared = apply(&weight_only, &set_weight("app/s1", None, None));
     assert_eq!(cleared.unwrap().unwrap().overrides, Overrides::default());
 }
 
 #[test]
 fn server_disabled_before_adoption_gets_explicit_ready_override() {
-    let ready = state("app/s1", AdminState::Ready, None);
+    let ready = set_state("app/s1", AdminState::Ready, None);
     let servers = KnownServers::from_names("app", &["s1"]);
     let known = |disabled: Option<&str>| OverrideTargets {
         servers: servers.clone(),
@@ -240,13 +240,13 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 #[test]
 fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
     let drains = draining("app/s1", Some(NOW_MS + 5));
-    let replaced = state("app/s1", AdminState::Maint, Some(60));
+    let replaced = set_state("app/s1", AdminState::Maint, Some(60));
     let replaced = apply(&drains, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));
     assert!(
-        apply(&replaced, &weight("app/s1", None, None))
+        apply(&replaced, &set_weight("app/s1", None, None))
             .unwrap()
             .is_none()
     );

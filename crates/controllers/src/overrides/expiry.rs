@@ -60,7 +60,11 @@ impl ExpiryController {
             .next_expiry()
             .and_then(|ms| newest.clock.instant_at(ms));
         let expiries = [next, self.replaced_since];
-        expiries.into_iter().flatten().min()?.checked_add(REMOVAL_DELAY)
+        expiries
+            .into_iter()
+            .flatten()
+            .min()?
+            .checked_add(REMOVAL_DELAY)
     }
 }
 

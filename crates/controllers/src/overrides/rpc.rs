@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hafleet_api::call::{RpcResult, received};
+use hafleet_api::call::{RpcResult, split_write_request};
 use hafleet_api::convert::timestamp;
 use hafleet_api::gate::AuditContext;
 use hafleet_api::overrides::{OverrideChange, OverrideWrite, state_message};
@@ -66,7 +66,7 @@ pub async fn drain(
     local: &LocalNode,
     request: Request<v1::DrainNodeRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.node_id.as_str());
     write_override(local, OverrideWrite::drain(author, request)?, None, &audit).await
 }
@@ -75,7 +75,7 @@ pub async fn undrain(
     local: &LocalNode,
     request: Request<v1::UndrainNodeRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.node_id.as_str());
     write_override(
         local,
@@ -91,7 +91,7 @@ pub async fn state<A: Admin>(
     client: &InProcessClient<A>,
     request: Request<v1::SetServerStateRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(format!("{}/{}", request.backend, request.server));
     let write = OverrideWrite::state(author, request)?;
     local.fleet.require_leader()?;
@@ -112,7 +112,7 @@ pub async fn weight(
     local: &LocalNode,
     request: Request<v1::SetServerWeightRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(format!("{}/{}", request.backend, request.server));
     write_override(local, OverrideWrite::weight(author, request)?, None, &audit).await
 }
@@ -121,7 +121,7 @@ pub async fn forget(
     local: &LocalNode,
     request: Request<v1::ForgetNodeRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.node_id.as_str());
     write_override(local, OverrideWrite::forget(author, request)?, None, &audit).await
 }
@@ -130,7 +130,7 @@ pub async fn dismiss(
     local: &LocalNode,
     request: Request<v1::DismissConflictRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.revision.as_str());
     write_override(
         local,

@@ -117,7 +117,7 @@ fn chart(
 ) -> Markup {
     let values = points.iter().filter_map(|(_, value)| *value);
     let max = values.clone().fold(0.0, f64::max);
-    let axis_max = scale(max);
+    let axis_max = round_up_axis_max(max);
     let current_text = current.map_or_else(|| "–".to_owned(), formatting::decimal);
     html! {
         figure.panel.curve.bad[is_error_chart && max > 0.0] {
@@ -152,7 +152,7 @@ fn path(points: &[(i64, Option<f64>)], axis_max: f64) -> String {
 }
 
 /// Rounds `max` up to the series 1, 2, 5, 10, 20 and so on.
-fn scale(max: f64) -> f64 {
+fn round_up_axis_max(max: f64) -> f64 {
     let mut unit = 1.0;
     loop {
         for step in [1.0, 2.0, 5.0] {
@@ -195,7 +195,7 @@ mod tests {
         // The mean is weighted by requests: (10 × 10 ms + 30 × 30 ms) / 40.
         assert!(text.contains("<b>25<small> ms"), "{text}");
         assert_eq!(
-            [0.0, 1.5, 40.0, 4312.0].map(scale),
+            [0.0, 1.5, 40.0, 4312.0].map(round_up_axis_max),
             [1.0, 2.0, 50.0, 5000.0]
         );
     }

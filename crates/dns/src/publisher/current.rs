@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_model::{FleetName, NodeId};
 
-use crate::desired::{HealthCheckIds, set_identifier};
+use crate::desired::{HealthCheckIds, record_set_identifier};
 use crate::record::{RecordData, RecordSet, RoutingPolicy};
 use crate::service::NodeObservation;
 
@@ -19,7 +19,7 @@ pub(super) fn published_nodes(
         .filter(|set| set.policy != RoutingPolicy::Weighted(0))
         .collect::<Vec<_>>();
     let is_published = |id: &NodeId, node: &NodeObservation| {
-        let node_identifier = Some(set_identifier(fleet, id.as_str()));
+        let node_identifier = Some(record_set_identifier(fleet, id.as_str()));
         serving.iter().any(|set| {
             let has_address = |values: &BTreeSet<String>| {
                 let mut addresses = node.addresses.values();
@@ -42,7 +42,7 @@ pub(super) fn attached_checks(
     let mut checks = HealthCheckIds::default();
     let by_identifier = nodes
         .keys()
-        .map(|id| (set_identifier(fleet, id.as_str()), id));
+        .map(|id| (record_set_identifier(fleet, id.as_str()), id));
     let by_identifier: BTreeMap<_, _> = by_identifier.collect();
     for set in sets {
         let Some(check) = set.health_check.clone() else {

@@ -284,7 +284,8 @@ impl DecisionContext<'_> {
         let mut held_back: Vec<_> = describe_lease_conflict(&lease).into_iter().collect();
         held_back.extend(plan::delegation(&name, self.records).map(describe_delegation));
         let is_ownership_deleted = current.ownership_record.is_none() && state.has_written();
-        let may_write = lease.may_write() && (self.input.claimant.has_quorum || !is_ownership_deleted);
+        let may_write =
+            lease.may_write() && (self.input.claimant.has_quorum || !is_ownership_deleted);
         if lease.may_write() && !may_write {
             held_back.push(
                 "the ownership record was deleted, and only a leader with a quorum can recreate it"
@@ -341,7 +342,7 @@ impl DecisionContext<'_> {
             _ => !changes.is_empty(),
         };
         // Rejected record changes were filtered out above, so this only suspends writes of the ownership record alone.
-        let is_suspended = changes.is_empty() && state.is_suspended(self.now);
+        let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
         let action = match may_write && is_due && !is_suspended {
             true => Action::Write {
                 changes,

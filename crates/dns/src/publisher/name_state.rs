@@ -60,7 +60,7 @@ pub(super) struct NameState {
     /// The ownership from this leader's last applied write, and the time at which it was sent.
     last_write: Option<(Ownership, Instant)>,
     /// Writes with an unknown outcome, each of which replaces the ownership `base` with `next`.
-    unresolved: Vec<UnconfirmedWrite>,
+    unconfirmed_writes: Vec<UnconfirmedWrite>,
     /// The record sets after this leader's last write.
     written_sets: Option<Vec<RecordSet>>,
     rejections: Vec<Rejection>,
@@ -80,7 +80,7 @@ impl NameState {
         observed_since: None,
         confirmed_at: None,
         last_write: None,
-        unresolved: Vec::new(),
+        unconfirmed_writes: Vec::new(),
         written_sets: None,
         rejections: Vec::new(),
         repairs: Vec::new(),
@@ -91,19 +91,23 @@ impl NameState {
 
     /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether the
     /// read shows that one of this leader's unconfirmed writes was applied.
-    pub(super) fn observe(&mut self, ownership: Option<&Ownership>, started: Instant) -> bool {
+    pub(super) fn observe_and_confirm_write(
+        &mut self,
+        ownership: Option<&Ownership>,
+        started: Instant,
+    ) -> bool {
         if self.observed.as_ref() != ownership || self.observed_since.is_none() {
             self.observed = ownership.cloned();
             self.observed_since = Some(Instant::now());
         }
         self.confirmed_at = Some(started);
         let applied = self
-            .unresolved
+            .unconfirmed_writes
             .iter()
             .find(|write| Some(&write.next) == ownership)
             .map(|write| write.next.clone());
         // A write can never be applied once the ownership that it expects has been replaced.
-        self.unresolved
+        self.unconfirmed_writes
             .retain(|write| write.base.as_ref() == ownership);
         if let Some(next) = &applied {
             self.last_write = Some((next.clone(), started));
@@ -113,7 +117,8 @@ impl NameState {
 
     /// Records a write that is about to be sent, which replaces `base` with `next`.
     pub(super) fn record_attempt(&mut self, base: Option<Ownership>, next: Ownership) {
-        self.unresolved.push(UnconfirmedWrite { base, next });
+        self.unconfirmed_writes
+            .push(UnconfirmedWrite { base, next });
     }
 
     /// Records an applied write.
@@ -126,7 +131,7 @@ impl NameState {
         sets: Option<Vec<RecordSet>>,
         sent_at: Instant,
     ) {
-        self.unresolved.clear();
+        self.unconfirmed_writes.clear();
         self.observed.clone_from(&next);
         self.observed_since = Some(Instant::now());
         self.confirmed_at = Some(sent_at);
@@ -172,7 +177,7 @@ impl NameState {
     }
 
     /// Returns whether the propagation of the change `id` is still being polled.
-    pub(super) fn awaits(&self, id: &ChangeId) -> bool {
+    pub(super) fn is_polling_change(&self, id: &ChangeId) -> bool {
         matches!(&self.change, Some((Some(known), _)) if known == id)
     }
 
@@ -196,11 +201,11 @@ impl NameState {
     }
 
     /// Suspends writes that change only the ownership record, after the provider rejected one.
-    pub(super) fn suspend(&mut self, until: Instant) {
+    pub(super) fn suspend_ownership_writes(&mut self, until: Instant) {
         self.suspended_until = Some(until);
     }
 
-    pub(super) fn is_suspended(&self, now: Instant) -> bool {
+    pub(super) fn are_ownership_writes_suspended(&self, now: Instant) -> bool {
         self.suspended_until.is_some_and(|until| now < until)
     }
 
@@ -293,28 +298,28 @@ mod tests {
         let mut state = NameState::default();
         let started = Instant::now();
         tokio::time::advance(Duration::from_secs(5)).await;
-        state.observe(Some(&ownership(1)), started);
+        state.observe_and_confirm_write(Some(&ownership(1)), started);
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(
             state.unchanged_for(),
             Duration::ZERO,
             "time without a read must not count"
         );
-        state.observe(Some(&ownership(1)), Instant::now());
+        state.observe_and_confirm_write(Some(&ownership(1)), Instant::now());
         assert_eq!(state.unchanged_for().as_secs(), 60);
-        state.observe(Some(&ownership(2)), Instant::now());
+        state.observe_and_confirm_write(Some(&ownership(2)), Instant::now());
         assert_eq!(state.unchanged_for(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn read_recognises_any_unconfirmed_write() {
         let mut state = NameState::default();
-        state.observe(Some(&ownership(1)), Instant::now());
+        state.observe_and_confirm_write(Some(&ownership(1)), Instant::now());
         state.record_attempt(Some(ownership(1)), ownership(2));
         state.record_attempt(Some(ownership(1)), ownership(3));
-        assert!(!state.observe(Some(&ownership(1)), Instant::now()));
-        assert!(state.observe(Some(&ownership(2)), Instant::now()));
+        assert!(!state.observe_and_confirm_write(Some(&ownership(1)), Instant::now()));
+        assert!(state.observe_and_confirm_write(Some(&ownership(2)), Instant::now()));
         assert!(state.is_last_write(Some(&ownership(2))));
-        assert!(!state.observe(Some(&ownership(3)), Instant::now()));
+        assert!(!state.observe_and_confirm_write(Some(&ownership(3)), Instant::now()));
     }
 }

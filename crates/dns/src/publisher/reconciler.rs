@@ -231,7 +231,7 @@ impl ZoneReconciler {
     pub(super) fn record_read(&mut self, records: Vec<RecordSet>, started: Instant) {
         for (name, state) in &mut self.names {
             let current = plan::current_records(name, &records);
-            if state.observe(current.ownership.as_ref(), started) {
+            if state.observe_and_confirm_write(current.ownership.as_ref(), started) {
                 state.record_change(None);
             }
         }
@@ -281,7 +281,7 @@ impl ZoneReconciler {
             let is_new = !self.names.contains_key(&decision.name);
             let state = self.names.entry(decision.name.clone()).or_default();
             if is_new {
-                state.observe(decision.current.ownership.as_ref(), read_at);
+                state.observe_and_confirm_write(decision.current.ownership.as_ref(), read_at);
             }
             let now = Instant::now();
             if decision.action == Action::Skip && !state.has_rejection(now) {
@@ -356,7 +356,7 @@ impl ZoneReconciler {
             .filter(|decision| decision.lease == Lease::Held)
             .filter_map(|decision| self.names.get(&decision.name));
         let write_times = held
-            .filter(|state| !state.is_suspended(now))
+            .filter(|state| !state.are_ownership_writes_suspended(now))
             .filter_map(NameState::last_write_at);
         let renewals = write_times.map(|written_at| written_at + renewal);
         let deadlines = renewals
@@ -408,8 +408,11 @@ impl PendingChanges {
         names: &mut BTreeMap<String, NameState>,
     ) {
         // Stop tracking changes that later changes to the same names have superseded.
-        self.pending
-            .retain(|pending| names.values().any(|state| state.awaits(&pending.id)));
+        self.pending.retain(|pending| {
+            names
+                .values()
+                .any(|state| state.is_polling_change(&pending.id))
+        });
         let now = Instant::now();
         for pending in self
             .pending

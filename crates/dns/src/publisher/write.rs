@@ -276,7 +276,7 @@ impl ZoneReconciler {
         let state = self.names.entry(name.clone()).or_default();
         let is_ownership_only = decision.changes().is_empty();
         if is_ownership_only {
-            state.suspend(until);
+            state.suspend_ownership_writes(until);
         }
         // A removal or renewal will be retried unchanged, so keep it in a separate batch.
         state.isolation = if is_ownership_only || decision.is_removal() {

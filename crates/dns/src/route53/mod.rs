@@ -119,7 +119,11 @@ impl Route53 {
             .iter()
             .filter(|zone| normalize_name(zone.name()) == normalize_name(name))
             .collect();
-        let strip_id_prefix = |strip_id_prefix: &str| strip_id_prefix.trim_start_matches("/hostedzone/").to_owned();
+        let strip_id_prefix = |strip_id_prefix: &str| {
+            strip_id_prefix
+                .trim_start_matches("/hostedzone/")
+                .to_owned()
+        };
         match zones.as_slice() {
             [zone] => Ok(strip_id_prefix(zone.id())),
             [] => Err(ProviderError::InvalidZone {

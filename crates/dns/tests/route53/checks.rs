@@ -20,7 +20,7 @@ async fn list_checks(harness: &Harness) -> Vec<HealthCheck> {
     response.health_checks().to_vec()
 }
 
-async fn identified_sets(harness: &Harness) -> Vec<RecordSet> {
+async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let mut records = zone.records().await.unwrap();
     records.retain(|set| set.key.identifier.is_some());
@@ -58,7 +58,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
     run_until_settled(&mut publisher, &input).await;
     let created = list_checks(&harness).await;
     assert_eq!(created.len(), 3);
-    for set in identified_sets(&harness).await {
+    for set in sets_with_identifier(&harness).await {
         let check = created
             .iter()
             .find(|check| Some(check.id()) == set.health_check.as_deref());
@@ -123,7 +123,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
         ),
         (&HealthCheckType::Http, Some("/up"), host)
     );
-    for set in identified_sets(&harness).await {
+    for set in sets_with_identifier(&harness).await {
         assert!(
             replacements
                 .iter()
@@ -145,7 +145,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
     run_until_settled(&mut successor, &input).await;
     assert_eq!(list_checks(&harness).await.len(), 0);
     assert!(
-        identified_sets(&harness)
+        sets_with_identifier(&harness)
             .await
             .iter()
             .all(|set| set.health_check.is_none())
@@ -173,7 +173,7 @@ async fn failover_primary_uses_calculated_check() {
     let config = calculated.health_check_config().unwrap();
     assert_eq!(config.health_threshold(), Some(1));
     assert_eq!(config.child_health_checks().len(), 2);
-    let sets = identified_sets(&harness).await;
+    let sets = sets_with_identifier(&harness).await;
     let primary = sets
         .iter()
         .find(|set| set.policy == hafleet_dns::record::RoutingPolicy::Primary);

@@ -14,7 +14,7 @@ use crate::aws::{ACCESS_KEY_ID, FaultProxy, Moto};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Harness {
-    pub(crate) gate: FaultProxy,
+    pub(crate) proxy: FaultProxy,
     /// An SDK client that bypasses the proxy and the code under test.
     pub(crate) direct_client: Client,
     pub(crate) budget: Budget,
@@ -32,7 +32,7 @@ impl Harness {
             .endpoint_url(format!("http://{}", moto.address()))
             .build();
         Self {
-            gate: proxy,
+            proxy,
             direct_client: Client::from_conf(config),
             budget: Budget::new(1000),
             _moto: moto,
@@ -41,7 +41,7 @@ impl Harness {
 
     pub(crate) fn route53(&self) -> Route53 {
         let settings = Route53Settings {
-            endpoint: Some(self.gate.endpoint()),
+            endpoint: Some(self.proxy.endpoint()),
             key: Some(StaticKey {
                 id: ACCESS_KEY_ID.into(),
                 secret: "nobody checks it".into(),

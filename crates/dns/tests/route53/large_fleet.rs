@@ -35,7 +35,7 @@ async fn values(harness: &Harness) -> Vec<String> {
 
 /// Fails the published node `last_octet` in the round that applies `input`, and asserts that the round removes it.
 /// Returns the number of published addresses and the held-back messages.
-async fn fail_node(
+async fn fail_node_and_assert_removal(
     harness: &Harness,
     publisher: &mut Publisher,
     input: &mut PublicationInput,
@@ -76,16 +76,18 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
     publisher.run_round(&input).await;
 
     // There are more nodes than the limit of 100.
-    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 7).await;
+    let (count, held_back) =
+        fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 7).await;
     assert_eq!(count, 100, "an excluded node must take the free slot");
     assert!(held_back.contains("at most 100 nodes"), "{held_back}");
 
     // The change to weighted routing is rejected.
     input.publication.records[0].routing = Routing::Weighted;
-    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 8).await;
+    let (count, held_back) =
+        fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 8).await;
     assert_eq!(count, 99);
     assert!(held_back.contains("rejected the change"), "{held_back}");
-    fail_node(&harness, &mut publisher, &mut input, 20).await;
+    fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 20).await;
 
     // Health checks cannot be created.
     input.publication.records[0].routing = Routing::Multivalue;
@@ -95,9 +97,10 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
         interval: TimeSpan::from_secs(30),
         fall: 3,
     });
-    fail_node(&harness, &mut publisher, &mut input, 10).await;
+    fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 10).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    let (_, held_back) = fail_node(&harness, &mut publisher, &mut input, 11).await;
+    let (_, held_back) =
+        fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 11).await;
     assert!(
         held_back.contains("failed to update health checks"),
         "{held_back}"
@@ -117,7 +120,8 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
         .into();
         input.nodes.insert(id(&format!("m{number}")), extra_node);
     }
-    let (count, held_back) = fail_node(&harness, &mut publisher, &mut input, 12).await;
+    let (count, held_back) =
+        fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 12).await;
     assert_eq!(count, 400);
     assert!(held_back.contains("at most 400 addresses"), "{held_back}");
 }

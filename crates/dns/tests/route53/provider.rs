@@ -172,7 +172,7 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
-    harness.gate.set_fault(AwsFault::Down);
+    harness.proxy.set_fault(AwsFault::Down);
     let batch = [Change::Create(a_record("w.example.com", "192.0.2.1"))];
     for error in [
         zone.change(&batch).await.map(|_| ()).unwrap_err(),
@@ -183,9 +183,9 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
             "{error:?}"
         );
     }
-    harness.gate.set_fault(AwsFault::None);
+    harness.proxy.set_fault(AwsFault::None);
     zone.change(&batch).await.unwrap();
-    harness.gate.set_fault(AwsFault::CaptivePortal);
+    harness.proxy.set_fault(AwsFault::CaptivePortal);
     let error = zone.records().await.unwrap_err();
     assert!(
         matches!(error, ProviderError::Unreachable { .. }),
@@ -195,7 +195,7 @@ async fn outage_is_reported_as_unreachable_until_recovery() {
 
 /// Starts an endpoint that responds to every request with `body`. It delimits the response by closing the connection,
 /// so HTTP cannot detect truncation.
-async fn endpoint(body: &'static str) -> String {
+async fn start_fixed_response_server(body: &'static str) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
@@ -227,7 +227,7 @@ async fn truncated_response_is_an_error() {
         <Status>PENDING</Status><SubmittedAt>2026-01-01T00:00:00Z</SubmittedAt></ChangeInfo>";
     let zone = async |body| {
         let settings = Route53Settings {
-            endpoint: Some(endpoint(body).await),
+            endpoint: Some(start_fixed_response_server(body).await),
             region: Some("eu-west-1".into()),
             key: Some(StaticKey {
                 id: ACCESS_KEY_ID.into(),

@@ -187,7 +187,7 @@ async fn records_converge_after_outages_and_throttling() {
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
     for number in 1..=3_u8 {
-        harness.gate.set_fault(AwsFault::Down);
+        harness.proxy.set_fault(AwsFault::Down);
         for id in ["n1", "n2", "n3"] {
             input
                 .nodes
@@ -202,7 +202,7 @@ async fn records_converge_after_outages_and_throttling() {
             "{}",
             held_back(&round)
         );
-        harness.gate.set_fault(AwsFault::None);
+        harness.proxy.set_fault(AwsFault::None);
         wait_for("the records to be published", async || {
             let round = publisher.run_round(&input).await;
             let is_done = round.names[0].nodes.len() == 2 && round.names[0].held_back.is_empty();

@@ -118,7 +118,7 @@ async fn failover_primaries_wait_for_their_check_but_removals_do_not() {
     assert!(held_back(&round).contains("waiting for the primary nodes' health check"));
     assert_eq!(harness.zone.values("each.test"), [""; 0]);
     assert_eq!(
-        harness.zone.writes(),
+        harness.zone.write_count(),
         0,
         "a change that would be rejected must not be sent"
     );

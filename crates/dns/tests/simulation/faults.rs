@@ -78,7 +78,7 @@ fn superseded_leader_never_overwrites_its_successor() {
 #[test]
 fn invariant_checks_detect_provider_without_exact_deletes() {
     let failing_seeds = (0..40).filter(|seed| {
-        let zone = Arc::new(Zone::lax());
+        let zone = Arc::new(Zone::without_preconditions());
         simulate(*seed, &zone);
         !zone.violations().is_empty()
     });
@@ -116,7 +116,7 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
                 term,
                 is_last: term == count,
                 omits_name: term == count && omits_name(seed),
-                access: client,
+                client,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
                 faults_end_at: started + FAULT_DURATION,
             };
@@ -132,7 +132,7 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
         stats.rounds += rounds;
         stats.rival_rounds += rival_rounds;
     }
-    stats.writes = zone.writes();
+    stats.writes = zone.write_count();
     stats
 }
 
@@ -140,7 +140,7 @@ struct Leader {
     term: u64,
     is_last: bool,
     omits_name: bool,
-    access: Arc<FaultyClient>,
+    client: Arc<FaultyClient>,
     rng: StdRng,
     faults_end_at: Instant,
 }
@@ -150,7 +150,7 @@ impl Leader {
     /// Returns the number of rounds, and the number that met a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
-        let zones = Arc::new(SingleZone(self.access.clone()));
+        let zones = Arc::new(SingleZone(self.client.clone()));
         let mut publisher = Publisher::seeded(zones, Budget::new(5), seed);
         let mut input = publication_input(&format!("n{}", self.term), self.term);
         if self.omits_name {
@@ -199,14 +199,14 @@ impl Leader {
             are_reads_down: false,
             is_down: random_up_to(100) < 8,
             are_checks_denied: false,
-            lost: random_up_to(25),
-            late: random_up_to(15),
-            throttled: random_up_to(25),
-            stalls: random_up_to(20),
+            lost_percent: random_up_to(25),
+            late_percent: random_up_to(15),
+            throttled_percent: random_up_to(25),
+            stall_percent: random_up_to(20),
             delay: Duration::from_millis(u64::from(random_up_to(200)) * 10),
-            busy: Duration::from_millis(u64::from(random_up_to(100)) * 5),
+            busy_period: Duration::from_millis(u64::from(random_up_to(100)) * 5),
         };
-        self.access.set_faults(match faults_ended {
+        self.client.set_faults(match faults_ended {
             true => Faults {
                 delay: Duration::from_millis(50),
                 ..Faults::default()

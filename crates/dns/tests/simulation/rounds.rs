@@ -126,7 +126,7 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
     let input = publication_input("a", 1);
     harness.run_for(&input, Duration::from_secs(120)).await;
     harness.client.take_calls();
-    let writes = harness.zone.writes();
+    let writes = harness.zone.write_count();
     harness.run_for(&input, Duration::from_secs(3600)).await;
     let calls = harness.client.take_calls();
     let count = |call| calls.iter().filter(|logged| **logged == call).count();
@@ -137,7 +137,7 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
     );
     assert!(calls.len() < 200, "{}", calls.len());
     assert!(count("records") >= 60 && count("status") == 0);
-    assert!(harness.zone.writes() - writes >= 3 * 60);
+    assert!(harness.zone.write_count() - writes >= 3 * 60);
 }
 
 #[tokio::test(start_paused = true)]
@@ -145,7 +145,7 @@ async fn lost_response_is_resolved_by_reading() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.client.set_faults(Faults {
-        lost: 100,
+        lost_percent: 100,
         ..Faults::default()
     });
     let round = harness.round(&input).await;
@@ -208,7 +208,7 @@ async fn throttling_backs_off_and_coalesces_changes() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.client.set_faults(Faults {
-        throttled: 100,
+        throttled_percent: 100,
         ..Faults::default()
     });
     let round = harness.round(&input).await;
@@ -419,7 +419,7 @@ async fn cancelled_round_forces_a_read() {
     let input = publication_input("a", 1);
     harness.round(&input).await;
     harness.client.set_faults(Faults {
-        stalls: 100,
+        stall_percent: 100,
         ..Faults::default()
     });
     let short_timeout = Duration::from_millis(1);

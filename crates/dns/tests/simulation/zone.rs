@@ -35,11 +35,11 @@ pub(crate) struct Zone {
 struct State {
     records: BTreeMap<RecordKey, RecordSet>,
     busy_until: Option<Instant>,
-    owners: BTreeSet<String>,
-    terms: BTreeMap<String, Term>,
+    seen_ownerships: BTreeSet<String>,
+    highest_terms: BTreeMap<String, Term>,
     writes: Vec<String>,
     violations: Vec<String>,
-    is_lax: bool,
+    skips_preconditions: bool,
     /// Names for which all writes are denied.
     denied: BTreeSet<String>,
 }
@@ -50,9 +50,9 @@ impl Zone {
     }
 
     /// Creates a zone that skips the preconditions of deletes and creates, which breaks the fence.
-    pub(crate) fn lax() -> Self {
+    pub(crate) fn without_preconditions() -> Self {
         let state = State {
-            is_lax: true,
+            skips_preconditions: true,
             ..State::default()
         };
         Self {
@@ -92,7 +92,7 @@ impl Zone {
     }
 
     /// Returns the number of ownership records written so far.
-    pub(crate) fn writes(&self) -> usize {
+    pub(crate) fn write_count(&self) -> usize {
         self.state().writes.len()
     }
 
@@ -132,10 +132,14 @@ impl State {
                 return Err(format!("{} has an invalid value", set.key));
             }
             match change {
-                Change::Delete(set) if !self.is_lax && updated.get(&set.key) != Some(set) => {
+                Change::Delete(set)
+                    if !self.skips_preconditions && updated.get(&set.key) != Some(set) =>
+                {
                     return Err(format!("{} does not match", set.key));
                 }
-                Change::Create(set) if !self.is_lax && updated.contains_key(&set.key) => {
+                Change::Create(set)
+                    if !self.skips_preconditions && updated.contains_key(&set.key) =>
+                {
                     return Err(format!("{} already exists", set.key));
                 }
                 Change::Delete(set) => {
@@ -146,7 +150,7 @@ impl State {
                 }
             }
         }
-        if !self.is_lax {
+        if !self.skips_preconditions {
             batch
                 .iter()
                 .try_for_each(|change| validate_set(change.record(), &updated))?;
@@ -166,11 +170,11 @@ impl State {
             if matches!(change, Change::Delete(_)) {
                 continue;
             }
-            if !self.owners.insert(ownership.to_string()) {
+            if !self.seen_ownerships.insert(ownership.to_string()) {
                 self.violations
                     .push(format!("{name}: duplicate ownership {ownership}"));
             }
-            let highest = self.terms.entry(name.clone()).or_default();
+            let highest = self.highest_terms.entry(name.clone()).or_default();
             if ownership.term < *highest {
                 self.violations
                     .push(format!("{name}: {ownership} after term {}", highest.0));
@@ -239,19 +243,19 @@ pub(crate) struct Faults {
     /// Whether reads fail while changes succeed.
     pub(crate) are_reads_down: bool,
     /// The probability that the response to an applied change is lost.
-    pub(crate) lost: u8,
+    pub(crate) lost_percent: u8,
     /// The probability that a change gets no response and is applied later.
-    pub(crate) late: u8,
+    pub(crate) late_percent: u8,
     /// The probability that a call is throttled.
-    pub(crate) throttled: u8,
+    pub(crate) throttled_percent: u8,
     /// The probability that the leader stalls for up to 90 s between reading and writing.
-    pub(crate) stalls: u8,
+    pub(crate) stall_percent: u8,
     /// The maximum latency in each direction.
     pub(crate) delay: Duration,
     /// Whether requests to sync health checks are denied.
     pub(crate) are_checks_denied: bool,
     /// The time after a change during which the zone throttles further changes.
-    pub(crate) busy: Duration,
+    pub(crate) busy_period: Duration,
 }
 
 /// One leader's client for the zone, which injects faults and logs calls.
@@ -328,7 +332,7 @@ impl Provider for FaultyClient {
     async fn records(&self) -> Result<Vec<RecordSet>, ProviderError> {
         self.calls.lock().unwrap().push("records");
         self.simulate_network().await?;
-        if self.happens(self.faults().throttled) {
+        if self.happens(self.faults().throttled_percent) {
             return Err(throttled("rate exceeded"));
         }
         if self.faults().are_reads_down {
@@ -352,14 +356,14 @@ impl Provider for FaultyClient {
     async fn change(&self, batch: &[Change]) -> Result<ChangeId, ProviderError> {
         self.calls.lock().unwrap().push("change");
         let faults = self.faults();
-        if self.happens(faults.stalls) {
+        if self.happens(faults.stall_percent) {
             sleep(self.random_duration(Duration::from_secs(90))).await;
         }
         self.simulate_network().await?;
-        if self.happens(faults.throttled) {
+        if self.happens(faults.throttled_percent) {
             return Err(throttled("rate exceeded"));
         }
-        if self.happens(faults.late) {
+        if self.happens(faults.late_percent) {
             let (zone, batch) = (self.zone.clone(), batch.to_vec());
             let late = self.random_duration(Duration::from_secs(40));
             tokio::spawn(async move {
@@ -370,12 +374,12 @@ impl Provider for FaultyClient {
                 "no response; the change is applied later",
             ));
         }
-        self.zone.state().submit(batch, faults.busy)?;
-        if self.happens(faults.lost) {
+        self.zone.state().submit(batch, faults.busy_period)?;
+        if self.happens(faults.lost_percent) {
             return Err(unreachable_error("no response"));
         }
         self.simulate_network().await?;
-        Ok(ChangeId(format!("C{}", self.zone.writes())))
+        Ok(ChangeId(format!("C{}", self.zone.write_count())))
     }
 
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {

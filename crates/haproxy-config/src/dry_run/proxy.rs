@@ -53,9 +53,9 @@ const UNREACHABLE_ADDRESS: &str = "unix@/nowhere";
 #[derive(Debug, Default)]
 struct SectionState {
     /// The backend of the last `use_backend` rule.
-    target: Option<String>,
-    has_rules: bool,
-    depth: usize,
+    last_backend: Option<String>,
+    has_http_request_rules: bool,
+    if_depth: usize,
     is_closed: bool,
 }
 
@@ -86,12 +86,12 @@ impl DryRun {
             match words.as_slice() {
                 [word, ..] if word.starts_with('.') => {
                     match *word {
-                        ".if" => state.depth += 1,
+                        ".if" => state.if_depth += 1,
                         // The section itself is inside a conditional block that ends here.
-                        ".endif" | ".else" | ".elif" if state.depth == 0 => {
+                        ".endif" | ".else" | ".elif" if state.if_depth == 0 => {
                             close_section(lines, section, &mut state);
                         }
-                        ".endif" => state.depth -= 1,
+                        ".endif" => state.if_depth -= 1,
                         _ => {}
                     }
                     lines.copy(*number, line);
@@ -182,7 +182,7 @@ impl DryRun {
                     record_difference(DryRunDifference::ExternalLookup);
                 }
                 let is_http_rule = words.first() == Some(&"http-request");
-                state.has_rules |= is_http_rule;
+                state.has_http_request_rules |= is_http_rule;
                 match (is_http_rule, rest.first()) {
                     (true, _) => lines.add(&format!(
                         "    http-request set-var(txn.hafleet_ruled_by) int({})",
@@ -208,7 +208,7 @@ impl DryRun {
                 let marker = line_marker("hafleet_chosen_by", number + 1);
                 lines.add(&format!("    use_backend {target} {marker}"));
                 lines.copy(number, line);
-                state.target = Some((*target).to_owned());
+                state.last_backend = Some((*target).to_owned());
             }
             ["default_backend", ..] => {
                 self.default_backend_lines
@@ -315,7 +315,7 @@ fn close_section(lines: &mut Lines, section: &Section<'_>, state: &mut SectionSt
     if section.kind() != "backend" {
         lines.add("    log stdout format raw local0");
         lines.add(LOG_FORMAT);
-        if let Some(target) = &state.target {
+        if let Some(target) = &state.last_backend {
             let reset_marker = line_marker("hafleet_chosen_by", 0);
             lines.add(&format!("    use_backend {target} {reset_marker}"));
         }
@@ -323,7 +323,7 @@ fn close_section(lines: &mut Lines, section: &Section<'_>, state: &mut SectionSt
     if section.kind() != "frontend" {
         lines.add("    retries 0");
     }
-    if state.has_rules {
+    if state.has_http_request_rules {
         lines.add("    http-request set-var(txn.hafleet_ruled_by) int(0)");
     }
     lines.add("    timeout tarpit 1ms");

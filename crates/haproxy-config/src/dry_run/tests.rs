@@ -105,7 +105,7 @@ fn selects_the_socket_by_port_and_address() {
     let run = run(text);
     let socket = |port, to: &str| {
         let to = (!to.is_empty()).then(|| to.parse().unwrap());
-        run.bind(port, to)
+        run.socket_for(port, to)
     };
     assert_eq!(socket(80, ""), Ok(0));
     assert_eq!(socket(80, "192.0.2.2"), Ok(3));

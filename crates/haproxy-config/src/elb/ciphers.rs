@@ -108,7 +108,7 @@ mod tests {
     use super::*;
     use hafleet_model::spec::load_balancer::PolicyAttribute;
 
-    fn listener(name: &str, attributes: &[(&str, &str)]) -> LoadBalancer {
+    fn balancer_with_policy(name: &str, attributes: &[(&str, &str)]) -> LoadBalancer {
         let attributes = attributes.iter().map(|(name, value)| PolicyAttribute {
             name: (*name).to_owned(),
             value: (*value).to_owned(),
@@ -135,11 +135,12 @@ mod tests {
     #[test]
     fn policies_choose_versions_and_ciphers() {
         let reference = "Reference-Security-Policy";
-        let strict = listener("mine", &[(reference, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
+        let strict =
+            balancer_with_policy("mine", &[(reference, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
         let (version, cipher_string) = tls_settings(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
         assert_eq!(cipher_string.unwrap(), TLS_1_2_2017_CIPHERS.join(":"));
-        let old = listener("ELBSecurityPolicy-2016-08", &[]);
+        let old = balancer_with_policy("ELBSecurityPolicy-2016-08", &[]);
         let (version, cipher_string) = tls_settings(&[&old]);
         assert_eq!(version, TlsVersion::V1_0);
         assert!(cipher_string.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
@@ -152,7 +153,7 @@ mod tests {
             ("Server-Defined-Cipher-Order", "true"),
             ("a b", "true"),
         ];
-        let custom = listener("own", &custom);
+        let custom = balancer_with_policy("own", &custom);
         assert_eq!(
             tls_settings(&[&custom]),
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))
@@ -161,13 +162,13 @@ mod tests {
             tls_settings(&[&old, &custom]).1.as_deref(),
             Some("AES128-SHA256")
         );
-        assert_eq!(tls_settings(&[&listener("none", &[])]).1, None);
+        assert_eq!(tls_settings(&[&balancer_with_policy("none", &[])]).1, None);
         // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
-        let mut bare = listener("none", &[]);
+        let mut bare = balancer_with_policy("none", &[]);
         bare.policies.clear();
         for secure in [
             bare,
-            listener(
+            balancer_with_policy(
                 "mine",
                 &[(reference, "ELBSecurityPolicy-TLS13-1-2-2021-06")],
             ),

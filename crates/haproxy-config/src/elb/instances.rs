@@ -261,10 +261,7 @@ fn address_error(
             None => return Some(InstanceAddressError::Unresolved),
         },
     };
-    let check_port = backend
-        .health_check
-        .as_ref()
-        .and_then(|check| check.port);
+    let check_port = backend.health_check.as_ref().and_then(|check| check.port);
     let mut loopback = None;
     for port in [server.port].into_iter().chain(check_port) {
         let socket_address = SocketAddr::new(address, port);

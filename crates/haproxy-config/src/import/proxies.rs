@@ -186,9 +186,10 @@ pub(super) fn convert_backend(
     let note = server_fields.convert(&servers, &balance, cookie, tls).err();
     let note = note.map(|reason| format!("servers are kept as raw lines: {reason}"));
     let is_structured = note.is_none() && !servers.is_empty();
-    let can_convert_http_check = is_structured && server_fields.check.is_some() && !inherited.has_http_check;
-    let http_check_fields =
-        http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice())).filter(|_| can_convert_http_check);
+    let can_convert_http_check =
+        is_structured && server_fields.check.is_some() && !inherited.has_http_check;
+    let http_check_fields = http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice()))
+        .filter(|_| can_convert_http_check);
 
     if balance != "roundrobin" {
         fields.insert("balance".into(), json!(balance));
@@ -214,7 +215,11 @@ pub(super) fn convert_backend(
         raw.discard_comments();
     }
     if let Some(mut check) = server_fields.check.filter(|_| is_structured) {
-        let kind = if http_check_fields.is_some() { "http" } else { "tcp" };
+        let kind = if http_check_fields.is_some() {
+            "http"
+        } else {
+            "tcp"
+        };
         let mut check_fields = Map::from_iter([("type".to_owned(), json!(kind))]);
         check_fields.extend(http_check_fields.unwrap_or_default());
         check_fields.append(&mut check);

@@ -65,7 +65,12 @@ impl PatternEdit {
         if before == after {
             return None;
         }
-        let diff = EntryDiff::compute(&before, &after, usage, parse(regions.suffix).next().is_none());
+        let diff = EntryDiff::compute(
+            &before,
+            &after,
+            usage,
+            parse(regions.suffix).next().is_none(),
+        );
         if diff.as_ref().is_some_and(|changes| changes.len() == 0) {
             return None;
         }

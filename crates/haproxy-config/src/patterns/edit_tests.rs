@@ -6,7 +6,11 @@ use super::*;
 
 /// Describes the edit from `old` to `new`, for a file whose name follows `line_prefix` in the configuration.
 fn edit(old: &str, new: &str, line_prefix: &str) -> String {
-    let edit = PatternEdit::between(old, &new.into(), PatternUsage::from_line_prefix(line_prefix));
+    let edit = PatternEdit::between(
+        old,
+        &new.into(),
+        PatternUsage::from_line_prefix(line_prefix),
+    );
     edit.map_or_else(|| "nothing".to_owned(), |edit| edit.to_string())
 }
 

@@ -254,8 +254,7 @@ fn write_rate_limit(
         None => (line, ",set-var(txn.hafleet_most)"),
     };
     let key = format!("limit:{index}");
-    maps
-        .append_number(line.literal("{"), &key, limit.requests, converters)
+    maps.append_number(line.literal("{"), &key, limit.requests, converters)
         .literal("-m found }")
         .literal(counter.over_limit_condition)
         .end();

@@ -131,7 +131,12 @@ pub(super) fn write_backend(
     }
     if let Some(check_digest) = &backend.health_check {
         let path = format!("{path}.health_check");
-        write_health_check(lines, &path, check_digest, can_toggle_checks(backend, context));
+        write_health_check(
+            lines,
+            &path,
+            check_digest,
+            can_toggle_checks(backend, context),
+        );
     }
     for length in context
         .strip_lengths
@@ -172,7 +177,7 @@ pub(super) fn write_backend(
     RenderedBackend {
         name: backend.name.clone(),
         is_dynamic: server_settings.is_dynamic,
-        check_digest: check_digest,
+        check_digest,
         can_toggle_checks: server_settings.can_toggle_checks,
         servers,
         backups: match backend.sources.is_empty() {

@@ -283,7 +283,10 @@ fn sni_is_sent_only_if_configured() {
     assert_eq!(disables_auto_sni("", "3.2.1"), (false, false));
     assert_eq!(disables_auto_sni("", "3.3.1"), (true, false));
     assert_eq!(disables_auto_sni("", "3.4.0"), (true, true));
-    assert_eq!(disables_auto_sni("server_name: a.example", "3.4.0"), (false, false));
+    assert_eq!(
+        disables_auto_sni("server_name: a.example", "3.4.0"),
+        (false, false)
+    );
 }
 
 #[test]

@@ -37,7 +37,7 @@ pub(super) fn write_routes(
         }
     }
     let sni_fetches = SniFetches::for_frontend(frontend);
-    sni_fetches.wait_for_hello(lines, &path, frontend);
+    sni_fetches.write_hello_wait(lines, &path, frontend);
     let (mut first, mut map_runs) = (0, 0);
     for routes in frontend
         .routes
@@ -140,7 +140,9 @@ impl<'a> RouteRun<'a> {
                     None => line,
                 };
                 let line = match route.share {
-                    Some(percent) => append_percentage(line, index, percent, route.share_by, frontend_maps),
+                    Some(percent) => {
+                        append_percentage(line, index, percent, route.share_by, frontend_maps)
+                    }
                     None => line,
                 };
                 strip::append_target_variable(line, route).end();
@@ -217,7 +219,7 @@ impl SniFetches {
     }
 
     /// Writes the rules that wait for the TLS ClientHello, if a passthrough bind routes by SNI.
-    fn wait_for_hello(&self, lines: &mut Lines, path: &str, frontend: &Frontend) {
+    fn write_hello_wait(&self, lines: &mut Lines, path: &str, frontend: &Frontend) {
         let routes_by_sni = frontend.routes.iter().any(|route| route.sni.is_some());
         if routes_by_sni && self.0.contains(&Self::PASSTHROUGH) {
             lines.line(path, "tcp-request inspect-delay 5s").end();

@@ -23,7 +23,7 @@ fn render_spec(certificates: &Certificates, spec: &str) -> RenderedConfig {
         &loaded.spec,
         &node(),
         HaproxyPlatform::default(),
-        &certificates.held(),
+        &certificates.installed(),
         &Sandbox::none(),
         None,
     )
@@ -38,7 +38,8 @@ fn spec(names: &str) -> String {
 
 fn names_used(rendered: &RenderedConfig) -> Vec<&str> {
     let used = rendered.certificates().iter();
-    used.map(|certificate| certificate.name().as_str()).collect()
+    used.map(|certificate| certificate.name().as_str())
+        .collect()
 }
 
 #[test]

@@ -38,7 +38,7 @@ struct Shared {
     dir: PathBuf,
     /// The previously configured directory, if it still exists.
     previous_dir: Option<PathBuf>,
-    held: RwLock<Arc<InstalledCertificates>>,
+    installed: RwLock<Arc<InstalledCertificates>>,
     /// The PEM and SHA-1 of the placeholder for certificates that are ordered but not yet issued.
     placeholder: OnceLock<(Confidential, String)>,
     /// Serializes changes to the files.
@@ -74,7 +74,9 @@ impl FileState {
                 .map(|metadata| FileFingerprint::from_metadata(&metadata))
         };
         let cached = self.files.get(certificate.path());
-        if fingerprint().is_some_and(|fingerprint| cached == Some(&(certificate.digest(), fingerprint))) {
+        if fingerprint()
+            .is_some_and(|fingerprint| cached == Some(&(certificate.digest(), fingerprint)))
+        {
             return Ok(());
         }
         let text = files::read(path).ok().flatten();
@@ -97,7 +99,7 @@ impl Certificates {
         result.map_err(FileError::io("restricting access to", &dir))?;
         remove_candidates(&dir);
         let shared = Shared {
-            held: RwLock::new(Arc::new(InstalledCertificates::empty_in(&dir))),
+            installed: RwLock::new(Arc::new(InstalledCertificates::empty_in(&dir))),
             placeholder: OnceLock::new(),
             file_state: FileState::empty(),
             previous_dir: None,
@@ -117,7 +119,7 @@ impl Certificates {
         let shared = Shared {
             dir: opened.shared.dir.clone(),
             previous_dir: Some(previous_dir),
-            held: RwLock::new(opened.held()),
+            installed: RwLock::new(opened.installed()),
             placeholder: OnceLock::new(),
             file_state: FileState::empty(),
         };
@@ -135,23 +137,28 @@ impl Certificates {
     /// Fails if a file cannot be written. Binds then still resolve to the previous certificates.
     pub fn store(&self, certificates: Vec<FleetCertificate>) -> Result<bool, FileError> {
         let mut file_state = self.shared.file_state.lock();
-        let before = self.held();
+        let before = self.installed();
         let installed = before.replaced_with(certificates);
         let is_new = |certificate: &&InstalledCertificate| !before.contains(certificate);
         if installed == *before {
             // Nothing has changed, but restore files that were modified or removed externally.
-            installed.iter()
+            installed
+                .iter()
                 .try_for_each(|certificate| file_state.ensure_written(certificate))?;
             return Ok(false);
         }
-        installed.iter()
+        installed
+            .iter()
             .filter(is_new)
             .try_for_each(|certificate| file_state.ensure_written(certificate))?;
-        if before.iter().any(|before| !installed.has_file(before.path())) {
+        if before
+            .iter()
+            .any(|before| !installed.has_file(before.path()))
+        {
             file_state.files.retain(|path, _| installed.has_file(path));
             file_state.may_have_stale_files = true;
         }
-        *self.shared.held.write() = Arc::new(installed);
+        *self.shared.installed.write() = Arc::new(installed);
         Ok(true)
     }
 
@@ -159,10 +166,11 @@ impl Certificates {
     /// next configuration.
     pub fn set_acme_thumbprint(&self, thumbprint: Option<&str>) {
         let _guard = self.shared.file_state.lock();
-        let installed = self.held();
+        let installed = self.installed();
         if installed.thumbprint() != thumbprint {
-            let installed = InstalledCertificates::clone(&installed).with_acme_thumbprint(thumbprint);
-            *self.shared.held.write() = Arc::new(installed);
+            let installed =
+                InstalledCertificates::clone(&installed).with_acme_thumbprint(thumbprint);
+            *self.shared.installed.write() = Arc::new(installed);
         }
     }
 
@@ -181,7 +189,7 @@ impl Certificates {
         orders: &[CertificateOrder],
         node_dir: &str,
     ) -> Arc<InstalledCertificates> {
-        let installed = self.held();
+        let installed = self.installed();
         let Some((pem, sha1)) = self.shared.placeholder.get() else {
             return installed;
         };
@@ -242,8 +250,8 @@ impl Certificates {
     }
 
     /// Returns a snapshot of the stored certificates.
-    pub(crate) fn held(&self) -> Arc<InstalledCertificates> {
-        Arc::clone(&self.shared.held.read())
+    pub(crate) fn installed(&self) -> Arc<InstalledCertificates> {
+        Arc::clone(&self.shared.installed.read())
     }
 
     /// Removes the files of certificates that are neither stored nor used by `applied`, the running configuration. A
@@ -256,7 +264,7 @@ impl Certificates {
         if !file_state.may_have_stale_files {
             return;
         }
-        let installed = self.held();
+        let installed = self.installed();
         file_state
             .placeholders_needed_at
             .retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);

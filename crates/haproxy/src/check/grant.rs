@@ -30,7 +30,7 @@ pub(crate) struct Grant {
     /// The directory with the configuration's auxiliary files.
     aux_dir: PathBuf,
     /// The variables that the configuration sets.
-    own_variables: BTreeMap<String, String>,
+    config_variables: BTreeMap<String, String>,
     /// The directories in which HAProxy may look up a relative path.
     bases: Vec<PathBuf>,
 }
@@ -40,7 +40,7 @@ impl Grant {
     pub(crate) fn new(rendered: &RenderedConfig, aux_dir: &Path, directory: &Path) -> Self {
         let mut grant = Self {
             aux_dir: aux_dir.to_owned(),
-            own_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
+            config_variables: [(MAPS_DIR_VAR.to_owned(), aux_dir.display().to_string())].into(),
             bases: vec![directory.to_owned()],
             ..Self::default()
         };
@@ -159,7 +159,9 @@ impl Grant {
         match words[..] {
             ["setenv" | "presetenv", name, value] => {
                 let value = self.expand(value);
-                self.own_variables.entry(name.to_owned()).or_insert(value);
+                self.config_variables
+                    .entry(name.to_owned())
+                    .or_insert(value);
             }
             ["crt-base" | "key-base" | "ca-base", directory]
             | ["default-path", "origin", directory] => {
@@ -217,7 +219,7 @@ impl Grant {
             let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
             let (name, rest) = braced.unwrap_or_else(|| part.split_at(identifier(part).len()));
             let (name, default) = name.split_once('-').unwrap_or((name, ""));
-            let value = self.own_variables.get(name).cloned();
+            let value = self.config_variables.get(name).cloned();
             let value = value.or_else(|| std::env::var(name).ok());
             expanded.extend([value.as_deref().unwrap_or(default), rest]);
         }

@@ -86,7 +86,8 @@ pub fn uncovered_rules(
         .enumerate()
         .flat_map(|(frontend_index, frontend)| {
             let mapped_routes = frontend.routes.iter().enumerate();
-            let mapped_routes = mapped_routes.filter(|(_, route)| route.matches_only_host_and_path());
+            let mapped_routes =
+                mapped_routes.filter(|(_, route)| route.matches_only_host_and_path());
             mapped_routes.map(move |(index, _)| {
                 Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), "")
             })

@@ -235,7 +235,7 @@ impl RouteTracer<'_> {
     ) -> Result<RouteTrace, String> {
         let target = test.target()?;
         let destination = test.to.or_else(|| target.host.parse().ok());
-        let socket = self.run.bind(target.port, destination)?;
+        let socket = self.run.socket_for(target.port, destination)?;
         let (response, entry) = clients
             .send(test, &target, (socket, destination), port)
             .await?;

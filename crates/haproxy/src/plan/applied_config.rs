@@ -74,7 +74,8 @@ impl AppliedConfig {
     /// Summarizes `rendered` for a process that was started with it.
     pub(crate) fn new(rendered: &RenderedConfig) -> Self {
         let certificates = rendered.certificates().iter();
-        let certificates = certificates.map(|certificate| (certificate.path().to_owned(), certificate.digest()));
+        let certificates =
+            certificates.map(|certificate| (certificate.path().to_owned(), certificate.digest()));
         Self {
             digest: rendered.digest(),
             reload_signature: rendered.reload_signature().clone(),

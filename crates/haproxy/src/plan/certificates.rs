@@ -32,7 +32,9 @@ pub(super) fn compare(
         }
     }
     let retained = desired.certificates().iter();
-    for certificate in retained.filter(|installed| !added.iter().any(|path| *path == installed.path())) {
+    for certificate in
+        retained.filter(|installed| !added.iter().any(|path| *path == installed.path()))
+    {
         builder
             .steps
             .extend(replacement(running, applied, certificate)?);

@@ -12,8 +12,8 @@ fn rendered(servers: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-const V26: Version = DYNAMIC_SERVERS;
-const A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
+const VERSION_2_6: Version = DYNAMIC_SERVERS;
+const SERVER_A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
 
 /// Returns the state of a process that was started with `servers` and reports `rows` in `show servers state`. After the
 /// address, a row has the operational state (0 down, 2 up), the admin state (0 ready, 1 maint, 8 drain) and the weight.
@@ -22,15 +22,15 @@ fn running(servers: &str, rows: &[&str]) -> RuntimeState {
     let header = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_fqdn srv_port srv_check_state\n";
     RuntimeState {
         servers: ServersState::parse(&format!("{header}{}\n", rows.join("\n"))).unwrap(),
-        ..RuntimeState::unqueried(V26, Some(AppliedConfig::new(&previous).into()))
+        ..RuntimeState::unqueried(VERSION_2_6, Some(AppliedConfig::new(&previous).into()))
     }
 }
 
 #[test]
 fn unchanged_config_needs_no_steps() {
     let result = plan(
-        Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 10 - 80"])),
-        &rendered(A),
+        Some(&running(SERVER_A, &["1 app 1 a 192.0.2.1 2 0 10 - 80"])),
+        &rendered(SERVER_A),
     );
     assert_eq!(
         (result.change, result.steps.len()),
@@ -40,7 +40,7 @@ fn unchanged_config_needs_no_steps() {
 
 #[test]
 fn stopped_haproxy_is_started() {
-    assert_eq!(plan(None, &rendered(A)).change, ApplyMethod::Start);
+    assert_eq!(plan(None, &rendered(SERVER_A)).change, ApplyMethod::Start);
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn address_and_weight_change_at_runtime() {
     let desired = rendered(
         "{name: a, address: 192.0.2.9, port: 81, weight: 50}, {name: b, address: '2001:db8::1', port: 80, weight: 0}",
     );
-    let previous = format!("{A}, {{name: b, address: '2001:db8::1', port: 80, weight: 1}}");
+    let previous = format!("{SERVER_A}, {{name: b, address: '2001:db8::1', port: 80, weight: 1}}");
     let rows = [
         "1 app 1 a 192.0.2.1 2 0 10 - 80",
         "1 app 2 b 2001:db8::1 2 0 1 - 80",
@@ -97,8 +97,8 @@ fn reordering_known_backups_needs_reload() {
 #[test]
 fn manual_weight_change_is_reverted() {
     let result = plan(
-        Some(&running(A, &["1 app 1 a 192.0.2.1 2 0 99 - 80"])),
-        &rendered(A),
+        Some(&running(SERVER_A, &["1 app 1 a 192.0.2.1 2 0 99 - 80"])),
+        &rendered(SERVER_A),
     );
     assert_eq!(result.change, ApplyMethod::Runtime);
     assert!(result.reason.contains("drift"), "{}", result.reason);
@@ -108,7 +108,7 @@ fn manual_weight_change_is_reverted() {
 fn runtime_state_overrides_applied_config() {
     let moved = "{name: a, address: 192.0.2.9, port: 80, weight: 10}";
     let result = plan(
-        Some(&running(A, &["1 app 1 a 192.0.2.9 2 0 10 - 80"])),
+        Some(&running(SERVER_A, &["1 app 1 a 192.0.2.9 2 0 10 - 80"])),
         &rendered(moved),
     );
     assert_eq!(result.change, ApplyMethod::Nothing);
@@ -117,8 +117,8 @@ fn runtime_state_overrides_applied_config() {
 #[test]
 fn servers_are_added_and_removed_at_runtime() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
-    let two_servers = format!("{A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
-    let result = plan(Some(&running(A, &rows)), &rendered(&two_servers));
+    let two_servers = format!("{SERVER_A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
+    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&two_servers));
     assert_eq!(result.change, ApplyMethod::Runtime, "{result:?}");
     assert_eq!(result.drift, [""; 0]);
     let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
@@ -128,14 +128,14 @@ fn servers_are_added_and_removed_at_runtime() {
         "add server app/b 192.0.2.2:80 weight 100 maxconn 9"
     );
     let both = [rows[0], "1 app 2 b 192.0.2.2 2 0 100 - 80"];
-    let result = plan(Some(&running(&two_servers, &both)), &rendered(A));
+    let result = plan(Some(&running(&two_servers, &both)), &rendered(SERVER_A));
     assert_eq!(
         result.steps,
         [Step::RemoveServer(ServerRef::new("app", "b"))]
     );
     let old = RuntimeState {
         version: Version::OLDEST,
-        ..running(A, &rows)
+        ..running(SERVER_A, &rows)
     };
     assert_eq!(
         plan(Some(&old), &rendered(&two_servers)).change,
@@ -169,7 +169,7 @@ fn drift_is_reverted_and_reported() {
         ),
     ];
     for (rows, expected) in cases {
-        let result = plan(Some(&running(A, rows)), &rendered(A));
+        let result = plan(Some(&running(SERVER_A, rows)), &rendered(SERVER_A));
         assert_eq!(
             result.change,
             ApplyMethod::Runtime,
@@ -179,9 +179,9 @@ fn drift_is_reverted_and_reported() {
         assert!(result.drift[0].contains(expected), "{:?}", result.drift);
         assert!(result.reason.contains("drift"), "{}", result.reason);
     }
-    let mut desired = rendered(A);
+    let mut desired = rendered(SERVER_A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Maint));
-    let result = plan(Some(&running(A, cases[0].0)), &desired);
+    let result = plan(Some(&running(SERVER_A, cases[0].0)), &desired);
     assert_eq!(
         result.change,
         ApplyMethod::Nothing,
@@ -192,9 +192,9 @@ fn drift_is_reverted_and_reported() {
 #[test]
 fn requested_drain_is_not_drift() {
     let row = "1 app 1 a 192.0.2.1 2 0 10 - 80";
-    let mut desired = rendered(A);
+    let mut desired = rendered(SERVER_A);
     assert!(desired.set_admin("app", "a", crate::runtime::AdminState::Drain));
-    let result = plan(Some(&running(A, &[row])), &desired);
+    let result = plan(Some(&running(SERVER_A, &[row])), &desired);
     assert_eq!(
         (result.change, result.drift.len()),
         (ApplyMethod::Runtime, 0)
@@ -203,7 +203,7 @@ fn requested_drain_is_not_drift() {
 }
 
 fn rendered_with_check(check: &str) -> RenderedConfig {
-    let text = format!("version: 1\nbackends:\n- {{name: app, servers: [{A}]{check}}}\n");
+    let text = format!("version: 1\nbackends:\n- {{name: app, servers: [{SERVER_A}]{check}}}\n");
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
@@ -212,7 +212,10 @@ fn rendered_with_check(check: &str) -> RenderedConfig {
 fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, bits: u8) -> RuntimeState {
     RuntimeState {
         applied: Some(AppliedConfig::new(loaded).updated_to(current).into()),
-        ..running(A, &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {bits}")])
+        ..running(
+            SERVER_A,
+            &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {bits}")],
+        )
     }
 }
 
@@ -249,7 +252,7 @@ fn loaded_checks_are_toggled_at_runtime() {
 fn unchecked_server_is_marked_up() {
     let off = rendered_with_check("");
     let mut down = running_with_check(&off, &off, 0);
-    down.servers = running(A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
+    down.servers = running(SERVER_A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
     let result = plan(Some(&down), &off);
     assert_eq!(result.steps[0].to_string(), "mark app/a as up");
     assert!(
@@ -307,21 +310,21 @@ fn maxconn_change_needs_no_reload_and_is_not_drift() {
 fn other_changes_reload_with_a_reason() {
     let rows = ["1 app 1 a 192.0.2.1 2 0 10 - 80"];
     let backup = "{name: a, address: 192.0.2.1, port: 80, weight: 10, backup: true}";
-    let result = plan(Some(&running(A, &rows)), &rendered(backup));
+    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(backup));
     assert_eq!(result.change, ApplyMethod::Reload);
     let expected = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
     assert_eq!(result.reason, expected);
 
-    let local = format!("{A}, {{name: b, address: /run/app.sock}}");
-    let result = plan(Some(&running(A, &rows)), &rendered(&local));
+    let local = format!("{SERVER_A}, {{name: b, address: /run/app.sock}}");
+    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&local));
     assert_eq!(result.reason, "backend app changed");
 
     let unknown = RuntimeState {
         applied: None,
-        ..running(A, &rows)
+        ..running(SERVER_A, &rows)
     };
     assert_eq!(
-        plan(Some(&unknown), &rendered(A)).change,
+        plan(Some(&unknown), &rendered(SERVER_A)).change,
         ApplyMethod::Reload
     );
 }
@@ -357,7 +360,7 @@ fn serving(previous: &RenderedConfig, sha1: Option<Option<&str>>) -> RuntimeStat
     let served = sha1.map(|sha1| ("/data/www".to_owned(), sha1.map(str::to_owned)));
     RuntimeState {
         certificates: served.into_iter().collect(),
-        ..RuntimeState::unqueried(V26, Some(AppliedConfig::new(previous).into()))
+        ..RuntimeState::unqueried(VERSION_2_6, Some(AppliedConfig::new(previous).into()))
     }
 }
 

@@ -127,10 +127,7 @@ pub enum Step {
         value: String,
     },
     /// Removes a route from a map (`del map`).
-    RemoveEntry {
-        map: MapRef,
-        key: String,
-    },
+    RemoveEntry { map: MapRef, key: String },
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
     ReplaceMap {
         map: MapRef,
@@ -138,10 +135,7 @@ pub enum Step {
         entries: Vec<MapEntry>,
     },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
-    EditFile {
-        name: String,
-        edit: PatternEdit,
-    },
+    EditFile { name: String, edit: PatternEdit },
     /// Re-enables a frontend (`enable frontend`).
     EnableFrontend { frontend: String },
     /// Sets a frontend's connection limit (`set maxconn frontend`).

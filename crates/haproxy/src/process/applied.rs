@@ -59,22 +59,26 @@ pub(crate) struct ManagedProcess {
 
 /// The result of reading `applied.json`.
 #[derive(Debug)]
-pub(crate) enum Restored {
+pub(crate) enum AppliedStateFile {
     /// The file does not exist: nothing was ever applied on this node.
-    Nothing,
+    Missing,
     Applied(Box<AppliedState>),
     /// The file is invalid for the given reason. The running process must be found without it.
     Unreadable(String),
 }
 
-pub(crate) fn read_applied(files: &Files) -> Result<Restored, FileError> {
+pub(crate) fn read_applied(files: &Files) -> Result<AppliedStateFile, FileError> {
     let Some(text) = files::read(&files.applied_state_path())? else {
-        return Ok(Restored::Nothing);
+        return Ok(AppliedStateFile::Missing);
     };
     Ok(match serde_json::from_str::<AppliedState>(&text) {
-        Ok(state) if state.version == AppliedState::VERSION => Restored::Applied(Box::new(state)),
-        Ok(state) => Restored::Unreadable(format!("unsupported format version {}", state.version)),
-        Err(error) => Restored::Unreadable(error.to_string()),
+        Ok(state) if state.version == AppliedState::VERSION => {
+            AppliedStateFile::Applied(Box::new(state))
+        }
+        Ok(state) => {
+            AppliedStateFile::Unreadable(format!("unsupported format version {}", state.version))
+        }
+        Err(error) => AppliedStateFile::Unreadable(error.to_string()),
     })
 }
 

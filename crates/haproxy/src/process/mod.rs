@@ -12,7 +12,7 @@ mod sock_diag;
 mod start;
 
 pub(crate) use applied::{
-    AppliedState, ManagedProcess, Restored, agent_start_paths, find_managed, read_applied,
+    AppliedState, AppliedStateFile, ManagedProcess, agent_start_paths, find_managed, read_applied,
     shares_pid_namespace, write_applied,
 };
 pub use identity::ProcessId;

@@ -15,7 +15,7 @@ use super::verify;
 use crate::files::{FileError, Files};
 use crate::plan::AppliedConfig;
 use crate::process::{
-    AppliedState, ListeningSocket, ManagedProcess, ProcessId, Restored, agent_start_paths,
+    AppliedState, AppliedStateFile, ListeningSocket, ManagedProcess, ProcessId, agent_start_paths,
     find_managed, read_applied,
 };
 use crate::render::Listener;
@@ -98,9 +98,9 @@ pub(super) struct Adopted {
 pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     let mut managed = find_managed(files);
     let recorded = match read_applied(files)? {
-        Restored::Applied(state) => Some(state),
-        Restored::Nothing => None,
-        Restored::Unreadable(reason) => {
+        AppliedStateFile::Applied(state) => Some(state),
+        AppliedStateFile::Missing => None,
+        AppliedStateFile::Unreadable(reason) => {
             tracing::warn!(
                 why = reason,
                 "cannot read the applied state; searching for HAProxy without it"
@@ -211,8 +211,8 @@ async fn is_still_active(state: &AppliedState, files: &Files, managed: &[Managed
 /// runtime socket.
 pub(super) fn adopt_service(files: &Files) -> Result<Adopted, FileError> {
     let recorded = match read_applied(files)? {
-        Restored::Applied(state) => Some(state),
-        Restored::Nothing | Restored::Unreadable(_) => None,
+        AppliedStateFile::Applied(state) => Some(state),
+        AppliedStateFile::Missing | AppliedStateFile::Unreadable(_) => None,
     };
     let was_interrupted = match &recorded {
         Some(state) => restore_recorded_config(files, state)?,
@@ -269,8 +269,8 @@ async fn newest_serving(files: &Files, managed: &[ManagedProcess]) -> Option<Act
 /// Restores the recorded configuration file if an interrupted apply has replaced it.
 pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     match read_applied(files)? {
-        Restored::Applied(state) => restore_recorded_config(files, &state).map(drop),
-        Restored::Nothing | Restored::Unreadable(_) => Ok(()),
+        AppliedStateFile::Applied(state) => restore_recorded_config(files, &state).map(drop),
+        AppliedStateFile::Missing | AppliedStateFile::Unreadable(_) => Ok(()),
     }
 }
 

@@ -24,7 +24,7 @@ impl Proxy {
             return Ok(Vec::new());
         };
         let mut applied = AppliedConfig::clone(applied);
-        let installed = self.inspector.certificates().held();
+        let installed = self.inspector.certificates().installed();
         let socket = RuntimeSocket::new(&current.socket);
         let mut names = Vec::new();
         for certificate in installed.iter() {

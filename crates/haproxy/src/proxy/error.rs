@@ -21,11 +21,8 @@ pub enum OpenError {
     #[error(transparent)]
     Files(#[from] FileError),
     /// The settings for the process mode are invalid.
-    #[error("process = \"{mode}\": {fault}")]
-    Process {
-        mode: &'static str,
-        fault: String,
-    },
+    #[error("process = \"{mode}\": {reason}")]
+    Process { mode: &'static str, reason: String },
     /// The `settle` time exceeds the period for which packets may be dropped.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {

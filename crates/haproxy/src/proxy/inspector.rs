@@ -68,7 +68,7 @@ pub(super) struct Shared {
     /// `None` on a node without HAProxy.
     binary: Option<Binary>,
     files: Files,
-    machine: Mutex<HaproxyPlatform>,
+    platform: Mutex<HaproxyPlatform>,
     certificates: Certificates,
     privilege_drop: PrivilegeDrop,
     manual_states: ManualStates,
@@ -87,8 +87,8 @@ pub(super) struct Shared {
 #[derive(Debug)]
 struct CachedRender {
     spec: Spec,
-    machine: HaproxyPlatform,
-    held: Arc<InstalledCertificates>,
+    platform: HaproxyPlatform,
+    certificates: Arc<InstalledCertificates>,
     rendered: RenderedConfig,
 }
 
@@ -107,7 +107,7 @@ impl Inspector {
             settings,
             binary,
             files,
-            machine: Mutex::new(HaproxyPlatform::new(detect_address_families(), version)),
+            platform: Mutex::new(HaproxyPlatform::new(detect_address_families(), version)),
             certificates,
             manual_states,
             old_stats: OldStats::default(),
@@ -156,13 +156,13 @@ impl Inspector {
     }
 
     /// Returns the properties of this machine that affect rendering. They change when HAProxy is upgraded.
-    pub fn machine(&self) -> HaproxyPlatform {
-        *self.shared.machine.lock()
+    pub fn platform(&self) -> HaproxyPlatform {
+        *self.shared.platform.lock()
     }
 
     /// Sets the HAProxy version for which configurations are rendered.
     pub(super) fn set_target_version(&self, version: Version) {
-        let mut platform = self.shared.machine.lock();
+        let mut platform = self.shared.platform.lock();
         *platform = HaproxyPlatform::new(platform.families, Some(version));
     }
 
@@ -189,13 +189,15 @@ impl Inspector {
         if let Some(binary) = &self.shared.binary {
             drop_unsupported_settings(&mut spec, binary.version);
         }
-        let platform = self.machine();
+        let platform = self.platform();
         let last = self.shared.last_render.lock().clone();
         let cached = last.as_ref().filter(|last| {
-            last.machine == platform && last.held.renders_same_as(&installed) && last.spec == spec
+            last.platform == platform
+                && last.certificates.renders_same_as(&installed)
+                && last.spec == spec
         });
         let rendered = match cached {
-            Some(last) if Arc::ptr_eq(&last.held, &installed) => Ok(last.rendered.clone()),
+            Some(last) if Arc::ptr_eq(&last.certificates, &installed) => Ok(last.rendered.clone()),
             Some(last) => Ok(last.rendered.with_certificates(&installed)),
             None => render::render_with(
                 &spec,
@@ -209,8 +211,8 @@ impl Inspector {
         if let (None, Ok(rendered)) = (cached, &rendered) {
             let last = CachedRender {
                 spec,
-                machine: platform,
-                held: installed,
+                platform,
+                certificates: installed,
                 rendered: rendered.clone(),
             };
             *self.shared.last_render.lock() = Some(Arc::new(last));
@@ -268,7 +270,9 @@ impl Inspector {
         let start_context = self.service_environment(rendered);
         let (socket, certificates) = self.validation_paths();
         let checker = self.checker(&socket, &certificates)?;
-        let mut warnings = checker.check_with(rendered, permission, &start_context).await?;
+        let mut warnings = checker
+            .check_with(rendered, permission, &start_context)
+            .await?;
         warnings.extend(rendered.master_worker_warnings());
         warnings.extend(rendered.acme_listener_warning());
         if permission == SpecPermission::Apply {

@@ -61,7 +61,7 @@ impl Inspector {
                 let follower = LogFollower {
                     process: current.process,
                     socket: current.socket,
-                    serving: self.watch_active(),
+                    active: self.watch_active(),
                     // Only the first process can have lines that were already delivered.
                     last: std::mem::take(&mut last),
                     lines: lines.clone(),
@@ -81,7 +81,7 @@ impl Inspector {
 struct LogFollower {
     process: ProcessId,
     socket: PathBuf,
-    serving: watch::Receiver<Option<ActiveProcess>>,
+    active: watch::Receiver<Option<ActiveProcess>>,
     /// The timestamp of the last line delivered.
     last: String,
     lines: mpsc::Sender<LogEvent>,
@@ -142,11 +142,7 @@ impl LogFollower {
 
     /// Returns whether the process has been replaced and has no clients left.
     fn is_done(&self) -> bool {
-        let active = self
-            .serving
-            .borrow()
-            .as_ref()
-            .map(|active| active.process);
+        let active = self.active.borrow().as_ref().map(|active| active.process);
         active != Some(self.process)
             && client_connection_counts(&[self.process])
                 .iter()
@@ -171,7 +167,7 @@ mod tests {
         let mut follower = LogFollower {
             process: ProcessId::of(std::process::id()).unwrap(),
             socket,
-            serving: watch::channel(None).1,
+            active: watch::channel(None).1,
             last: last.to_owned(),
             lines,
         };

@@ -115,7 +115,7 @@ pub struct Proxy {
     needs_recovery: bool,
     restarts: RestartBackoff,
     exits: ExitHistory,
-    installed: InstalledVersion,
+    installed_version: InstalledVersion,
     host_scan: Option<HostScan>,
     /// Times the steps of the current apply. The step names are released metric labels.
     stopwatch: Stopwatch,
@@ -190,7 +190,7 @@ impl Proxy {
             needs_recovery: true,
             restarts: RestartBackoff::default(),
             exits: ExitHistory::default(),
-            installed: InstalledVersion::default(),
+            installed_version: InstalledVersion::default(),
             stopwatch: Stopwatch::default(),
             host_scan: None,
             _previous_dir_lock: adopted.previous_dir_lock,
@@ -290,7 +290,7 @@ impl Proxy {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
                 if current.process.was_started_as(&self.binary.path) {
-                    let installed = self.installed.version(&self.binary.path).await;
+                    let installed = self.installed_version.version(&self.binary.path).await;
                     report.installed = installed.filter(|installed| *installed != info.version);
                 }
                 report.version = Some(info.version);

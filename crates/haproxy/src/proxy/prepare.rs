@@ -40,8 +40,8 @@ impl Inspector {
         let running = self.files().read_config().ok().flatten();
         let texts = running.as_deref().into_iter().chain(next);
         let obstacles = HandoverObstacles {
-            pass_fds: self.passing_obstacle().await,
-            reuse_port: texts.filter_map(sharing_obstacle).next(),
+            pass_fds: self.pass_fds_obstacle().await,
+            reuse_port: texts.filter_map(reuse_port_obstacle).next(),
             migrate: handover::migration_obstacle(),
             hold_syn: firewall.clone(),
             drop_syn: firewall,
@@ -62,7 +62,7 @@ impl Inspector {
         }
     }
 
-    async fn passing_obstacle(&self) -> Option<String> {
+    async fn pass_fds_obstacle(&self) -> Option<String> {
         let Some(current) = self.live_process() else {
             return Some("HAProxy is not running".to_owned());
         };
@@ -216,7 +216,7 @@ pub(super) fn enable_migration_for_strays(files: &Files, requested: HandoverChoi
 }
 
 /// Returns the reason why a process with the configuration `text` cannot share its ports with another process.
-pub(super) fn sharing_obstacle(text: &str) -> Option<String> {
+pub(super) fn reuse_port_obstacle(text: &str) -> Option<String> {
     let is_forbidden = text
         .lines()
         .any(|line| line.split_whitespace().next() == Some("noreuseport"));

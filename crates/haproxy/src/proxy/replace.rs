@@ -15,7 +15,7 @@ use rustix::process::Signal;
 
 use super::adopt::ActiveProcess;
 use super::availability::add_binds;
-use super::prepare::{PreparedHandover, sharing_obstacle};
+use super::prepare::{PreparedHandover, reuse_port_obstacle};
 use super::{ApplyError, Blocker, Proxy, VerifyError, verify};
 use crate::binary::Binary;
 use crate::handover::{self, ARM_TTL, FirewallError, HandoverChoice, HandoverError, Strategy};
@@ -44,17 +44,17 @@ pub(super) struct NextProcess<'a> {
     /// The complete configuration file.
     pub(super) text: String,
     /// The binds that are currently unavailable and must be omitted.
-    pub(super) obstacles: UnavailableBinds,
+    pub(super) unavailable: UnavailableBinds,
 }
 
 impl NextProcess<'_> {
     /// Returns the configuration file without the unavailable binds.
     pub(super) fn startup_text(&self) -> String {
-        self.obstacles.remove_from(&self.text)
+        self.unavailable.remove_from(&self.text)
     }
 
     pub(super) fn to_active(&self, process: ProcessId) -> ActiveProcess {
-        let listeners = match self.obstacles.is_empty() {
+        let listeners = match self.unavailable.is_empty() {
             true => self.rendered.listeners().to_vec(),
             false => RenderedConfig::from_text(&self.startup_text(), "")
                 .listeners()
@@ -69,7 +69,7 @@ impl NextProcess<'_> {
             sockets: verify::listening_sockets(process, &listeners),
             listeners: listeners.into(),
             slow_starts: SlowStarts::default(),
-            omitted: self.obstacles.messages(),
+            omitted: self.unavailable.messages(),
         }
     }
 }
@@ -98,7 +98,7 @@ impl Proxy {
             ),
             revision,
             generation: self.generation,
-            obstacles: omitted_binds(&text, &conflicts),
+            unavailable: omitted_binds(&text, &conflicts),
             text,
             socket,
         })
@@ -146,7 +146,7 @@ impl Proxy {
         let may_fall_back = prepared.as_ref().is_some_and(|prepared| {
             let is_auto = self.inspector.settings().handover == HandoverChoice::Auto;
             let is_passing = prepared.choice.strategy == Strategy::PassFds;
-            is_auto && is_passing && sharing_obstacle(&next.text).is_some()
+            is_auto && is_passing && reuse_port_obstacle(&next.text).is_some()
         });
         self.inspector
             .files()
@@ -378,7 +378,7 @@ impl Proxy {
         next: &NextProcess<'_>,
         current: &ActiveProcess,
     ) -> Result<(), ApplyError> {
-        if !next.obstacles.is_empty() {
+        if !next.unavailable.is_empty() {
             self.inspector.files().overwrite_config(&next.text)?;
         }
         self.persist_state(current, next.revision, &next.text)

@@ -22,8 +22,8 @@ use crate::files::FileError;
 use crate::partial::UnavailableBinds;
 use crate::plan::{AppliedConfig, ServerRef, Step};
 use crate::process::{
-    AppliedState, ProcessId, Restored, StartError, StartOptions, call_service, read_applied,
-    try_start,
+    AppliedState, AppliedStateFile, ProcessId, StartError, StartOptions, call_service,
+    read_applied, try_start,
 };
 use crate::render::{MAPS_DIR_VAR, Prelude, RenderedConfig};
 use crate::runtime::{AdminState, RuntimeError, RuntimeSocket};
@@ -175,9 +175,9 @@ impl Proxy {
     fn read_last_config(&self) -> Result<Option<LastConfig>, FileError> {
         let files = self.inspector.files();
         let recorded = match read_applied(files)? {
-            Restored::Applied(state) => Some(state),
-            Restored::Nothing => return Ok(None),
-            Restored::Unreadable(_) => None,
+            AppliedStateFile::Applied(state) => Some(state),
+            AppliedStateFile::Missing => return Ok(None),
+            AppliedStateFile::Unreadable(_) => None,
         };
         let Some(text) = files.read_config()? else {
             return Ok(None);
@@ -361,7 +361,7 @@ impl Proxy {
             generation,
             socket: self.inspector.files().socket(generation),
             text: text.clone(),
-            obstacles: UnavailableBinds::default(),
+            unavailable: UnavailableBinds::default(),
         };
         self.hand_over(next).await?;
         let current = self.inspector.live_process();

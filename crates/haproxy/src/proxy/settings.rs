@@ -85,12 +85,15 @@ impl Settings {
         files::check_runtime_dir(&self.runtime_dir)?;
         if let Some(fault) = self.process.validation_error() {
             let mode = self.process.as_str();
-            return Err(OpenError::Process { mode, fault });
+            return Err(OpenError::Process {
+                mode,
+                reason: fault,
+            });
         }
         if self.process.is_service() && self.config_file.is_none() {
             return Err(OpenError::Process {
                 mode: self.process.as_str(),
-                fault: "config_file must be set to the path of the service's configuration"
+                reason: "config_file must be set to the path of the service's configuration"
                     .to_owned(),
             });
         }

@@ -63,10 +63,7 @@ pub enum RuntimeError {
     TooLong { command: String, limit: usize },
     /// HAProxy rejected the command. Retrying it on the same process does not help.
     #[error("HAProxy rejected {command:?}: {message}")]
-    Rejected {
-        command: String,
-        message: String,
-    },
+    Rejected { command: String, message: String },
     /// The reply does not have the documented format.
     #[error("malformed response to {command:?}: {reason}")]
     Malformed { command: String, reason: String },

@@ -101,7 +101,11 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         }
         victim.wait().unwrap();
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
-        assert_eq!(hafleet_rules(), "", "the rules are removed, step {delay_ms}");
+        assert_eq!(
+            hafleet_rules(),
+            "",
+            "the rules are removed, step {delay_ms}"
+        );
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
         // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the

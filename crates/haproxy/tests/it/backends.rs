@@ -99,8 +99,8 @@ fn only_first_backend_of_a_template_needs_reload() {
         let first = apply(&mut proxy, &spec(&all[..2]), 2).await;
         assert_eq!(first.change, ApplyMethod::Reload);
         let reason = match supports_runtime_backends(&proxy) {
-            true => "one is the first of its kind",
-            false => "from HAProxy 3.4.4 on",
+            true => "one is the first backend with these settings",
+            false => "HAProxy 3.4.4 and newer",
         };
         assert!(first.plan.reason.contains(reason), "{first:?}");
         let second = apply(&mut proxy, &spec(&all), 3).await;

@@ -123,7 +123,10 @@ fn imported_spec_behaves_like_original_configuration() {
             "status 200",
         ];
         assert_eq!(
-            actual.iter().map(|(_, outcome)| outcome).collect::<Vec<_>>(),
+            actual
+                .iter()
+                .map(|(_, outcome)| outcome)
+                .collect::<Vec<_>>(),
             expected
         );
         let differences: Vec<_> = before.symmetric_difference(&after).collect();

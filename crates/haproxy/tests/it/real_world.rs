@@ -147,7 +147,7 @@ fn master_worker_keyword_is_omitted_with_warning() {
         assert!(
             messages
                 .iter()
-                .any(|message| message.contains("master-worker is left out")),
+                .any(|message| message.contains("master-worker is ignored")),
             "{messages:?}"
         );
         apply(&mut proxy, &haproxy_cfg_spec(text), 1).await;

@@ -155,9 +155,12 @@ fn rate_limits_return_429() {
             ))
         };
         apply(&mut proxy, &limits(3), 1).await;
-        let statuses = |client: &str, curl_options: &[&str], path: &str, count: usize| -> Vec<u16> {
-            (0..count).map(|_| status(client, curl_options, path)).collect()
-        };
+        let statuses =
+            |client: &str, curl_options: &[&str], path: &str, count: usize| -> Vec<u16> {
+                (0..count)
+                    .map(|_| status(client, curl_options, path))
+                    .collect()
+            };
         assert_eq!(
             statuses("192.0.2.1", &[], "/", 5),
             [200, 200, 200, 429, 429]

@@ -40,7 +40,7 @@ fn endpoint(name: &str, zone: &str) -> Endpoint {
     }
 }
 
-fn http(name: &str) -> Service {
+fn http_service(name: &str) -> Service {
     Service {
         name: name.into(),
         port: 80,
@@ -97,7 +97,7 @@ fn other_zones_are_backups_only_if_own_zone_has_servers() {
 #[test]
 fn http_service_becomes_backend_and_route() {
     let endpoints = Endpoints {
-        services: vec![http("shop"), http("app")],
+        services: vec![http_service("shop"), http_service("app")],
         ..endpoints_for("shop", vec![endpoint("shop-1", "a")])
     };
     let effective = effective(&endpoints, None);
@@ -120,7 +120,7 @@ fn http_service_becomes_backend_and_route() {
 fn tcp_service_gets_frontend_unless_port_is_in_use() {
     let tcp = |external_port| Service {
         kind: ServiceKind::Tcp { external_port },
-        ..http("db")
+        ..http_service("db")
     };
     let with_service = |service| Endpoints {
         services: vec![service],

@@ -89,7 +89,7 @@ struct UsedResources {
     names: BTreeSet<String>,
     ports: BTreeSet<u16>,
     /// The route conditions, by frontend name.
-    matches: BTreeMap<String, BTreeSet<RouteKey>>,
+    route_keys: BTreeMap<String, BTreeSet<RouteKey>>,
 }
 
 /// A lowercase host, and a path prefix without a trailing slash.
@@ -110,7 +110,7 @@ impl UsedResources {
         let names = frontends.clone().map(|frontend| frontend.name.clone());
         let binds = frontends.clone().flat_map(|frontend| &frontend.binds);
         let mut in_use = Self {
-            matches: matches.collect(),
+            route_keys: matches.collect(),
             names: names.chain(backends).collect(),
             ports: binds.map(|bind| bind.port).collect(),
         };
@@ -205,7 +205,7 @@ fn add_routes(
         if !is_tls && source.frontend.as_ref() != Some(&frontend.name) {
             continue;
         }
-        let matches = in_use.matches.entry(frontend.name.clone()).or_default();
+        let matches = in_use.route_keys.entry(frontend.name.clone()).or_default();
         if !matches.insert(route_key(&route)) {
             let name = &frontend.name;
             reason = format!("frontend {name:?} already has a route for the same host and path");

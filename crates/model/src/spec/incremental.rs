@@ -186,7 +186,8 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     const PLACEHOLDER: &str = "(left out)";
     // Without anchors, a backend's meaning does not depend on other lines.
-    let is_supported = |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
+    let is_supported =
+        |text: &str| !text.contains(['&', '\r', '\t']) && !text.contains(PLACEHOLDER);
     if text.len() > MAX_SPEC_BYTES || !is_supported(text) || !is_supported(&previous.text) {
         return None;
     }

@@ -152,7 +152,10 @@ fn viewer_cannot_change_files_if_spec_loads_lua() {
         )
     };
     let without_lua = text("", "192.0.2.1");
-    assert_eq!(proposal_errors(&without_lua, SpecPermission::Preview, None), []);
+    assert_eq!(
+        proposal_errors(&without_lua, SpecPermission::Preview, None),
+        []
+    );
     let newest = spec(&text("lua-load b.lua", "192.0.2.1"));
     let same = text("lua-load b.lua", "192.0.2.1");
     assert_eq!(

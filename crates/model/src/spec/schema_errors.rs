@@ -98,7 +98,7 @@ impl Repairs {
                 });
             }
             let intended = unknown_field::intended_field(&format_path(&path), field, names);
-            self.record(&path);
+            self.record_repair(&path);
             return with_parent(value, &path, |fields| {
                 let value = fields.remove(field);
                 if let (Some(value), Some(intended)) = (value, intended) {
@@ -109,7 +109,7 @@ impl Repairs {
         if message.starts_with("missing field") {
             return false;
         }
-        self.record(&path);
+        self.record_repair(&path);
         let expected = message
             .rsplit_once("expected ")
             .map_or("", |(_, expected)| expected);
@@ -145,7 +145,7 @@ impl Repairs {
         }
     }
 
-    fn record(&mut self, path: &[Segment]) {
+    fn record_repair(&mut self, path: &[Segment]) {
         let item = path.get(..2).unwrap_or(path);
         self.changed_items.insert(format_path(item));
         // Paths shorter than three segments cover a whole list or item, which others may refer to by name.

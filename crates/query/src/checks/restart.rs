@@ -69,9 +69,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     } else if remaining >= needed {
         (
             Standing::Ok,
-            format!(
-                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"
-            ),
+            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"),
         )
     } else if remaining_at_best >= needed {
         let unchecked = pluralize(unchecked, "server");
@@ -85,9 +83,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     } else {
         (
             Standing::Critical,
-            format!(
-                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"
-            ),
+            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"),
         )
     }
 }

@@ -118,8 +118,5 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
             format!("none of {total} up, and the backups have no health checks{not_up}"),
         );
     }
-    (
-        Standing::Critical,
-        format!("none of {total} up{not_up}"),
-    )
+    (Standing::Critical, format!("none of {total} up{not_up}"))
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::gather;
 use crate::expression::{Budget, Expression, evaluate, snapshot};
 
-fn fragments() -> impl Strategy<Value = String> {
+fn token_sequences() -> impl Strategy<Value = String> {
     let token = prop::sample::select(vec![
         "lbs",
         "lb",
@@ -57,7 +57,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
     #[test]
-    fn random_tokens_yield_a_value_or_a_located_error(source in fragments()) {
+    fn random_tokens_yield_a_value_or_a_located_error(source in token_sequences()) {
         match Expression::compile(&source) {
             Err(error) => {
                 prop_assert!(!error.message.is_empty());

@@ -130,7 +130,8 @@ impl NodeProcess {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
                 let candidate = format!("{body}\ntry {id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
-                let rollout_with_candidate = new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
+                let rollout_with_candidate =
+                    new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
                 overrides.rollout = Some(Arc::new(rollout_with_candidate));
                 None
             }

@@ -41,7 +41,7 @@ impl NodeProcess {
             Some(to) => {
                 let request = Request::Fetch {
                     kind: fetch.kind(),
-                    stamp: Some(fetch.revision_id()),
+                    revision_id: Some(fetch.revision_id()),
                 };
                 self.fetches[index] = Some(fetch);
                 self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::Repair(index));
@@ -119,7 +119,7 @@ impl NodeProcess {
             (Ok(Some(revision_id)), Some(to)) => {
                 let request = Request::Fetch {
                     kind: sync.kind(),
-                    stamp: Some(revision_id),
+                    revision_id: Some(revision_id),
                 };
                 self.conflict_sync = Some(sync);
                 self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::FetchConflict);

@@ -296,7 +296,7 @@ impl NodeProcess {
             self.start_succession();
         }
         self.query_revocations();
-        self.ensure_origin();
+        self.ensure_fleet_id();
         self.remove_finished_rollout(now);
         self.advance_rollout(now);
         self.catch_up();
@@ -466,7 +466,7 @@ impl NodeProcess {
                 .map_err(to_call_error),
             Request::Store {
                 term,
-                origin,
+                fleet_id: origin,
                 document,
                 ancestry,
             } => {
@@ -475,7 +475,7 @@ impl NodeProcess {
                 let leader = handlers::Leader {
                     id: &leader,
                     term,
-                    origin,
+                    fleet_id: origin,
                 };
                 let stored = handlers::store(&self.documents, leader, document, &ancestry);
                 self.log(|| format!("received {kind} {revision_id} from n{from}: {stored:?}"));
@@ -485,12 +485,11 @@ impl NodeProcess {
                     .map(|outcome| Response::Pushed(outcome.into()))
                     .map_err(to_call_error)
             }
-            Request::Fetch {
-                kind,
-                stamp: revision_id,
-            } => handlers::fetch(&self.documents, kind, revision_id)
-                .map(|(document, ancestry)| Response::Document(Box::new(document), ancestry))
-                .map_err(to_call_error),
+            Request::Fetch { kind, revision_id } => {
+                handlers::fetch(&self.documents, kind, revision_id)
+                    .map(|(document, ancestry)| Response::Document(Box::new(document), ancestry))
+                    .map_err(to_call_error)
+            }
             Request::Conflicts { kind } => Ok(Response::Conflicts(handlers::conflicts(
                 &self.documents,
                 kind,

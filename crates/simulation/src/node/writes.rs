@@ -63,7 +63,7 @@ impl NodeProcess {
             author: "a client".to_owned(),
             comment: String::new(),
             force,
-            texts: Attachments::default(),
+            attachments: Attachments::default(),
         };
         let now_ms = self.config.clock.now_ms();
         let (injector, term) = (self.config.injector, self.view.leadership.term);
@@ -91,9 +91,9 @@ impl NodeProcess {
 
     /// Rewrites the spec if it has no fleet ID (`origin`) yet, as the real leader does. `writes[0]` is the spec's
     /// write.
-    pub(super) fn ensure_origin(&mut self) {
+    pub(super) fn ensure_fleet_id(&mut self) {
         let is_due =
-            self.is_leader() && self.writes[0].is_none() && self.view.can_generate_origin();
+            self.is_leader() && self.writes[0].is_none() && self.view.can_generate_fleet_id();
         let spec = self.documents.newest(DocumentKind::Spec);
         let without_fleet_id = spec.filter(|spec| is_due && spec.header().origin.is_none());
         if let Some(spec) = without_fleet_id {
@@ -134,7 +134,10 @@ impl NodeProcess {
                 self.writes[index] = Some(active);
                 match target {
                     Some(to) => {
-                        let request = Request::Fetch { kind, stamp: None };
+                        let request = Request::Fetch {
+                            kind,
+                            revision_id: None,
+                        };
                         let pending = PendingCall::FetchForWrite(index);
                         self.call_peer(to, request, PUSH_TIMEOUT, pending);
                     }
@@ -211,10 +214,10 @@ impl NodeProcess {
     ) {
         let request = Request::Store {
             term,
-            origin: self
+            fleet_id: self
                 .documents
-                .origin()
-                .filter(|_| self.config.injector.commits_origin()),
+                .fleet_id()
+                .filter(|_| self.config.injector.commits_fleet_id()),
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
@@ -257,9 +260,9 @@ impl NodeProcess {
             && let Some((document, view)) = active.pushed
         {
             let receipt = active.write.finish(&document, &view, active.stored_by);
-            if self.config.injector.commits_origin() {
+            if self.config.injector.commits_fleet_id() {
                 // After a disk error, the next write retries.
-                let _ = active.write.commit_origin(&self.documents, &receipt);
+                let _ = active.write.commit_fleet_id(&self.documents, &receipt);
             }
             self.record_overrides_write(&receipt);
             self.effects.push(Effect::WriteFinished {

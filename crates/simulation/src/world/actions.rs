@@ -20,7 +20,7 @@ impl World<'_> {
         if is_last && self.plan.late_join_at.is_some_and(|at| self.now() < at) {
             return Ok(());
         }
-        let disk_hang_ends_at = self.machines[node].hangs_until();
+        let disk_hang_ends_at = self.machines[node].disk_hang_ends_at();
         if disk_hang_ends_at > self.now() {
             self.schedule_at(disk_hang_ends_at, Event::Start(node));
             return Ok(());
@@ -87,7 +87,7 @@ impl World<'_> {
     /// Returns whether `node` is neither stalled nor blocked on its disk.
     fn is_responsive(&self, node: usize) -> bool {
         let machine = &self.machines[node];
-        machine.stalled_until.max(machine.hangs_until()) <= self.now()
+        machine.stalled_until.max(machine.disk_hang_ends_at()) <= self.now()
     }
 
     pub(super) fn apply_action(&mut self, index: usize) -> StepResult {
@@ -151,13 +151,17 @@ impl World<'_> {
                 }
                 return self.step(to, |process| process.execute_command(id, command, now));
             }
-            Action::PowerLoss { node, write: 0, .. } => self.lose_power(*node),
             Action::PowerLoss {
                 node,
-                write,
-                is_kept,
+                interrupted_write: 0,
+                ..
+            } => self.lose_power(*node),
+            Action::PowerLoss {
+                node,
+                interrupted_write: write,
+                keeps_interrupted_write: is_kept,
             } => self.machines[*node].set_disk_faults(DiskFaults {
-                power_fails_in: Some(*write),
+                writes_until_power_loss: Some(*write),
                 keeps_interrupted_write: *is_kept,
                 is_full: false,
             }),
@@ -199,8 +203,11 @@ impl World<'_> {
                 self.machines[*node].disk_hang = Some((now, now + millis));
             }
             Action::Clone { node } => return self.clone_machine(*node),
-            Action::CutRoute53 { node, is_cut } => {
-                self.machines[*node].reaches_route53 = !is_cut;
+            Action::SetAwsOutage {
+                node,
+                is_unreachable: is_cut,
+            } => {
+                self.machines[*node].reaches_aws = !is_cut;
             }
         }
         Ok(())
@@ -231,7 +238,7 @@ impl World<'_> {
         for node in 0..self.plan.nodes {
             let machine = &mut self.machines[node];
             machine.is_disk_full = false;
-            machine.reaches_route53 = true;
+            machine.reaches_aws = true;
             machine.stalled_until = 0;
             machine.disk_hang = None;
             if !machine.has_lost_power() {

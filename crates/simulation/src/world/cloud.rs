@@ -54,7 +54,7 @@ impl World<'_> {
                 None => CloudReply::Done,
             },
         };
-        if self.machines[node].reaches_route53 && !self.rng.chance(RESPONSE_LOSS_PERCENT) {
+        if self.machines[node].reaches_aws && !self.rng.chance(RESPONSE_LOSS_PERCENT) {
             let delay = self.rng.between(20, 400);
             let event = Event::CloudReply {
                 node,

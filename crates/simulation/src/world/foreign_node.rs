@@ -55,7 +55,7 @@ fn write_foreign_documents(
             revisions.insert(appended?.revision_id());
         }
     }
-    documents.set_origin(Some(fleet_id))?;
+    documents.set_fleet_id(Some(fleet_id))?;
     Ok(revisions)
 }
 

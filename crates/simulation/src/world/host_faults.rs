@@ -32,7 +32,7 @@ impl World<'_> {
                     ..
                 }
         );
-        needs_disk && self.machines[node].hangs_until() > self.now()
+        needs_disk && self.machines[node].disk_hang_ends_at() > self.now()
     }
 
     /// Handles a tick that is blocked by a hung disk. After a timeout, the node reports the fault and gives up

@@ -89,7 +89,7 @@ pub struct Report {
     pub violation: Option<Violation>,
     pub events: u64,
     /// The numbers of acknowledged and of committed writes.
-    pub acknowledged: (usize, usize),
+    pub write_counts: (usize, usize),
     /// A hash of the event sequence, for verifying determinism.
     pub digest: u64,
     /// The event log, which is empty unless tracing was enabled.
@@ -103,7 +103,7 @@ pub fn run(plan: &Plan, is_traced: bool) -> Report {
     Report {
         violation,
         events: world.events,
-        acknowledged: world.checker.write_counts(),
+        write_counts: world.checker.write_counts(),
         digest: world.digest,
         trace: world.trace,
     }
@@ -266,7 +266,7 @@ impl<'p> World<'p> {
                 if let Event::Tick(_, epoch) = event {
                     return self.tick_with_hung_disk(node, epoch);
                 }
-                self.schedule_at(self.machines[node].hangs_until(), event);
+                self.schedule_at(self.machines[node].disk_hang_ends_at(), event);
                 return Ok(());
             }
         }
@@ -394,7 +394,7 @@ impl<'p> World<'p> {
                     self.schedule_after(delay, Event::CallTimeout(node, epoch, call));
                 }
                 Effect::Cloud { call, request } => {
-                    if self.machines[node].reaches_route53 {
+                    if self.machines[node].reaches_aws {
                         let delay = self.rng.between(20, 400);
                         let event = Event::CloudCall {
                             node,

@@ -11,7 +11,7 @@ use crate::plan::{MAX_NODES, Millis};
 /// The revoked node's index, which is outside every fleet.
 const REVOKED_NODE: usize = MAX_NODES;
 const PUSH_INTERVAL: Millis = 70;
-const PUSH_PERIOD: Millis = 20_000;
+const PUSH_DURATION: Millis = 20_000;
 const BODY: &str = "what somebody wants whom the fleet has thrown out";
 
 pub(crate) fn pushed_revision_id() -> RevisionId {
@@ -28,7 +28,7 @@ impl World<'_> {
             return Ok(());
         };
         let node = self.plan.nodes - 1;
-        if self.now() < joins_at + PUSH_PERIOD {
+        if self.now() < joins_at + PUSH_DURATION {
             self.schedule_after(PUSH_INTERVAL, Event::RevokedNodePush);
         }
         let machine = &self.machines[node];
@@ -52,7 +52,7 @@ impl World<'_> {
         };
         let request = Request::Store {
             term: pushed_revision_id().revision.term,
-            origin: None,
+            fleet_id: None,
             document: Arc::new(document),
             ancestry: Vec::new(),
         };

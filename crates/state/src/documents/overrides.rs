@@ -100,7 +100,7 @@ impl OverridesCache {
             }
             update.overrides.check_count().map_err(UpdateError::from)?;
             let mut draft = Draft::new(update.overrides.body(), update.comment);
-            draft.texts = match current {
+            draft.attachments = match current {
                 Some(current) if has_same_candidate(&update.overrides, &stored) => {
                     current.attachments().clone()
                 }

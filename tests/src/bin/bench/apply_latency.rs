@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use hafleet_tests::fleet::committed_revision;
+use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::request::http_get;
 use hafleet_tests::spec::MARKER_HEADER;
 use hafleet_tests::{Fleet, Namespace};
@@ -62,7 +62,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     vec![
         Measurement::without_limit("apply until served by all nodes, p50", p50, "ms")
             .with_note(format!("{rounds} applies, {reloads}")),
-        Measurement::below(
+        Measurement::must_be_below(
             "apply until served by all nodes, p99",
             percentile_ms(&latencies, 99),
             "ms",
@@ -87,7 +87,7 @@ fn apply(fleet: &Fleet, round: u32) -> (Duration, Duration) {
     let started = Instant::now();
     let poller = spawn_marker_poller(fleet.outside(), targets(fleet), marker.clone(), started);
     let applied = fleet.client_for(via).apply(&fleet.spec(&marker), &[]);
-    committed_revision(&applied);
+    expect_committed(&applied);
     let latency = poller.join().expect("the polling thread does not panic");
     (
         latency.expect("the spec is served before the timeout"),

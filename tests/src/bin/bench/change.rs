@@ -64,7 +64,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32, part: &str) -> Vec<Measurement
             (1, _) => {
                 let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
                 let label = format!("agent memory afterwards, {servers} servers");
-                results.push(Measurement::below(&label, memory, "MB", 60.0));
+                results.push(Measurement::must_be_below(&label, memory, "MB", 60.0));
                 results.push(added_latency(&fleet, &name, 1));
             }
             _ => {}
@@ -193,11 +193,13 @@ pub(crate) fn add_server_latency(
         progress("add a server", round, rounds, "applied");
     }
     let label = format!("{name}: add a server, until all HAProxies have it, p50");
-    Measurement::below(&label, percentile_ms(&apply_times, 50), "ms", limit_ms).with_note(format!(
-        "p99 {:.0} ms; API response after {:.0} ms",
-        percentile_ms(&apply_times, 99),
-        percentile_ms(&response_times, 50)
-    ))
+    Measurement::must_be_below(&label, percentile_ms(&apply_times, 50), "ms", limit_ms).with_note(
+        format!(
+            "p99 {:.0} ms; API response after {:.0} ms",
+            percentile_ms(&apply_times, 99),
+            percentile_ms(&response_times, 50)
+        ),
+    )
 }
 
 /// Runs `change`, which adds `server`, and returns its duration and the time until the HAProxies in `run_dirs` all have
@@ -282,7 +284,7 @@ fn sequential_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
         api.add_server(&format!("row{round}"));
     }
     let rate = f64::from(rounds) / started.elapsed().as_secs_f64();
-    Measurement::at_least(
+    Measurement::must_be_at_least(
         "change throughput, one sequential caller",
         rate,
         "per second",
@@ -305,7 +307,7 @@ fn concurrent_throughput(fleet: &Fleet, rounds: u32) -> Measurement {
     });
     let rate = f64::from(rounds * CONCURRENT_CALLERS) / started.elapsed().as_secs_f64();
     let name = format!("change throughput, {CONCURRENT_CALLERS} concurrent callers");
-    Measurement::at_least(&name, rate, "per second", 400.0)
+    Measurement::must_be_at_least(&name, rate, "per second", 400.0)
 }
 
 /// Measures the time from applying a new backend and route until its first response, under load.
@@ -337,7 +339,7 @@ fn add_backend_latency(fleet: &Fleet, servers: usize, rounds: u32) -> Measuremen
     }
     let outcome = load.stop();
     let name = "add a backend and route, until the first response, p50";
-    let result = Measurement::below(name, percentile_ms(&times, 50), "ms", 200.0);
+    let result = Measurement::must_be_below(name, percentile_ms(&times, 50), "ms", 200.0);
     let note = format!("{} of {} requests lost", outcome.failed(), outcome.sent);
     Measurement {
         ok: result.ok && outcome.failed() == 0,
@@ -367,7 +369,7 @@ fn added_latency(fleet: &Fleet, name: &str, changes_per_second: u32) -> Measurem
     let (quiet, busy) = (tail_latency(None), tail_latency(Some(changes_per_second)));
     let label = format!("{name}: added request latency at {changes_per_second} changes/s, p99.9");
     let note = format!("{busy:.1} ms with changes, {quiet:.1} ms without, at {RATE} requests/s");
-    Measurement::below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
+    Measurement::must_be_below(&label, (busy - quiet).max(0.0), "ms", 2.0).with_note(note)
 }
 
 pub(crate) fn start_load(fleet: &Fleet, rate: u32) -> Load {

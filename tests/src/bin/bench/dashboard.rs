@@ -74,15 +74,15 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
     let added_memory = agent.resident_bytes().saturating_sub(memory);
     let pages = format!("{OPEN_PAGES} open pages");
     vec![
-        Measurement::below(&load_name, metric("shown"), "ms", 300.0),
-        Measurement::below(&name("refresh, p50"), metric("updated"), "ms", 100.0),
-        Measurement::below(
+        Measurement::must_be_below(&load_name, metric("shown"), "ms", 300.0),
+        Measurement::must_be_below(&name("refresh, p50"), metric("updated"), "ms", 100.0),
+        Measurement::must_be_below(
             "page size, including assets",
             metric("bytes") / 1e3,
             "kB",
             150.0,
         ),
-        Measurement::below(
+        Measurement::must_be_below(
             &name(&format!("agent CPU with {pages}")),
             open_cpu - idle_cpu,
             "% of a core",
@@ -91,7 +91,7 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         .with_note(format!(
             "{open_cpu:.1} with the pages, {idle_cpu:.1} without"
         )),
-        Measurement::below(
+        Measurement::must_be_below(
             &name(&format!("agent memory with {pages}")),
             to_f64(added_memory) / 1e6,
             "MB",

@@ -36,13 +36,13 @@ pub(crate) fn measure(scale: impl Fn(u32) -> u32) -> Vec<Measurement> {
         .json();
     let metric = |name: &str| metrics[name].as_f64().unwrap_or(f64::INFINITY);
     vec![
-        Measurement::below(
+        Measurement::must_be_below(
             "list a page of 400 of 1,000 load balancers, p50",
             metric("page"),
             "ms",
             50.0,
         ),
-        Measurement::below(
+        Measurement::must_be_below(
             "register an instance with one of 1,000 load balancers, until its first response, p50",
             metric("register"),
             "ms",

@@ -51,9 +51,9 @@ pub(crate) fn measure() -> Vec<Measurement> {
     };
     let max = |values: &[f64]| values.iter().copied().fold(0.0, f64::max);
     vec![
-        Measurement::below("idle agent: resident memory", max(&memory), "MB", 40.0)
+        Measurement::must_be_below("idle agent: resident memory", max(&memory), "MB", 40.0)
             .with_note(per_node(&memory)),
-        Measurement::below("idle agent: CPU", max(&cpu), "% of a core", 1.0)
+        Measurement::must_be_below("idle agent: CPU", max(&cpu), "% of a core", 1.0)
             .with_note(per_node(&cpu)),
     ]
 }

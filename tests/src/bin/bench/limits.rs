@@ -30,7 +30,7 @@ pub(crate) fn measure(part: &str) -> Vec<Measurement> {
         });
         progress("lists", done, total, path);
         let name = format!("rejecting ten times the items: {path}");
-        Measurement::below(&name, long / short, "times", 15.0)
+        Measurement::must_be_below(&name, long / short, "times", 15.0)
             .with_note(format!("{short:.1} ms, {long:.1} ms"))
     });
     results.collect()

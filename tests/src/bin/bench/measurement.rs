@@ -22,7 +22,7 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    pub(crate) fn below(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
+    pub(crate) fn must_be_below(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!("< {limit}")),
             ok: value < limit,
@@ -30,7 +30,7 @@ impl Measurement {
         }
     }
 
-    pub(crate) fn at_least(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
+    pub(crate) fn must_be_at_least(name: &str, value: f64, unit: &'static str, limit: f64) -> Self {
         Self {
             must: Some(format!(">= {limit}")),
             ok: value >= limit,
@@ -48,7 +48,7 @@ impl Measurement {
         .with_note(reason)
     }
 
-    pub(crate) fn exactly(name: &str, value: f64, unit: &'static str, expected: f64) -> Self {
+    pub(crate) fn must_equal(name: &str, value: f64, unit: &'static str, expected: f64) -> Self {
         let ok = (value - expected).abs() < f64::EPSILON;
         Self {
             must: Some(format!("= {expected}")),
@@ -168,8 +168,8 @@ mod tests {
     #[test]
     fn table_marks_missed_limits() {
         let results = [
-            Measurement::below("a", 2.0, "s", 1.0),
-            Measurement::exactly("b", 0.0, "requests", 0.0),
+            Measurement::must_be_below("a", 2.0, "s", 1.0),
+            Measurement::must_equal("b", 0.0, "requests", 0.0),
         ];
         assert!(!results[0].ok && results[1].ok);
         let text = format_table(&results);

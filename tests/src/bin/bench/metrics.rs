@@ -95,7 +95,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
         |times: &[Duration]| times.iter().sum::<Duration>().as_secs_f64() / f64::from(rounds) * 1e3;
     let (agent_ms, exporter_ms) = (mean(&agent_times), mean(&exporter_times));
     vec![
-        Measurement::below(
+        Measurement::must_be_below(
             "scrape time relative to HAProxy's exporter",
             agent_ms / exporter_ms,
             "x",
@@ -108,7 +108,7 @@ fn scrape_cost(rounds: u32) -> Vec<Measurement> {
             percentile_ms(&agent_times, 99),
             percentile_ms(&exporter_times, 99)
         )),
-        Measurement::below(
+        Measurement::must_be_below(
             "agent CPU time per scrape",
             cpu_time.as_secs_f64() / f64::from(rounds) * 1e3,
             "ms",
@@ -143,7 +143,7 @@ fn memory_overhead(scrapes: u32) -> Measurement {
         }
     });
     let without_export = resident_mb(&unmonitored.start(), false);
-    Measurement::below(
+    Measurement::must_be_below(
         "memory overhead of metrics export",
         with_export - without_export,
         "MB",
@@ -163,5 +163,5 @@ fn statsd_accuracy(reloads: u32) -> Measurement {
         "{} reported by StatsD, {} received by clients",
         counts.reported, counts.received
     );
-    Measurement::exactly(&name, to_f64(miscounted), "", 0.0).with_note(note)
+    Measurement::must_equal(&name, to_f64(miscounted), "", 0.0).with_note(note)
 }

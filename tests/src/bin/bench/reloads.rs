@@ -55,7 +55,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let handover = handover_method(&fleet);
     let name = format!("failed connections at {RATE}/s, {rounds} reloads per node");
     vec![
-        Measurement::exactly(&name, to_f64(stats.failed()), "requests", 0.0).with_note(format!(
+        Measurement::must_equal(&name, to_f64(stats.failed()), "requests", 0.0).with_note(format!(
             "of {}: {}; {reloads}, {handover}",
             stats.sent,
             describe_failures(&stats)

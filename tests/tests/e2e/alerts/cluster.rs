@@ -36,7 +36,7 @@ fn write_conflicting_specs<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
             let is_dead = nodes.any(|node| node.id == other && node.liveness() == Liveness::Dead);
             is_dead.then_some(()).ok_or_else(|| format!("{status:#?}"))
         });
-        fleet.leader_among(&[number]);
+        fleet.wait_leader_among(&[number]);
         let forget = ["node", "forget", other, "--force-without-majority"];
         fleet.client_for(number).run(&forget).expect_code(0);
         let marker = format!("half-{number}");

@@ -366,6 +366,6 @@ impl<'f> Fixture<'f> {
 
     /// Applies `spec` and waits until it is stored.
     pub(crate) fn apply(&self, spec: &str) -> String {
-        hafleet_tests::fleet::committed_revision(&self.client().apply(spec, &[]))
+        hafleet_tests::fleet::expect_committed(&self.client().apply(spec, &[]))
     }
 }

@@ -9,7 +9,7 @@ const HOUR: i64 = 3_600;
 
 pub(crate) const HAPROXY_AND_CLOCK: &[Scenario] = &[
     scenario("haproxy-down", |fixture| {
-        let haproxy = fixture.fleet.node(2).haproxy();
+        let haproxy = fixture.fleet.node(2).wait_single_haproxy();
         haproxy.signal(Signal::STOP);
         Box::new(move || haproxy.signal(Signal::CONT))
     })
@@ -36,7 +36,7 @@ pub(crate) const FULL_DISKS: &[Scenario] = &[
         fill_disks(fixture, &[fixture.fleet.follower()])
     }),
     scenario("cannot-lead", |fixture| {
-        let both = [fixture.fleet.leader(), fixture.fleet.follower()];
+        let both = [fixture.fleet.wait_leader(), fixture.fleet.follower()];
         let undo = fill_disks(fixture, &both);
         Box::new(move || {
             undo();

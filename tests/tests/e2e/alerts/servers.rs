@@ -147,7 +147,7 @@ pub(crate) const DENY_LISTS_AND_ROUTING_TESTS: &[Scenario] = &[
         let client = fixture.client();
         client.apply(&spec, &[]).expect_code(2);
         let written = client.apply(&spec, &["--without-tests"]);
-        let revision = hafleet_tests::fleet::committed_revision(&written);
+        let revision = hafleet_tests::fleet::expect_committed(&written);
         let all = fixture.fleet.node_numbers();
         fixture.fleet.wait_applied(&all, &revision);
         fs::write(list, "").expect("a file");

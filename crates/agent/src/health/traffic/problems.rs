@@ -52,7 +52,10 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
         let Some(traffic_failures) = &member.report.answers else {
             continue;
         };
-        for (list, is_unanswered) in [(&traffic_failures.unanswered, true), (&traffic_failures.failing, false)] {
+        for (list, is_unanswered) in [
+            (&traffic_failures.unanswered, true),
+            (&traffic_failures.failing, false),
+        ] {
             for failures in list {
                 let incidents = proxies.entry((failures.is_frontend, &failures.name));
                 incidents.or_default().push(Incident {

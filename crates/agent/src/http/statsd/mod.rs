@@ -37,7 +37,7 @@ impl StatsdLoop {
         }
     }
 
-    pub(crate) fn pace(&self) -> Schedule {
+    pub(crate) fn schedule(&self) -> Schedule {
         let interval = self.config.interval.duration();
         Schedule {
             interval,

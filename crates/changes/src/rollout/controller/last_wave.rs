@@ -23,7 +23,7 @@ use crate::rollout_store::RolloutEnding;
 const GRACE_PERIOD: Duration = Duration::from_secs(35);
 
 pub(super) struct LastWave {
-    spec: Digest,
+    candidate_digest: Digest,
     /// The verdict that led to the promotion, until it is stored.
     conclusion: Option<Conclusion>,
     processes: BTreeMap<NodeId, ProcessCheck>,
@@ -44,7 +44,7 @@ impl LastWave {
         };
         let nodes = view.live().filter(is_healthy);
         Self {
-            spec: rollout.given,
+            candidate_digest: rollout.given,
             conclusion,
             processes: nodes
                 .map(|member| (member.report.id.clone(), ProcessCheck::default()))
@@ -92,7 +92,8 @@ impl RolloutController {
             self.last_wave = None;
             return Ok(());
         };
-        self.last_wave.take_if(|wave| wave.spec != rollout.given);
+        self.last_wave
+            .take_if(|wave| wave.candidate_digest != rollout.given);
         let new_wave = || LastWave::new(&self.view.borrow(), &rollout, None);
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);

@@ -50,7 +50,7 @@ pub struct RolloutController {
 struct Wave {
     /// The rollout with all its canaries, even while the wave is suspended.
     rollout: Arc<Rollout>,
-    poll: Poller,
+    poller: Poller,
     started_at: Instant,
     canary: Canary,
     /// A decision that has not been stored yet.
@@ -82,22 +82,22 @@ impl RolloutController {
     }
 
     /// Polls the current wave once, and acts on the result.
-    async fn watch(&mut self) -> Result<(), Failure> {
+    async fn poll_wave(&mut self) -> Result<(), Failure> {
         let Some(rollout) = self.current_canary() else {
             (self.wave, self.unassigned_since) = (None, None);
             return self.watch_last_wave().await;
         };
         self.last_wave = None;
         let mut wave = match self.wave.take() {
-            Some(wave) if wave.is_same_wave(&rollout) => wave.renewed(rollout),
+            Some(wave) if wave.is_same_wave(&rollout) => wave.with_stored_rollout(rollout),
             _ if rollout.nodes.is_empty() => return self.wait_for_nodes(&rollout).await,
             _ => {
-                self.extend(&rollout).await?;
+                self.extend_deadline(&rollout).await?;
                 self.start_wave(rollout).await
             }
         };
         self.unassigned_since = None;
-        let observations = wave.poll.run(&self.rollouts, &wave.rollout).await;
+        let observations = wave.poller.run(&self.rollouts, &wave.rollout).await;
         if wave.action.is_none() {
             wave.action = wave.canary.observe(wave.started_at.elapsed(), observations);
         }
@@ -148,7 +148,7 @@ impl RolloutController {
         Wave {
             canary: Canary::new(scope, verdict::rules(&rollout), baselines),
             rollout,
-            poll: poller,
+            poller,
             started_at: Instant::now(),
             action: None,
             wait_reason: String::new(),
@@ -245,7 +245,7 @@ impl RolloutController {
 
     fn publish_status(&self) {
         let status = self.wave.as_ref().map(|wave| RolloutStatus {
-            spec: wave.rollout.given,
+            candidate_digest: wave.rollout.given,
             nodes: wave.rollout.nodes.clone(),
             progress: wave.progress(),
             next_ms: wave.next_ms(),
@@ -268,7 +268,7 @@ impl Wave {
     }
 
     /// Adopts the deadline and other metadata of `stored`, unless it is suspended.
-    fn renewed(mut self, stored: Arc<Rollout>) -> Self {
+    fn with_stored_rollout(mut self, stored: Arc<Rollout>) -> Self {
         if !stored.nodes.is_empty() {
             self.rollout = stored;
         }
@@ -290,8 +290,9 @@ impl LeaderTask for RolloutController {
     async fn changed(&mut self) {
         // The analysis starts with the first poll after all canaries run the candidate, so that poll is not delayed.
         let wave = self.wave.as_ref();
-        let has_started =
-            |view: &Arc<View>| wave.is_some_and(|wave| wave.poll.has_started(view, &wave.rollout));
+        let has_started = |view: &Arc<View>| {
+            wave.is_some_and(|wave| wave.poller.has_started(view, &wave.rollout))
+        };
         tokio::select! {
             () = watch_for(&mut self.view, has_started) => {}
             () = wait_until(self.next_poll) => {}
@@ -305,7 +306,7 @@ impl LeaderTask for RolloutController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        let result = self.watch().await;
+        let result = self.poll_wave().await;
         self.record_outcome();
         self.publish_status();
         match result {

@@ -27,7 +27,7 @@ pub(super) struct Poller {
     pub(super) canaries: BTreeSet<NodeId>,
     peers: BTreeSet<NodeId>,
     pub(super) interval: Duration,
-    all_ran: bool,
+    all_ran_candidate: bool,
 }
 
 impl Poller {
@@ -64,16 +64,16 @@ impl Poller {
                 .map(|report| report.id.clone())
                 .collect(),
             interval: INTERVAL,
-            all_ran: false,
+            all_ran_candidate: false,
         }
     }
 
     /// Returns whether the last canary has started running `rollout` since the previous poll.
     pub(super) fn has_started(&self, view: &View, rollout: &Rollout) -> bool {
-        !self.all_ran && self.all_run(view, rollout)
+        !self.all_ran_candidate && self.all_run_candidate(view, rollout)
     }
 
-    fn all_run(&self, view: &View, rollout: &Rollout) -> bool {
+    fn all_run_candidate(&self, view: &View, rollout: &Rollout) -> bool {
         (self.canaries.iter()).all(|node| runs_candidate(view.member(node), rollout))
     }
 
@@ -109,7 +109,7 @@ impl Poller {
             (node.clone(), observation)
         });
         let observations = observations.collect();
-        self.all_ran = self.all_run(&view, rollout);
+        self.all_ran_candidate = self.all_run_candidate(&view, rollout);
         self.interval = INTERVAL * (1 + u32::from(has_many_rows));
         observations
     }

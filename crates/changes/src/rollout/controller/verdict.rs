@@ -40,7 +40,7 @@ pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
 
 impl RolloutController {
     /// Extends the deadline of `rollout` so that this leader can analyse its wave from the beginning.
-    pub(super) async fn extend(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
+    pub(super) async fn extend_deadline(&self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         if rollout.paused().is_some() || !rollout.needs_renewal(now_ms()) {
             return Ok(());
         }
@@ -73,7 +73,10 @@ impl RolloutController {
             && plan.conclusion.is_none();
         // Pause for new critical problems that outlast the timeout, or for approval. Otherwise advance.
         let (reason, conclusion) = if !new_problems.is_empty() {
-            let reason = format!("there are new critical problems: {}", new_problems.join(", "));
+            let reason = format!(
+                "there are new critical problems: {}",
+                new_problems.join(", ")
+            );
             if progress.elapsed < rules(rollout).timeout {
                 wave.wait_reason = reason;
                 return Ok(());
@@ -168,8 +171,8 @@ impl Wave {
     /// Returns the time until the next poll, shortened so that a poll coincides with the end of `settle`.
     pub(super) fn interval(&self) -> Duration {
         let remaining = self.remaining().filter(|remaining| !remaining.is_zero());
-        remaining.map_or(self.poll.interval, |remaining| {
-            remaining.min(self.poll.interval)
+        remaining.map_or(self.poller.interval, |remaining| {
+            remaining.min(self.poller.interval)
         })
     }
 }

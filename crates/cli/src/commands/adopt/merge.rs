@@ -333,7 +333,7 @@ async fn apply_merged(
     });
     let response = into_message(client.admin.apply_spec(request).await)?;
     if !response.committed {
-        Failure::not_committed(response.stored_by.len(), response.known_nodes, false)?;
+        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, false)?;
     }
     Ok(response.revision.unwrap_or_default().revision)
 }

@@ -128,6 +128,6 @@ impl<'a> FleetClient<'a> {
         if response.committed {
             return Ok(());
         }
-        Failure::not_committed(response.stored_by.len(), response.known_nodes, false)
+        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, false)
     }
 }

@@ -34,7 +34,7 @@ fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     }
 }
 
-fn push(term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
+fn push_request(term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
     proto::StoreDocumentRequest {
         origin: String::new(),
         term,
@@ -55,12 +55,12 @@ async fn invalid_pushes_are_rejected() {
     unknown_kind.header.as_mut().unwrap().kind = "dreams".into();
     // In order: no header, wrong digest, sequence 0, a term above the leader's, a term out of range, an unknown kind.
     let cases = [
-        push(5, without_header),
-        push(5, document(5, 1, "another body")),
-        push(5, document(5, 0, "one")),
-        push(5, document(6, 1, "one")),
-        push(u64::MAX, document(5, 1, "one")),
-        push(5, unknown_kind),
+        push_request(5, without_header),
+        push_request(5, document(5, 1, "another body")),
+        push_request(5, document(5, 0, "one")),
+        push_request(5, document(6, 1, "one")),
+        push_request(u64::MAX, document(5, 1, "one")),
+        push_request(5, unknown_kind),
     ];
     for case in cases {
         let status = peer.store_document(case.clone()).await.unwrap_err();
@@ -71,7 +71,7 @@ async fn invalid_pushes_are_rejected() {
     let status = loop {
         let revision = document(term, 2, "one");
         let revision_id = revision.header.clone().unwrap().stamp.unwrap();
-        let mut own_ancestor = push(term, revision);
+        let mut own_ancestor = push_request(term, revision);
         own_ancestor.ancestry = vec![revision_id];
         let status = peer.store_document(own_ancestor).await.unwrap_err();
         if status.code() != Code::FailedPrecondition || term > 1_000 {
@@ -91,7 +91,7 @@ async fn stale_terms_are_rejected() {
     let mut peer = fixture.peer().await;
     peer.heads(heads_request(9)).await.unwrap();
     let status = peer
-        .store_document(push(8, document(8, 1, "one")))
+        .store_document(push_request(8, document(8, 1, "one")))
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
@@ -101,7 +101,7 @@ async fn stale_terms_are_rejected() {
     // leader has stored anything.
     let mut term = 9;
     let heads = loop {
-        let stored = peer.store_document(push(term, document(term, 1, "one")));
+        let stored = peer.store_document(push_request(term, document(term, 1, "one")));
         match stored.await {
             Ok(reply) => {
                 assert_eq!(reply.into_inner().outcome(), proto::Outcome::Stored);
@@ -162,7 +162,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     let mut peer = fixture.peer().await;
     let heads = peer.heads(heads_request(900)).await;
     let stored = peer
-        .store_document(push(900, document(900, 1, "one")))
+        .store_document(push_request(900, document(900, 1, "one")))
         .await;
     for status in [
         heads.map(|_| ()).unwrap_err(),
@@ -176,7 +176,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     // Requests are rejected rather than queued, because a caller that connected earlier could turn out to be revoked.
     fixture.cluster.revocation_check().finish();
     let stored = peer
-        .store_document(push(900, document(900, 1, "one")))
+        .store_document(push_request(900, document(900, 1, "one")))
         .await;
     let stored = stored.unwrap().into_inner();
     assert_eq!(stored.outcome(), proto::Outcome::Stored);

@@ -39,7 +39,8 @@ impl MaintenanceQueue {
     /// Updates the queue to match the jobs recorded in `account`. An expired certificate needs no revocation.
     pub(super) fn sync_with(&mut self, account: &AcmeAccount, now: Timestamp) {
         let registrations = account.registrations.iter();
-        let with_former_key = registrations.filter(|(_, registration)| registration.former_key.is_some());
+        let with_former_key =
+            registrations.filter(|(_, registration)| registration.former_key.is_some());
         let rollovers = with_former_key
             .map(|(directory, _)| (MaintenanceJob::ChangeKey(directory.clone()), false));
         let replaced = account.to_revoke.iter();

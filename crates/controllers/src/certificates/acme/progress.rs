@@ -60,7 +60,7 @@ pub(super) struct Progress {
     /// The spec entry to which the other fields apply.
     order: Option<CertificateOrder>,
     pub(super) is_running: bool,
-    is_requested: bool,
+    is_renewal_requested: bool,
     /// The renewal window that the CA suggests, if any.
     window: Option<RenewalWindow>,
     /// When to query the renewal window again. `None` before the first query.
@@ -110,7 +110,7 @@ impl Progress {
 
     /// Makes the order due now and cancels any backoff.
     pub(super) fn request_renewal(&mut self) {
-        self.is_requested = true;
+        self.is_renewal_requested = true;
         self.retry_at = None;
     }
 
@@ -121,7 +121,7 @@ impl Progress {
         stored: Option<&StoredCertificate>,
         now: Timestamp,
     ) -> Timestamp {
-        let Some(stored) = stored.filter(|_| !self.is_requested) else {
+        let Some(stored) = stored.filter(|_| !self.is_renewal_requested) else {
             return now;
         };
         let is_configured = |issuer: &str| {
@@ -137,7 +137,11 @@ impl Progress {
     }
 
     /// Marks a query of the renewal window as started and returns `true`, if one is due.
-    pub(super) fn should_query(&mut self, stored: &StoredCertificate, now: Timestamp) -> bool {
+    pub(super) fn start_window_query_if_due(
+        &mut self,
+        stored: &StoredCertificate,
+        now: Timestamp,
+    ) -> bool {
         let is_due = self.next_window_query.is_none_or(|at| at <= now);
         let starts_query =
             is_due && !self.is_running && !self.is_querying_window && stored.directory.is_some();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hafleet_acme::{account_from_pem, new_account};
-use hafleet_api::call::{RpcResult, WriteIntent, received, required};
+use hafleet_api::call::{RpcResult, WriteIntent, required, split_write_request};
 use hafleet_api::{Failure, v1};
 use hafleet_model::Secrets;
 use hafleet_model::secrets::{AccountBinding, AcmeAccount, Confidential};
@@ -28,7 +28,7 @@ pub async fn order(
     acme: &AcmeHandle,
     request: Request<v1::OrderCertificateRequest>,
 ) -> RpcResult<v1::OrderCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     let requested_name = match (request.all, request.name.as_str()) {
         (true, "") => None,
         (true, _) => Err(Failure::invalid(
@@ -111,7 +111,7 @@ pub async fn put_issuer(
     writer: &CertificateWriter,
     request: Request<v1::PutCertificateIssuerRequest>,
 ) -> RpcResult<v1::WriteCertificateResponse> {
-    let (audit, author, request) = received(request)?;
+    let (audit, author, request) = split_write_request(request)?;
     audit.set_subject(request.directory.as_str());
 
     let imported = match request.account_key_pem.as_str() {
@@ -156,7 +156,7 @@ pub async fn put_issuer(
     };
     let intent = WriteIntent::new(author, comment, false);
     let written = writer.edit(KeyChoice::Current, &intent, |secrets| {
-        result(
+        put_account(
             secrets,
             imported.as_ref(),
             &generated,
@@ -168,7 +168,7 @@ pub async fn put_issuer(
 
 /// Stores the account key and the external account binding, and returns whether the secrets changed. An `imported` key
 /// replaces the current key. The `generated` key is used only if there is neither.
-fn result(
+fn put_account(
     secrets: &mut Secrets,
     imported: Option<&AcmeAccount>,
     generated: &AcmeAccount,
@@ -180,7 +180,10 @@ fn result(
         let registrations = std::mem::take(&mut account.registrations).into_iter();
         let bound = registrations.filter_map(|(directory, mut registration)| {
             (registration.account, registration.former_key) = (None, None);
-            registration.binding.is_some().then_some((directory, registration))
+            registration
+                .binding
+                .is_some()
+                .then_some((directory, registration))
         });
         account.registrations = bound.collect::<BTreeMap<_, _>>();
         (account.key, account.thumbprint) = (imported.key.clone(), imported.thumbprint.clone());

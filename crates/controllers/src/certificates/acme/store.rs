@@ -100,7 +100,7 @@ impl AcmeController {
     /// Stores all issued certificates and removes completed maintenance jobs, in one write.
     pub(super) async fn store_results(&self, state: &mut TermState) -> Result<(), Failure> {
         let (mut valid, mut invalid) = (Vec::new(), Vec::new());
-        for (name, certificate) in &state.ready {
+        for (name, certificate) in &state.unstored {
             let change = CertificateChange::Put {
                 pem: certificate.pem.clone(),
                 allow_expired: false,
@@ -144,8 +144,8 @@ impl AcmeController {
             let progress = state.progress.entry(name.clone()).or_default();
             progress.record_failure(error, state.stored.get(&name), now);
         }
-        state.ready.clear();
-        state.ready_since = None;
+        state.unstored.clear();
+        state.unstored_since = None;
         Ok(())
     }
 }

@@ -50,8 +50,8 @@ pub(super) struct TermState {
     pub(super) progress: BTreeMap<CertificateName, Progress>,
     pub(super) maintenance: MaintenanceQueue,
     /// Issued certificates that are not stored yet. `unstored_since` is the time at which the oldest was issued.
-    pub(super) ready: BTreeMap<CertificateName, IssuedCertificate>,
-    pub(super) ready_since: Option<Timestamp>,
+    pub(super) unstored: BTreeMap<CertificateName, IssuedCertificate>,
+    pub(super) unstored_since: Option<Timestamp>,
     /// The stored certificates, cached for the revision IDs of the secrets and the spec in `stored_revisions`.
     pub(super) stored: BTreeMap<CertificateName, StoredCertificate>,
     pub(super) stored_revisions: Option<(Option<RevisionId>, RevisionId)>,
@@ -69,8 +69,8 @@ impl TermState {
             finished: Vec::new(),
             progress: BTreeMap::new(),
             maintenance: MaintenanceQueue::default(),
-            ready: BTreeMap::new(),
-            ready_since: None,
+            unstored: BTreeMap::new(),
+            unstored_since: None,
             stored: BTreeMap::new(),
             stored_revisions: None,
         }
@@ -108,8 +108,8 @@ impl TermState {
         match result {
             Ok(certificate) => {
                 progress.record_success();
-                self.ready.insert(name, certificate);
-                self.ready_since.get_or_insert(now);
+                self.unstored.insert(name, certificate);
+                self.unstored_since.get_or_insert(now);
             }
             Err(OrderError::Preflight(reason)) => {
                 tracing::info!(certificate = %name, words = reason, "preflight check failed; not ordering the certificate yet");
@@ -124,11 +124,11 @@ impl TermState {
 
     /// Returns whether pending results should be stored now. The first certificate of a name never waits for a batch.
     pub(super) fn should_store(&self, now: Timestamp) -> bool {
-        let mut ready = self.ready.keys();
+        let mut ready = self.unstored.keys();
         let has_new = ready.any(|name| !self.stored.contains_key(name));
-        let has_results = !self.ready.is_empty() || !self.maintenance.completed().is_empty();
+        let has_results = !self.unstored.is_empty() || !self.maintenance.completed().is_empty();
         let is_busy = !self.running.is_empty();
-        has_results && (has_new || is_batch_due(self.ready_since, is_busy, now))
+        has_results && (has_new || is_batch_due(self.unstored_since, is_busy, now))
     }
 
     /// Starts the tasks that are due, up to [`MAX_CONCURRENT_TASKS`].
@@ -183,14 +183,14 @@ impl TermState {
             let stored = self.stored.get(&name);
             let progress = self.progress.entry(name.clone()).or_default();
             progress.set_order(order);
-            if self.ready.contains_key(&name) {
+            if self.unstored.contains_key(&name) {
                 continue;
             }
             let is_due = progress.due_at(order, stored, now) <= now;
             // Start an order if `options` is set. Otherwise query the renewal window, if that is due.
             let options = progress.start_options(now).filter(|_| is_due);
             let queries_window = options.is_none()
-                && stored.is_some_and(|stored| progress.should_query(stored, now));
+                && stored.is_some_and(|stored| progress.start_window_query_if_due(stored, now));
             if options.is_none() && !queries_window {
                 continue;
             }

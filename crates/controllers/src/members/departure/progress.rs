@@ -147,7 +147,7 @@ impl Departure {
     }
 
     /// Returns whether neither a DNS record nor a floating IP directs clients to the node.
-    fn is_out_of_dns(&self) -> bool {
+    fn attracts_no_clients(&self) -> bool {
         matches!(
             self.dns,
             DnsProgress::Removed | DnsProgress::NothingPublished
@@ -156,7 +156,7 @@ impl Departure {
 
     /// Returns whether the node can be stopped without affecting clients.
     pub(super) fn may_stop(&self) -> bool {
-        self.is_out_of_dns()
+        self.attracts_no_clients()
             && self.floating_ips.is_empty()
             && self.connections == ConnectionCount::Open(0)
     }
@@ -164,7 +164,7 @@ impl Departure {
     pub(super) fn message(&self) -> v1::Departure {
         v1::Departure {
             node_id: self.node.clone(),
-            out_of_dns: self.is_out_of_dns(),
+            out_of_dns: self.attracts_no_clients(),
             may_stop: self.may_stop(),
             remembered_for: match &self.dns {
                 DnsProgress::Cached(remaining) => Some(duration(round_up(*remaining))),
@@ -220,7 +220,7 @@ impl Departure {
 impl DnsProgress {
     /// Returns the less advanced of two states.
     fn slowest(self, other: Self) -> Self {
-        let (distance, other_distance) = (self.rank(), other.rank());
+        let (distance, other_distance) = (self.distance_from_done(), other.distance_from_done());
         match (self, other) {
             (Self::Cached(left), Self::Cached(other)) => Self::Cached(left.max(other)),
             (this, _) if distance >= other_distance => this,
@@ -228,7 +228,7 @@ impl DnsProgress {
         }
     }
 
-    fn rank(&self) -> u8 {
+    fn distance_from_done(&self) -> u8 {
         match self {
             Self::NothingPublished => 0,
             Self::Removed => 1,

@@ -155,10 +155,10 @@ impl ElasticIpController {
         view: &View,
         state: &ServiceState,
     ) -> Outcome {
-        let nodes = term_state.listeners.evidence(&state.nodes).await;
+        let nodes = term_state.listeners.observe_nodes(&state.nodes).await;
         let has_uncertain_node = nodes
             .values()
-            .any(|node| matches!(node.service_state(), PublicationState::Uncertain(_)));
+            .any(|node| matches!(node.publication_state(), PublicationState::Uncertain(_)));
         let instances = view.members.iter().filter_map(|member| {
             let instance = Ec2Instance::from_report(&member.report)?;
             Some((member.report.id.clone(), instance))
@@ -177,7 +177,7 @@ impl ElasticIpController {
         // Never move an address based on a cached snapshot.
         if is_due || !term_state.snapshot.moves(&nodes).is_empty() {
             match self
-                .fetch_snapshot(term_state, &nodes, state.has_majority)
+                .fetch_snapshot(term_state, &nodes, state.has_quorum)
                 .await
             {
                 Ok(snapshot) => {
@@ -192,12 +192,12 @@ impl ElasticIpController {
         if error.is_none() {
             self.check_permission(term_state).await;
             is_settled = self
-                .apply_moves(term_state, &nodes, state.has_majority, &mut blockers)
+                .apply_moves(term_state, &nodes, state.has_quorum, &mut blockers)
                 .await;
         } else {
             term_state
                 .fence
-                .set_quorum(state.has_majority, Instant::now().into_std());
+                .set_quorum(state.has_quorum, Instant::now().into_std());
         }
         self.publish_status(term_state, view, &nodes, &blockers, error.as_ref());
         match error.as_ref().or(term_state.last_move_error.as_ref()) {

@@ -23,14 +23,14 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn new(observation: &NodeObservation, instance: Option<Ec2Instance>) -> Self {
         Self {
-            status: observation.service_state(),
+            status: observation.publication_state(),
             is_live: observation.is_live,
             instance,
         }
     }
 
     /// Returns the node's eligibility. A node whose health is uncertain keeps its addresses but receives no new ones.
-    fn fitness(&self, holds_any: bool) -> Eligibility {
+    fn eligibility(&self, holds_any: bool) -> Eligibility {
         match self.status {
             PublicationState::InService => Eligibility::InService,
             PublicationState::Uncertain(_) if holds_any => Eligibility::InService,
@@ -115,7 +115,7 @@ impl Ec2Snapshot {
             let reachable = self.addresses.values();
             let reachable = reachable.filter(|address| regions.contains(&address.region));
             let host = FailoverHost {
-                eligibility: node.fitness(held_count > 0),
+                eligibility: node.eligibility(held_count > 0),
                 assignable: reachable.map(|address| address.id.clone()).collect(),
                 capacity,
             };
@@ -165,7 +165,7 @@ impl Ec2Snapshot {
     pub(super) fn stranded(&self, nodes: &Nodes) -> Vec<(String, Ipv4Addr)> {
         let stranded = self.addresses.values().filter(|address| {
             let holder = self.holder(address, nodes).and_then(|id| nodes.get(id));
-            holder.is_none_or(|holder| holder.fitness(true) != Eligibility::InService)
+            holder.is_none_or(|holder| holder.eligibility(true) != Eligibility::InService)
         });
         stranded
             .map(|address| (address.id.clone(), address.address))

@@ -20,7 +20,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
         PublicationState::OutOfService("silent") | PublicationState::Uncertain(_)
     );
     let node = Node {
-        status: status,
+        status,
         is_live,
         instance: Some(instance),
     };

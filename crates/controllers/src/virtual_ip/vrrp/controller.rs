@@ -326,7 +326,7 @@ fn candidate_hosts(
             true => Eligibility::InService,
         };
         let host = FailoverHost {
-            eligibility: eligibility,
+            eligibility,
             assignable: report.moving.keys().copied().collect(),
             capacity: usize::MAX,
         };

@@ -42,7 +42,7 @@ fn settings(cloud: &MockAws) -> Ec2Settings {
     }
 }
 
-fn group(name: &str) -> InstanceQuery {
+fn security_group_query(name: &str) -> InstanceQuery {
     InstanceQuery {
         security_groups: [name.to_owned()].into(),
         ..InstanceQuery::default()
@@ -116,7 +116,7 @@ async fn discovers_instances_and_their_changes() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
     let first = cloud.launch_instance(&web, &[("port", "81")]);
-    let mut running = start_source(&client(&cloud), group("web"), SHORT_INTERVAL);
+    let mut running = start_source(&client(&cloud), security_group_query("web"), SHORT_INTERVAL);
     let response = running.wait_for_ids(&[&first]).await;
     let server = &response.servers[0];
     assert_eq!(server.labels["port"], "81");
@@ -161,7 +161,7 @@ async fn classifies_each_fault_and_recovers() {
     let cloud = MockAws::start();
     let instance = cloud.launch_instance(&cloud.add_security_group("web"), &[]);
     cloud.start_outage();
-    let mut running = start_source(&client(&cloud), group("web"), SHORT_INTERVAL);
+    let mut running = start_source(&client(&cloud), security_group_query("web"), SHORT_INTERVAL);
     let error = running.wait_for(Result::is_err).await.unwrap_err();
     assert!(
         matches!(error, SourceError::Unreachable { .. }),
@@ -239,7 +239,7 @@ async fn server_error_is_distinguished_from_unreachable() {
     cloud.proxy().set_fault(AwsFault::FailingPage);
     let mut running = start_source(
         &hafleet_ec2::connect(settings),
-        group("web"),
+        security_group_query("web"),
         SHORT_INTERVAL,
     );
     let error = running.wait_for(Result::is_err).await.unwrap_err();
@@ -258,8 +258,8 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let interval = Duration::from_secs(1);
     cloud.proxy().set_fault(AwsFault::Throttled);
     let start = Instant::now();
-    let mut first = start_source(&client, group("web"), interval);
-    let mut second = start_source(&client, group("api"), interval);
+    let mut first = start_source(&client, security_group_query("web"), interval);
+    let mut second = start_source(&client, security_group_query("api"), interval);
     for running in [&mut first, &mut second] {
         let update = running
             .updates
@@ -294,14 +294,14 @@ async fn stops_during_a_request_when_cancelled_or_abandoned() {
             .await
             .expect("the source should send a request");
     };
-    let running = start_source(&client, group("web"), SHORT_INTERVAL);
+    let running = start_source(&client, security_group_query("web"), SHORT_INTERVAL);
     wait_for_requests(1).await;
     running.stop().await;
     let RunningSource {
         updates,
         task,
         stop: _stop,
-    } = start_source(&client, group("web"), SHORT_INTERVAL);
+    } = start_source(&client, security_group_query("web"), SHORT_INTERVAL);
     wait_for_requests(2).await;
     drop(updates);
     timeout(Duration::from_secs(2), task)

@@ -91,7 +91,7 @@ struct Fixture {
     settings: Settings,
     files: tempfile::TempDir,
     /// The UID of the loopback caller.
-    user: Option<u32>,
+    uid: Option<u32>,
 }
 
 impl Fixture {
@@ -115,7 +115,7 @@ impl Fixture {
             audit,
             settings: serde_json::from_str(r#"{"default_backend": "app"}"#).unwrap(),
             files: tempfile::tempdir().unwrap(),
-            user: Some(0),
+            uid: Some(0),
         }
     }
 
@@ -173,7 +173,7 @@ impl Fixture {
         let peer = HttpPeer {
             remote: remote(),
             caller,
-            uid: self.user,
+            uid: self.uid,
         };
         let agent = Arc::clone(&self.agent) as _;
         let (gate, timeout) = (self.gate.clone(), Duration::from_secs(30));
@@ -476,7 +476,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
             "all that comes through HAProxy: name one in lb_agent.tokens",
         ),
     ] {
-        fixture.user = user;
+        fixture.uid = user;
         let (status, response) = fixture
             .send(auth_config(&fixture), post("/reload", "global\n"))
             .await;
@@ -492,7 +492,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         );
     }
     assert_eq!(fixture.configured(), []);
-    fixture.user = Some(1001);
+    fixture.uid = Some(1001);
     let response = fixture
         .send(auth_config(&fixture), post("/reload", "global\n"))
         .await;

@@ -183,7 +183,7 @@ impl<'a> Translator<'a> {
         let logical_line = &inner[..length];
         let tag = match is_comment {
             true => "{% if true %}{% endif %}".to_owned(),
-            false => self.control(&logical_line.replace("\\\n", " "))?,
+            false => self.control_statement(&logical_line.replace("\\\n", " "))?,
         };
         // The engine drops a line that contains only block tags. The newlines of continuation lines go inside the last
         // tag, to preserve line numbers.
@@ -205,7 +205,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    fn control(&mut self, text: &str) -> Result<String, String> {
+    fn control_statement(&mut self, text: &str) -> Result<String, String> {
         let text = text.trim();
         let end = text
             .find(|c: char| !c.is_alphanumeric())
@@ -216,7 +216,7 @@ impl<'a> Translator<'a> {
             "if" | "elif" => {
                 let condition = self.condition(keyword, rest)?;
                 if keyword == "if" {
-                    self.begin("if");
+                    self.begin_block("if");
                 } else {
                     self.expect_open("if", keyword)?;
                 }
@@ -228,12 +228,12 @@ impl<'a> Translator<'a> {
             }
             "endif" => {
                 self.expect_open("if", keyword)?;
-                self.end();
+                self.end_block();
                 Ok("{% endif %}".to_owned())
             }
             "endfor" => {
                 self.expect_open("for", keyword)?;
-                self.end();
+                self.end_block();
                 Ok("{% endfor %}".to_owned())
             }
             "while" | "try" | "with" => Err(format!(
@@ -245,7 +245,7 @@ impl<'a> Translator<'a> {
         }
     }
 
-    fn begin(&mut self, keyword: &'static str) {
+    fn begin_block(&mut self, keyword: &'static str) {
         self.blocks.push(Block {
             keyword,
             line: self.line,
@@ -253,7 +253,7 @@ impl<'a> Translator<'a> {
         });
     }
 
-    fn end(&mut self) {
+    fn end_block(&mut self) {
         if let Some(block) = self.blocks.pop()
             && block.keyword == "for"
         {
@@ -314,7 +314,7 @@ impl<'a> Translator<'a> {
             .strip_prefix(&opening)
             .and_then(|rest| rest.strip_suffix(&[Token::Punct(")")]));
         let expr = expression::parse(enumerated.unwrap_or(iterable), &self.scope())?;
-        self.begin("for");
+        self.begin_block("for");
         let prefixed = |name: &String| format!("{VARIABLE_PREFIX}{name}");
         match (names.as_slice(), enumerated) {
             ([number, name], Some(_)) => {

@@ -107,13 +107,14 @@ mod tests {
     use crate::spec::proposal::propose;
     use crate::spec::{SpecPermission, load};
 
-    const OLD: &str = "raw: |\n  frontend old\n    bind :80 name http\n    default_backend app\n";
+    const RAW_FRONTEND_ON_PORT_80: &str =
+        "raw: |\n  frontend old\n    bind :80 name http\n    default_backend app\n";
 
     fn spec(parts: &str) -> String {
-        format!("version: 1\nbackends: [{{name: app}}]\n{OLD}{parts}")
+        format!("version: 1\nbackends: [{{name: app}}]\n{RAW_FRONTEND_ON_PORT_80}{parts}")
     }
 
-    fn paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
+    fn conflict_paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
         let diagnostics = propose(text, SpecPermission::Apply, newest);
         let diagnostics = diagnostics.map_or_else(|diagnostics| diagnostics.0, |_| Vec::new());
         let names_raw_bind =
@@ -135,32 +136,35 @@ mod tests {
         let frontend = spec(
             "frontends: [{name: web, binds: [{port: 443}, {port: 80}], default_backend: app}]\n",
         );
-        assert_eq!(paths(&frontend, None), ["frontends[0].binds[1].port"]);
+        assert_eq!(
+            conflict_paths(&frontend, None),
+            ["frontends[0].binds[1].port"]
+        );
         let on_node_address = frontend.replace("port: 80}", "port: 80, address: node}");
-        assert_eq!(paths(&on_node_address, None), [""; 0]);
+        assert_eq!(conflict_paths(&on_node_address, None), [""; 0]);
         let balancer = spec(
             "load_balancers: [{name: shop, listeners: [{port: 80, protocol: http, instance_port: 80}]}]\n",
         );
         assert_eq!(
-            paths(&balancer, None),
+            conflict_paths(&balancer, None),
             ["load_balancers[0].listeners[0].port"]
         );
         assert_eq!(
-            paths(&balancer.replace("{port: 80", "{port: 81"), None),
+            conflict_paths(&balancer.replace("{port: 80", "{port: 81"), None),
             [""; 0]
         );
         // A conflict in the stored spec is exempt.
         let newest = load(&frontend).unwrap().spec;
-        assert_eq!(paths(&frontend, Some(&newest)), [""; 0]);
+        assert_eq!(conflict_paths(&frontend, Some(&newest)), [""; 0]);
     }
 
     #[test]
     fn frontend_may_rebind_its_own_port() {
         let own = "version: 1\nbackends: [{name: app}]\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: ['bind :80']}\n";
-        assert_eq!(paths(own, None), [""; 0]);
+        assert_eq!(conflict_paths(own, None), [""; 0]);
         let other = format!(
             "{own}- {{name: old, binds: [{{port: 81}}], default_backend: app, raw: ['bind :82 name http']}}\n- {{name: new, binds: [{{port: 82}}], default_backend: app}}\n"
         );
-        assert_eq!(paths(&other, None), ["frontends[2].binds[0].port"]);
+        assert_eq!(conflict_paths(&other, None), ["frontends[2].binds[0].port"]);
     }
 }

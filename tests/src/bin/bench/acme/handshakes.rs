@@ -57,7 +57,7 @@ fn count_failures(rounds: u32) -> Result<Measurement, String> {
                 succeeded + failures,
                 times.len()
             );
-            Ok(Measurement::exactly(NAME, f64::from(failures), "", 0.0).with_note(note))
+            Ok(Measurement::must_equal(NAME, f64::from(failures), "", 0.0).with_note(note))
         }
         HelperResponse::Failed { message } => Err(message),
         other => Err(format!("{succeeded} handshakes, {other:?}")),

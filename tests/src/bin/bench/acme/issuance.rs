@@ -34,7 +34,7 @@ pub(crate) fn measure(rounds: u32) -> Vec<Measurement> {
     let summarize = |challenge: &str, times: &[Duration], limit: f64| {
         let name = format!("apply until all nodes serve a new certificate, {challenge}, p50");
         let note = format!("p99 {:.0} ms", percentile_ms(times, 99));
-        Measurement::below(&name, percentile_ms(times, 50), "ms", limit).with_note(note)
+        Measurement::must_be_below(&name, percentile_ms(times, 50), "ms", limit).with_note(note)
     };
     vec![
         summarize("HTTP-01", &http_times, 5_000.0),

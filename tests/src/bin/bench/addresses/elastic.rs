@@ -21,7 +21,8 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         let times: Vec<_> = times.collect();
         let percentile_s = |percent| percentile_ms(&times, percent) / 1e3;
         let note = format!("{rounds} rounds, median {:.2} s", percentile_s(50));
-        Measurement::below(&format!("{label}, p99"), percentile_s(99), "s", limit_s).with_note(note)
+        Measurement::must_be_below(&format!("{label}, p99"), percentile_s(99), "s", limit_s)
+            .with_note(note)
     };
     vec![
         measure_role("leader machine lost until its Elastic IP moves", true, 4.5),
@@ -36,7 +37,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 /// Steers the address to the leader or a follower, isolates that machine, and returns the time until the address moves.
 fn time_failover(elastic: &ElasticIpFleet, is_leader: bool) -> Duration {
     let (fleet, id) = (&elastic.fleet, &elastic.allocation_ids[0]);
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let candidates = match is_leader {
         true => vec![leader],
         false => fleet.all_except(&[leader]),

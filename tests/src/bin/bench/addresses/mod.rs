@@ -69,12 +69,12 @@ impl Fixture {
             fleet,
             vrrp_processes: Mutex::new(vrrp_processes),
         };
-        fixture.settle();
+        fixture.wait_settled();
         fixture
     }
 
     /// Waits until exactly one node holds the first VIP, and returns that node.
-    fn holder(&self) -> usize {
+    fn wait_single_holder(&self) -> usize {
         wait_for(
             "exactly one node holds the VIP",
             FAILOVER_TIMEOUT,
@@ -86,7 +86,7 @@ impl Fixture {
     }
 
     /// Waits until each VIP has had the same single holder for 3 s.
-    fn settle(&self) {
+    fn wait_settled(&self) {
         let mut last = (Vec::new(), Instant::now());
         wait_for("the VIPs settle", FAILOVER_TIMEOUT, || {
             let holders_by_vip = FREE_ADDRESSES[..2]
@@ -118,7 +118,7 @@ impl Fixture {
         };
         let mut times = Vec::new();
         for round in 1..=rounds {
-            let holder = self.holder();
+            let holder = self.wait_single_holder();
             self.fleet.unplug(holder);
             let started = Instant::now();
             wait_for("the VIP responds on another node", FAILOVER_TIMEOUT, || {
@@ -132,12 +132,12 @@ impl Fixture {
             times.push(started.elapsed());
             progress(label, round, rounds, &format!("{:.2?}", started.elapsed()));
             self.fleet.plug(holder);
-            self.settle();
+            self.wait_settled();
         }
         let slowest = percentile_ms(&times, 100) / 1e3;
         let median = percentile_ms(&times, 50) / 1e3;
         vec![
-            Measurement::below(label, slowest, "s", 1.5)
+            Measurement::must_be_below(label, slowest, "s", 1.5)
                 .with_note(format!("{rounds} rounds, median {median:.2} s")),
         ]
     }
@@ -146,7 +146,7 @@ impl Fixture {
     fn drain_losses(&self, rounds: u32) -> Vec<Measurement> {
         let (mut lost_after_move, mut lost_in_flight, mut sent) = (0, 0, 0);
         for round in 1..=rounds {
-            let holder = self.holder();
+            let holder = self.wait_single_holder();
             let id = self.fleet.node(holder).id();
             let clients = Clients::start(self.fleet.outside(), (VIP, TRAFFIC_PORT).into(), 1_000);
             repeat_for(Instant::now(), Duration::from_secs(1), || ());
@@ -154,9 +154,11 @@ impl Fixture {
                 .client()
                 .run(&["node", "drain", id])
                 .expect_code(0);
-            wait_for("the VIP moves", FAILOVER_TIMEOUT, || match self.holder() {
-                same if same == holder => Err("the holder is unchanged"),
-                _ => Ok(()),
+            wait_for("the VIP moves", FAILOVER_TIMEOUT, || {
+                match self.wait_single_holder() {
+                    same if same == holder => Err("the holder is unchanged"),
+                    _ => Ok(()),
+                }
             });
             repeat_for(Instant::now(), Duration::from_secs(1), || ());
             let counts = clients.stop();
@@ -170,11 +172,11 @@ impl Fixture {
                 .client()
                 .run(&["node", "undrain", id])
                 .expect_code(0);
-            self.settle();
+            self.wait_settled();
         }
         let name = "drain at 1,000 requests/s: lost requests that started after the new holder's announcement";
         vec![
-            Measurement::exactly(name, f64::from(lost_after_move), "requests", 0.0)
+            Measurement::must_equal(name, f64::from(lost_after_move), "requests", 0.0)
                 .with_note(format!("{rounds} drains, {sent} requests")),
             Measurement::without_limit(
                 "drain at 1,000 requests/s: lost in-flight requests",
@@ -189,17 +191,17 @@ impl Fixture {
     fn duplicate_holders(self: &Arc<Self>, rounds: u32) -> Vec<Measurement> {
         let monitor = HolderMonitor::start(Arc::clone(self));
         for round in 1..=rounds {
-            let holder = self.holder();
+            let holder = self.wait_single_holder();
             for process in self.fleet.node(holder).namespace().processes() {
                 if process.program == "keepalived" {
                     process.kill();
                 }
             }
-            self.settle();
-            let holder = self.holder();
+            self.wait_settled();
+            let holder = self.wait_single_holder();
             self.restart_vrrp(holder);
-            self.settle();
-            let holder = self.holder();
+            self.wait_settled();
+            let holder = self.wait_single_holder();
             monitor.set_partitioned(Some(holder));
             self.fleet.unplug(holder);
             wait_for("another node takes over the VIP", FAILOVER_TIMEOUT, || {
@@ -214,7 +216,7 @@ impl Fixture {
             });
             self.fleet.plug(holder);
             monitor.set_partitioned(None);
-            self.settle();
+            self.wait_settled();
             progress(
                 "kills, restarts and partitions",
                 round,
@@ -224,8 +226,13 @@ impl Fixture {
         }
         let name = "VIP held by two connected nodes, max";
         vec![
-            Measurement::below(name, monitor.stop().longest_overlap.as_secs_f64(), "s", 1.0)
-                .with_note(format!("{rounds} each of kills, restarts and partitions")),
+            Measurement::must_be_below(
+                name,
+                monitor.stop().longest_overlap.as_secs_f64(),
+                "s",
+                1.0,
+            )
+            .with_note(format!("{rounds} each of kills, restarts and partitions")),
         ]
     }
 
@@ -254,7 +261,7 @@ impl Fixture {
         let counts = clients.stop();
         let name = "spurious VIP moves with all cores busy";
         vec![
-            Measurement::exactly(name, f64::from(monitor.stop().moves), "moves", 0.0)
+            Measurement::must_equal(name, f64::from(monitor.stop().moves), "moves", 0.0)
                 .with_note(format!("{seconds} s, {} requests", counts.sent)),
         ]
     }

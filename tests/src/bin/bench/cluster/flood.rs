@@ -13,7 +13,7 @@ const CONNECTIONS_PER_SECOND: u32 = 10_000;
 /// Applies `applies` specs during the flood, and reports the slowest.
 pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
     let (fleet, _) = Fleet::start_serving();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let flood_source = fleet.add_external_host(0);
     let target = (fleet.node(leader).address(), PORT).into();
     let flood = Flood::start(&flood_source, target, CONNECTIONS_PER_SECOND);
@@ -42,7 +42,7 @@ pub(crate) fn measure(applies: u32) -> Vec<Measurement> {
             .with_note(format!(
                 "target {CONNECTIONS_PER_SECOND}, with 1 core for the flood"
             )),
-        Measurement::below("apply during a connection flood, max", slowest, "s", 2.0)
+        Measurement::must_be_below("apply during a connection flood, max", slowest, "s", 2.0)
             .with_note(format!("{applies} applies")),
     ]
 }

@@ -242,7 +242,7 @@ pub(super) fn percentile_results(
     let (p50, p99) = (format!("{name}, p50"), format!("{name}, p99"));
     let max = format!("max {:.2} s", percentile_s(100));
     let p99 = match limit_s {
-        Some(limit) => Measurement::below(&p99, percentile_s(99), "s", limit),
+        Some(limit) => Measurement::must_be_below(&p99, percentile_s(99), "s", limit),
         None => Measurement::without_limit(&p99, percentile_s(99), "s"),
     };
     vec![

@@ -50,7 +50,7 @@ fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
     let mut times = Vec::new();
     for write in 1..=writes {
         let spec = fleet.spec(&format!("stored-{write}"));
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let started = Instant::now();
         let output = fleet.client_for(leader).apply(&spec, &[]);
         times.push(started.elapsed());
@@ -71,7 +71,7 @@ fn time_applies(fleet: &Fleet, writes: u32) -> Result<Vec<Duration>, String> {
 /// Returns the node to fail in `round`: the leader in every fourth round, otherwise a follower.
 fn choose_victim(fleet: &Fleet, round: u32) -> usize {
     if round.is_multiple_of(4) {
-        fleet.leader()
+        fleet.wait_leader()
     } else {
         fleet.follower()
     }

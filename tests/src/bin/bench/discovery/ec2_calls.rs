@@ -46,7 +46,7 @@ fn build_results(small: f64, nodes: u8, large: f64, note: &str) -> Vec<Measureme
     vec![
         Measurement::without_limit(&name(SMALL_FLEET), small, "calls"),
         Measurement::without_limit(&name(nodes), large, "calls").with_note(note),
-        Measurement::below(&ratio, large / small, "times", 1.0 + JITTER_TOLERANCE)
+        Measurement::must_be_below(&ratio, large / small, "times", 1.0 + JITTER_TOLERANCE)
             .with_note("expected to be equal, apart from up to 10% jitter per poll"),
     ]
 }

@@ -54,12 +54,14 @@ impl PollingCost {
         let transferred = megabytes(self.bytes_per_poll as u64);
         let response_ms = percentile_ms(&self.response_times, 50);
         vec![
-            Measurement::below(&row_name("CPU time per poll"), ms, "ms", 200.0).with_note(format!(
-                "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
+            Measurement::must_be_below(&row_name("CPU time per poll"), ms, "ms", 200.0).with_note(
+                format!(
+                    "mean of {}, including the transfer of {transferred:.1} MB in {PAGES} pages; \
                      response time per page {response_ms:.0} ms",
-                self.polls
-            )),
-            Measurement::below(
+                    self.polls
+                ),
+            ),
+            Measurement::must_be_below(
                 &row_name("leader's resident memory"),
                 megabytes(self.leader_memory),
                 "MB",
@@ -79,7 +81,7 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     let (instances, proxy) = mock_ec2::start_with_instances(&fleet, INSTANCES);
     let fleet = mock_ec2::start_agents(fleet, &proxy);
     fleet.wait_formed();
-    let leader = fleet.leader();
+    let leader = fleet.wait_leader();
     let agent = fleet.node(leader).agent_process();
     let before = agent.cpu_time();
     sleep_for(IDLE_WINDOW);
@@ -95,7 +97,7 @@ fn measure_cost(seconds: u32) -> Result<PollingCost, String> {
     sleep_for(window);
     let cpu_time = agent.cpu_time() - before;
     let pages = mock_ec2::polls(&proxy).split_off(pages_before);
-    if pages.len() < PAGES || fleet.leader() != leader {
+    if pages.len() < PAGES || fleet.wait_leader() != leader {
         return Err(format!(
             "too few pages ({}), or the leader changed",
             pages.len()

@@ -98,7 +98,7 @@ pub(super) fn percentile_results(
     let rounds = times.len();
     vec![
         Measurement::without_limit(&format!("{name}, p50"), p50, "ms").with_note(note),
-        Measurement::below(&format!("{name}, p99"), p99, "ms", limit_ms)
+        Measurement::must_be_below(&format!("{name}, p99"), p99, "ms", limit_ms)
             .with_note(format!("{rounds} rounds, max {max:.0} ms")),
     ]
 }

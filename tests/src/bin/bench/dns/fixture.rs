@@ -14,7 +14,7 @@ const HAPROXY_BINARY: &str = "/usr/sbin/haproxy";
 
 /// A fleet whose leader publishes [`DNS_NAME`] through a recording proxy.
 pub(crate) struct DnsFixture {
-    pub(crate) inner: Inner,
+    pub(crate) dns: Inner,
 }
 
 impl DnsFixture {
@@ -29,25 +29,27 @@ impl DnsFixture {
         let record = format!("{{zone: {ZONE}, name: {DNS_NAME}, ttl: 5s}}");
         let spec = inner.fleet.spec("first") + &format!("dns: {{records: [{record}]}}\n");
         inner.fleet.apply(1, &spec);
-        let fixture = Self { inner };
-        fixture.settle();
+        let fixture = Self { dns: inner };
+        fixture.wait_settled();
         fixture
     }
 
     /// Waits until the fleet has formed and the current leader has published all nodes.
-    pub(crate) fn settle(&self) {
-        self.inner.fleet.wait_formed();
-        let numbers = self.inner.fleet.node_numbers().into_iter();
+    pub(crate) fn wait_settled(&self) {
+        self.dns.fleet.wait_formed();
+        let numbers = self.dns.fleet.node_numbers().into_iter();
         let mut expected: Vec<_> = numbers.map(|number| self.address(number)).collect();
         expected.sort_unstable();
         wait_for(
             "all nodes are published by their leader",
             FLEET_TIMEOUT,
             || {
-                let leader = self.inner.fleet.node(self.inner.fleet.leader()).id();
+                let leader = self.dns.fleet.node(self.dns.fleet.wait_leader()).id();
                 let (published, last_batch) =
-                    (self.addresses(), self.inner.recorder().last_applied());
-                let writer = last_batch.as_ref().and_then(|batch| batch.writer());
+                    (self.addresses(), self.dns.recorder().last_applied());
+                let writer = last_batch
+                    .as_ref()
+                    .and_then(|batch| batch.term_and_leader());
                 match published == expected && writer.is_some_and(|(_, id)| id == leader) {
                     true => Ok(()),
                     false => Err(format!(
@@ -60,7 +62,7 @@ impl DnsFixture {
 
     /// Returns the published addresses, sorted.
     fn addresses(&self) -> Vec<IpAddr> {
-        let batches = self.inner.recorder().batches().into_iter().rev();
+        let batches = self.dns.recorder().batches().into_iter().rev();
         let mut applied = batches.filter(|batch| batch.is_applied);
         let mut published = applied
             .find_map(|batch| batch.addresses(DNS_NAME))
@@ -73,7 +75,7 @@ impl DnsFixture {
     pub(crate) fn wait_for_removal(&self, lost: usize, since: Instant) -> Instant {
         let lost = self.address(lost);
         wait_for("the lost node is removed from DNS", FLEET_TIMEOUT, || {
-            let batches = self.inner.recorder().batches().into_iter();
+            let batches = self.dns.recorder().batches().into_iter();
             let mut new_batches =
                 batches.filter(|batch| batch.is_applied && batch.responded_at >= since);
             let omits_lost = |addresses: Vec<IpAddr>| !addresses.contains(&lost);
@@ -85,18 +87,18 @@ impl DnsFixture {
     }
 
     fn address(&self, number: usize) -> IpAddr {
-        self.inner.fleet.node(number).address().into()
+        self.dns.fleet.node(number).address().into()
     }
 
     pub(crate) fn followers(&self) -> Vec<usize> {
-        self.inner.others(self.inner.fleet.leader())
+        self.dns.others(self.dns.fleet.wait_leader())
     }
 
     /// Sends SIGKILL to the HAProxy of node `number`, and returns the time of the signal.
     ///
     /// The binary is removed first, so that the agent cannot restart HAProxy until [`Self::restore_haproxy`] is called.
     pub(crate) fn break_haproxy(&self, number: usize) -> Instant {
-        let node = self.inner.fleet.node(number);
+        let node = self.dns.fleet.node(number);
         std::fs::remove_file(haproxy_link(&node.settings().home)).expect("the symlink exists");
         let running = node.haproxy_processes();
         let started = Instant::now();
@@ -107,7 +109,7 @@ impl DnsFixture {
     }
 
     pub(crate) fn restore_haproxy(&self, number: usize) {
-        let home = &self.inner.fleet.node(number).settings().home;
+        let home = &self.dns.fleet.node(number).settings().home;
         symlink(HAPROXY_BINARY, haproxy_link(home)).expect("the symlink was removed");
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn machine_loss(followers: u32, leaders: u32) -> Vec<Measurement> {
         time_machine_loss(&fixture, fixture.followers()[number % 2])
     });
     let leader_times = run_rounds(&fixture, "leader machine lost", leaders, |_| {
-        time_machine_loss(&fixture, fixture.inner.fleet.leader())
+        time_machine_loss(&fixture, fixture.dns.fleet.wait_leader())
     });
     [
         percentile_results(
@@ -44,7 +44,7 @@ pub(super) fn quorum_loss(nodes: u8, round_count: u32) -> Vec<Measurement> {
     let round = |number| {
         fleet.wait_formed();
         dns.wait_published(&fleet.node_numbers());
-        dns.wait_owner(&[fleet.leader()], 0);
+        dns.wait_owner(&[fleet.wait_leader()], 0);
         let survivor = fleet.follower();
         let (lost, started) = (fleet.all_except(&[survivor]), Instant::now());
         lost.iter().for_each(|node| fleet.unplug(*node));
@@ -81,7 +81,7 @@ fn run_rounds(
     let durations = (1..=round_count).map(|number| {
         let elapsed = round(number as usize);
         progress(label, number, round_count, &format!("{elapsed:.1?}"));
-        fixture.settle();
+        fixture.wait_settled();
         elapsed
     });
     durations.collect()
@@ -91,9 +91,9 @@ fn run_rounds(
 /// machine.
 fn time_machine_loss(fixture: &DnsFixture, number: usize) -> Duration {
     let started = Instant::now();
-    fixture.inner.fleet.isolate(number);
+    fixture.dns.fleet.isolate(number);
     let updated_at = fixture.wait_for_removal(number, started);
-    fixture.inner.fleet.reconnect(number);
+    fixture.dns.fleet.reconnect(number);
     updated_at.duration_since(started)
 }
 
@@ -111,6 +111,7 @@ fn percentile_results(name: &str, times: &[Duration], limit_s: f64) -> Vec<Measu
     vec![
         Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
             .with_note(rounds),
-        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit_s).with_note(max),
+        Measurement::must_be_below(&format!("{name}, p99"), percentile_s(99), "s", limit_s)
+            .with_note(max),
     ]
 }

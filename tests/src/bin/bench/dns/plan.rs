@@ -51,7 +51,9 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         percentile_ms(&durations, 100)
     );
     let name = format!("plan for {NODES} nodes in {NAMES} names, p99");
-    vec![Measurement::below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(max)]
+    vec![
+        Measurement::must_be_below(&name, percentile_ms(&durations, 99), "ms", 10.0).with_note(max),
+    ]
 }
 
 /// Computes the fenced change batches from the state of the nodes and the zone.

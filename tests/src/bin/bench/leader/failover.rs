@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use hafleet_tests::fleet::committed_revision;
+use hafleet_tests::fleet::expect_committed;
 use hafleet_tests::{Fleet, wait_for};
 use rustix::process::Signal;
 
@@ -44,7 +44,7 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
 /// succeeds.
 fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> {
     let round = |number: u32| {
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let successors = fleet
             .all_except(&[leader])
             .into_iter()
@@ -57,7 +57,7 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
         let revision = wait_for("a write is acknowledged", FAILOVER_TIMEOUT, || {
             let output = fleet.client_as("ada", &survivors).apply(&spec, &[]);
             match output.code {
-                Some(0) => Ok(committed_revision(&output)),
+                Some(0) => Ok(expect_committed(&output)),
                 _ => Err(output),
             }
         });
@@ -78,13 +78,12 @@ fn time_kills(fleet: &Fleet, rounds: u32, victim_count: usize) -> Vec<Duration> 
 /// the stop.
 fn time_graceful_stops(fleet: &Fleet, rounds: u32) -> Vec<Duration> {
     let round = |number: u32| {
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let survivors = fleet.all_except(&[leader]);
         let apply = |name: String| {
             let started = Instant::now();
             let spec = fleet.spec(&format!("stopped-{number}-{name}"));
-            let revision =
-                committed_revision(&fleet.client_as("ada", &survivors).apply(&spec, &[]));
+            let revision = expect_committed(&fleet.client_as("ada", &survivors).apply(&spec, &[]));
             (started.elapsed(), revision)
         };
         let mut baseline: Vec<_> = (0..5)
@@ -124,6 +123,7 @@ fn percentile_results(name: &str, times: &[Duration], limit_s: f64) -> Vec<Measu
     vec![
         Measurement::without_limit(&format!("{name}, p50"), percentile_s(50), "s")
             .with_note(rounds),
-        Measurement::below(&format!("{name}, p99"), percentile_s(99), "s", limit_s).with_note(max),
+        Measurement::must_be_below(&format!("{name}, p99"), percentile_s(99), "s", limit_s)
+            .with_note(max),
     ]
 }

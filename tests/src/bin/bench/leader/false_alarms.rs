@@ -43,11 +43,10 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     let duration = Duration::from_secs(seconds.into());
     let [mut busy, mut throttled, mut distant, mut paused] =
         [(); 4].map(|()| MonitoredFleet::start());
-    let links = delay_all_links(&distant.fixture.inner.fleet, WAN_LINK);
+    let links = delay_all_links(&distant.fixture.dns.fleet, WAN_LINK);
     let throttle_method = {
-        let agents = throttled.fixture.inner.fleet.node_numbers().into_iter();
-        let agents =
-            agents.map(|number| throttled.fixture.inner.fleet.node(number).agent_process());
+        let agents = throttled.fixture.dns.fleet.node_numbers().into_iter();
+        let agents = agents.map(|number| throttled.fixture.dns.fleet.node(number).agent_process());
         let throttle = CpuThrottle::limit(agents.collect(), CPU_LIMIT_PERCENT);
         let _busy = CpuHog::on_all_cpus();
         poll_fleets(
@@ -60,7 +59,7 @@ pub(super) fn measure(seconds: u32) -> Vec<Measurement> {
     drop(links);
     // Include the changes that happen while the fleets recover.
     for monitored in [&busy, &throttled, &distant, &paused] {
-        monitored.fixture.settle();
+        monitored.fixture.wait_settled();
     }
     let cpu_limit = format!("and each agent limited to {CPU_LIMIT_PERCENT}% of a core");
     [
@@ -100,9 +99,9 @@ fn poll_fleets(
         if started.elapsed() > PAUSE_INTERVAL * pauses {
             let number = pauses as usize % 3 + 1;
             pauses += 1;
-            paused.fixture.inner.fleet.suspend_agent(number);
+            paused.fixture.dns.fleet.suspend_agent(number);
             sleep_for(PAUSE_DURATION);
-            paused.fixture.inner.fleet.resume_agent(number);
+            paused.fixture.dns.fleet.resume_agent(number);
         }
         let changes: usize = fleets.iter().map(|fleet| fleet.leader_changes()).sum();
         let changes = changes + paused.leader_changes();
@@ -140,14 +139,14 @@ impl MonitoredFleet {
 
     /// Returns the number of applied batches that set the published addresses.
     fn applied_batches(&self) -> usize {
-        let batches = self.fixture.inner.recorder().batches().into_iter();
+        let batches = self.fixture.dns.recorder().batches().into_iter();
         let address_batches =
             batches.filter(|batch| batch.is_applied && batch.addresses(DNS_NAME).is_some());
         address_batches.count()
     }
 
     fn poll(&mut self) {
-        let fleet = &self.fixture.inner.fleet;
+        let fleet = &self.fixture.dns.fleet;
         let statuses = fleet.node_numbers().into_iter();
         for status in statuses.filter_map(|number| fleet.status_of(number).ok()) {
             self.responses += 1;
@@ -181,14 +180,14 @@ impl MonitoredFleet {
             self.responses, self.leaders
         );
         vec![
-            Measurement::exactly(
+            Measurement::must_equal(
                 &row_name("leader changes"),
                 as_f64(self.leader_changes()),
                 "changes",
                 0.0,
             )
             .with_note(leaders),
-            Measurement::exactly(&row_name("DNS changes"), as_f64(batches), "changes", 0.0),
+            Measurement::must_equal(&row_name("DNS changes"), as_f64(batches), "changes", 0.0),
         ]
     }
 }

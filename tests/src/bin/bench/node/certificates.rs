@@ -26,7 +26,7 @@ fn measure_ratio(rounds: u32) -> Result<Vec<Measurement>, String> {
         describe(&few)
     );
     Ok(vec![
-        Measurement::below(NAME, ratio, "times", 1.2).with_note(note),
+        Measurement::must_be_below(NAME, ratio, "times", 1.2).with_note(note),
     ])
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn measure() -> Vec<Measurement> {
         format!("requests lost while draining and removing a server with {IN_FLIGHT} in flight");
     match drain_and_remove() {
         Ok((lost, note)) => {
-            vec![Measurement::exactly(&name, to_f64(lost), "requests", 0.0).with_note(note)]
+            vec![Measurement::must_equal(&name, to_f64(lost), "requests", 0.0).with_note(note)]
         }
         Err(reason) => vec![Measurement::missing(&name, "requests", &reason)],
     }

@@ -17,8 +17,12 @@ use super::HELPER_ARGUMENT;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum HelperRequest {
     /// Opens the directory that holds HAProxy's files.
-    Open { home: PathBuf },
-    Apply { spec: String },
+    Open {
+        home: PathBuf,
+    },
+    Apply {
+        spec: String,
+    },
     /// Applies a spec, and waits until a request to `address` returns `body`.
     ApplyAndWait {
         spec: String,
@@ -32,9 +36,15 @@ pub(crate) enum HelperRequest {
         server: String,
     },
     /// Renders and plans a spec `rounds` times.
-    Plan { spec: String, rounds: u32 },
+    Plan {
+        spec: String,
+        rounds: u32,
+    },
     /// Serves `certificates` certificates on one bind, and replaces one of them `rounds` times.
-    Certificates { certificates: u32, rounds: u32 },
+    Certificates {
+        certificates: u32,
+        rounds: u32,
+    },
     Stop,
 }
 

@@ -62,7 +62,7 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
     let [p50, p99] = [50, 99].map(|percent| percentile_ms(&runtime_times, percent));
     let reload = percentile_ms(&reload_times, 50);
     let apply = percentile_ms(&apply_times, 50);
-    let mut result = Measurement::below(
+    let mut result = Measurement::must_be_below(
         "add a server to a backend of 1,000, from planning until served, p50",
         p50,
         "ms",
@@ -75,7 +75,7 @@ fn add_server_latency(rounds: u32) -> Result<Vec<Measurement>, String> {
         )),
         Measurement::without_limit("the same with a reload, p50", reload, "ms")
             .with_note(format!("p99 {:.1} ms", percentile_ms(&reload_times, 99))),
-        Measurement::at_least("speedup over the reload", reload / p50, "times", 10.0),
+        Measurement::must_be_at_least("speedup over the reload", reload / p50, "times", 10.0),
     ])
 }
 
@@ -168,7 +168,7 @@ fn planning_time(rounds: u32) -> Result<Vec<Measurement>, String> {
     );
     let name = "10,000 servers: render and plan, p50";
     Ok(vec![
-        Measurement::below(name, percentile_ms(&totals, 50), "ms", 50.0).with_note(note),
+        Measurement::must_be_below(name, percentile_ms(&totals, 50), "ms", 50.0).with_note(note),
     ])
 }
 
@@ -187,7 +187,7 @@ fn agent_memory() -> Measurement {
         reason = "process sizes are far below 2^52 bytes"
     )]
     let bytes = agent.resident_bytes() as f64;
-    Measurement::below(
+    Measurement::must_be_below(
         "10,000 servers: agent's resident memory",
         bytes / 1e6,
         "MB",

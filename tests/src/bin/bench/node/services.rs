@@ -44,7 +44,10 @@ pub(crate) fn measure() -> Vec<Measurement> {
     fleet.apply_and_wait(1, &spec);
     sleep_for(SETTLE_TIME);
     eprintln!("measuring {SERVICES} idle TCP services for {MEASUREMENT_WINDOW:?}");
-    let processes = [fleet.node(1).agent_process(), fleet.node(1).haproxy()];
+    let processes = [
+        fleet.node(1).agent_process(),
+        fleet.node(1).wait_single_haproxy(),
+    ];
     let before = processes
         .each_ref()
         .map(hafleet_tests::process::Process::cpu_time);
@@ -59,14 +62,14 @@ pub(crate) fn measure() -> Vec<Measurement> {
     let [agent, haproxy] = cpu_percents;
     let accepted = u32::try_from(connections.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
     vec![
-        Measurement::below(
+        Measurement::must_be_below(
             "500 idle TCP services: CPU of agent and HAProxy",
             agent + haproxy,
             "% of a core",
             1.0,
         )
         .with_note(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
-        Measurement::exactly(
+        Measurement::must_equal(
             "500 idle TCP services: connections to servers",
             f64::from(accepted),
             "",

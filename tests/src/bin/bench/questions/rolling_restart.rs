@@ -71,13 +71,12 @@ pub(super) fn measure(size: &FleetSize, rounds: u32, limit_ms: f64) -> Vec<Measu
     // `Duration` serves only to convert without a lossy cast.
     let kilobytes = Duration::from_micros(output.stdout.len() as u64).as_secs_f64() * 1e3;
     vec![
-        Measurement::below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms).with_note(
-            format!(
+        Measurement::must_be_below(&latency_name, percentile_ms(&times, 99), "ms", limit_ms)
+            .with_note(format!(
                 "{rounds} rounds, the whole command; median {:.0} ms",
                 percentile_ms(&times, 50)
-            ),
-        ),
-        Measurement::below(&name("JSON response size"), kilobytes, "kB", 20.0),
+            )),
+        Measurement::must_be_below(&name("JSON response size"), kilobytes, "kB", 20.0),
     ]
 }
 

@@ -60,6 +60,6 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
         format!("parse a statistics page of {ROWS} rows, p99"),
         page.len(),
     );
-    let result = Measurement::below(&name, percentile_ms(&times, 99), "ms", 30.0);
+    let result = Measurement::must_be_below(&name, percentile_ms(&times, 99), "ms", 30.0);
     vec![result.with_note(format!("{rounds} rounds, {size} bytes"))]
 }

@@ -97,7 +97,7 @@ fn block_latency(rounds: u32) -> Measurement {
     }
     let name = "block a client, until all ten nodes return 403, p99";
     let median = format!("median {:.0} ms", percentile_ms(&times, 50));
-    Measurement::below(name, percentile_ms(&times, 99), "ms", 1_000.0).with_note(median)
+    Measurement::must_be_below(name, percentile_ms(&times, 99), "ms", 1_000.0).with_note(median)
 }
 
 /// Measures the p99.9 request latency that replacing the list adds.
@@ -126,7 +126,7 @@ fn added_latency() -> Measurement {
     let quiet = tail_latency(&|_| {});
     let replaced = tail_latency(&|round| put_list(&fleet, (round + 1) * ENTRIES));
     let name = "added request latency while replacing a list of 100,000, p99.9";
-    Measurement::below(name, replaced - quiet, "ms", 20.0).with_note(format!(
+    Measurement::must_be_below(name, replaced - quiet, "ms", 20.0).with_note(format!(
         "{replaced:.0} ms with replacements, {quiet:.0} ms without"
     ))
 }

@@ -15,13 +15,13 @@ pub(crate) fn measure() -> Vec<Measurement> {
     fleet.apply_and_wait(1, &spec.replace("default_backend: app", &limited));
     let served = fleet.request_until_limited(2 * REQUESTS_PER_MINUTE);
     vec![
-        Measurement::at_least(
+        Measurement::must_be_at_least(
             "fleet-wide limit of 300 on three nodes: served until any node rejects",
             f64::from(served.before_any),
             "requests",
             f64::from(REQUESTS_PER_MINUTE),
         ),
-        Measurement::below(
+        Measurement::must_be_below(
             "the same: served until all nodes reject",
             f64::from(served.before_all),
             "requests",

@@ -48,7 +48,7 @@ fn apply_overhead() -> Measurement {
     let with_tests = apply("third", &[]);
     let added = with_tests.saturating_sub(without_tests).as_secs_f64();
     let name = "time added to apply by 1,000 routing tests, half over TLS";
-    Measurement::below(name, added, "s", 2.0)
+    Measurement::must_be_below(name, added, "s", 2.0)
 }
 
 fn spec(marker: &str) -> String {

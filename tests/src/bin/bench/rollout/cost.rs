@@ -23,14 +23,14 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             "measuring the cost of a canary with {rows} statistics rows for {MEASUREMENT_WINDOW:?}"
         );
         fleet.apply_and_wait(1, &spec(rows, "before"));
-        let leader = fleet.leader();
+        let leader = fleet.wait_leader();
         let canary = fleet.all_except(&[leader])[0];
         let measure_cpu = || {
             sleep_for(SETTLE_TIME);
             let processes = [
                 fleet.node(leader).agent_process(),
                 fleet.node(canary).agent_process(),
-                fleet.node(canary).haproxy(),
+                fleet.node(canary).wait_single_haproxy(),
             ];
             let before = processes.each_ref().map(Process::cpu_time);
             sleep_for(MEASUREMENT_WINDOW);
@@ -58,7 +58,7 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
             let name = format!("canary with {rows} statistics rows, CPU of {process_name}");
             let (added, unit) = (with_canary[index] - without_canary[index], "% of a core");
             let result = match limit {
-                Some(limit) => Measurement::below(&name, added, unit, limit),
+                Some(limit) => Measurement::must_be_below(&name, added, unit, limit),
                 None => Measurement::without_limit(&name, added, unit),
             };
             results

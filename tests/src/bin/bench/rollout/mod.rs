@@ -64,7 +64,7 @@ fn on_each_topology<T: Send>(measure: impl Fn(&Shop, Clients, usize) -> Vec<T> +
         let (nodes, is_pair) = TOPOLOGIES[index];
         let shop = Shop::start(nodes, ROLLOUT);
         let clients = match is_pair {
-            true => shop.clients(&[shop.fleet.leader()]),
+            true => shop.clients(&[shop.fleet.wait_leader()]),
             false => shop.clients(&shop.fleet.node_numbers()),
         };
         sleep_for(WARM_UP);
@@ -109,22 +109,22 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
     let lost = runs.iter().map(|run| run.lost).sum::<u64>();
     let lost_elsewhere = runs.iter().map(|run| run.lost_elsewhere).sum();
     vec![
-        Measurement::at_least("bad changes rolled back", detected_percent, "%", 98.0)
+        Measurement::must_be_at_least("bad changes rolled back", detected_percent, "%", 98.0)
             .with_note(format!("of {}; missed: {missed:?}", runs.len())),
-        Measurement::below(
+        Measurement::must_be_below(
             "first rollback when all requests fail, p95",
             exposure(&total, 95),
             "s",
             6.0,
         )
         .with_note(format!("median {:.1} s", exposure(&total, 50))),
-        Measurement::below(
+        Measurement::must_be_below(
             "first rollback when a 2% site loses its route, median",
             exposure(&[Impact::SmallSite], 50),
             "s",
             20.0,
         ),
-        Measurement::below(
+        Measurement::must_be_below(
             "first rollback of all other bad changes, p95",
             exposure(&[Impact::Partial], 95),
             "s",
@@ -135,7 +135,7 @@ fn measure_bad_changes(runs: u32) -> Vec<Measurement> {
             to_f64(lost) / runs.len() as f64,
             "",
         ),
-        Measurement::exactly(
+        Measurement::must_equal(
             "requests lost on nodes with the old spec",
             to_f64(lost_elsewhere),
             "",
@@ -240,7 +240,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
     let failed: Vec<_> = runs.iter().filter_map(|run| run.0).collect();
     let retried = runs.iter().filter(|run| run.1).count();
     vec![
-        Measurement::exactly(
+        Measurement::must_equal(
             "good changes that were not promoted",
             failed.len() as f64,
             "",
@@ -250,7 +250,7 @@ fn measure_good_changes(runs: u32) -> Vec<Measurement> {
             "of {}; {retried} retried; failed: {failed:?}",
             runs.len()
         )),
-        Measurement::exactly(
+        Measurement::must_equal(
             "requests lost during good changes",
             to_f64(runs.iter().map(|run| run.2).sum()),
             "",

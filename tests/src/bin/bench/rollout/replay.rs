@@ -71,14 +71,14 @@ pub(super) fn measure(length: Duration, replays: u32) -> Vec<Measurement> {
         .count();
     let basis = format!("of {replays}, over {} s of counters", replay.samples.len());
     vec![
-        Measurement::below(
+        Measurement::must_be_below(
             "replayed good changes that failed",
             percent(failures.len()),
             "%",
             0.5,
         )
         .with_note(basis),
-        Measurement::below(
+        Measurement::must_be_below(
             "replayed good changes that were retried",
             percent(retried),
             "%",

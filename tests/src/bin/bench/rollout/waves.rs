@@ -46,13 +46,13 @@ pub(super) fn measure(fleet: &Fleet) -> Vec<Measurement> {
     direct_apply.expect_code(0);
     let (limit, write_limit) = (f64::from(2 * SETTLE_SECS + 5), f64::from(WAVES + 1));
     vec![
-        Measurement::below(
+        Measurement::must_be_below(
             "good change on all nodes, in waves",
             last_node_secs,
             "s",
             limit,
         ),
-        Measurement::below(
+        Measurement::must_be_below(
             "override writes per rollout",
             to_f64(override_writes),
             "",

@@ -22,7 +22,10 @@ pub(super) fn measure(rounds: u32) -> Vec<Measurement> {
                 add_server_latency(&fleet, &format!("{servers} servers"), rounds, time_limit);
             let memory = to_f64(fleet.node(1).agent_process().resident_bytes()) / 1e6;
             let name = format!("{servers} servers: agent memory after adding {rounds}");
-            [time, Measurement::below(&name, memory, "MB", memory_limit)]
+            [
+                time,
+                Measurement::must_be_below(&name, memory, "MB", memory_limit),
+            ]
         };
         let current = measure_with(Fleet::builder());
         let baseline = env::var_os("BASELINE").map(|program| {

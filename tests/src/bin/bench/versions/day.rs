@@ -23,7 +23,7 @@ pub(super) fn measure(haproxy_binary: &Path) -> Vec<Measurement> {
     let unnecessary = unnecessary.map(|(_, reloads)| reloads).sum();
     let name = format!("a day's {CHANGES_PER_DAY} changes, HAProxy 3.4: unnecessary reloads");
     let mut results = vec![
-        Measurement::exactly(&name, to_f64(unnecessary), "reloads", 0.0)
+        Measurement::must_equal(&name, to_f64(unnecessary), "reloads", 0.0)
             .with_note(format!("all reloads: {current:?}")),
     ];
     if let Some(baseline) = env::var_os("BASELINE") {

@@ -33,14 +33,16 @@ pub(super) fn measure(program: &Path, scale: impl Fn(u32) -> u32) -> Vec<Measure
                 elapsed
             })
             .collect();
-        let name =
-            format!("add a service to {backends} backends, until the first response, p{percentile}");
+        let name = format!(
+            "add a service to {backends} backends, until the first response, p{percentile}"
+        );
         let note = format!(
             "p50 {:.1} ms, p99 {:.1} ms",
             percentile_ms(&times, 50),
             percentile_ms(&times, 99)
         );
-        let result = Measurement::below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
+        let result =
+            Measurement::must_be_below(&name, percentile_ms(&times, percentile), "ms", limit_ms);
         results.push(result.with_note(note));
         results.push(match backends {
             10 => service_churn(&fleet, &mut api, scale(100)),
@@ -126,7 +128,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     let load = change::start_load(fleet, RATE);
     sleep_for(Duration::from_secs(2));
     let mut reloads = ReloadCounter::start(fleet);
-    let memory = || to_f64(fleet.node(1).haproxy().resident_bytes());
+    let memory = || to_f64(fleet.node(1).wait_single_haproxy().resident_bytes());
     let before = memory();
     for number in 1..=rounds {
         time_first_response(fleet, api, 10, number..number + 1);
@@ -137,7 +139,7 @@ fn service_churn(fleet: &Fleet, api: &mut ApiClient, rounds: u32) -> Measurement
     let growth_percent = (memory() / before - 1.0) * 100.0;
     let outcome = load.stop();
     let name = format!("{rounds} services added and removed: failed requests");
-    let result = Measurement::exactly(&name, to_f64(outcome.failed()), "requests", 0.0);
+    let result = Measurement::must_equal(&name, to_f64(outcome.failed()), "requests", 0.0);
     Measurement {
         ok: result.ok && reloads.total() == 0 && growth_percent < 5.0,
         ..result.with_note(format!(
@@ -172,5 +174,5 @@ fn added_latency(fleet: &Fleet, api: &mut ApiClient, backends: u32) -> Measureme
     let name =
         format!("added request latency at one new service per second, {backends} backends, p99.9");
     let note = format!("median of {added:.1?} ms");
-    Measurement::below(&name, added[added.len() / 2], "ms", 5.0).with_note(note)
+    Measurement::must_be_below(&name, added[added.len() / 2], "ms", 5.0).with_note(note)
 }
