@@ -40,7 +40,7 @@ fn keys_drain_and_ready_a_server() {
     assert_eq!(overridden_servers(&fleet), ["s0"]);
     screen.wait_for_text("DRAIN");
     screen.press("r");
-    screen.wait_for_text("ready app/s0 on all nodes? y/n");
+    screen.wait_for_text("return app/s0 to service on all nodes? y/n");
     screen.press("y");
     wait_for("the override is removed", FLEET_TIMEOUT, || {
         let drained = overridden_servers(&fleet);

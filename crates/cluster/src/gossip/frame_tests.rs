@@ -387,21 +387,18 @@ proptest! {
 }
 
 fn deltas() -> impl Strategy<Value = Vec<Operation<'static>>> {
-    let operation =
-        prop_oneof![
-            (0..3_u8, 0..12_u64, 0..12_u64).prop_map(|(number, last_gc_version, from)| {
-                Operation::Node(node(&format!("n{number}"), 1), last_gc_version, from)
-            }),
-            (0..3_usize, 0..12_u64, 0..4_u8).prop_map(
-                |(key, version, status)| Operation::KeyValue(
-                    ["x", "y", "z"][key],
-                    "v",
-                    version,
-                    status
-                )
-            ),
-            (0..12_u64).prop_map(Operation::SetMaxVersion),
-        ];
+    let operation = prop_oneof![
+        (0..3_u8, 0..12_u64, 0..12_u64).prop_map(|(number, last_gc_version, from)| {
+            Operation::Node(node(&format!("n{number}"), 1), last_gc_version, from)
+        }),
+        (0..3_usize, 0..12_u64, 0..4_u8).prop_map(|(key, version, status)| Operation::KeyValue(
+            ["x", "y", "z"][key],
+            "v",
+            version,
+            status
+        )),
+        (0..12_u64).prop_map(Operation::SetMaxVersion),
+    ];
     prop::collection::vec(operation, 0..6)
 }
 

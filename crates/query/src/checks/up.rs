@@ -96,7 +96,7 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         let servers = pluralize(unchecked, "server");
         return (
             Standing::Unknown,
-            format!("{servers} of {total} without health checks, and no other is up{not_up}"),
+            format!("{servers} without health checks ({total} in total); none is up{not_up}"),
         );
     }
     if untested > 0 {
