@@ -24,7 +24,7 @@ pub fn wait_for<T, E: Display>(
             }
             // Back off as the wait gets longer.
             Err(_) => {
-                sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL))
+                sleep((start.elapsed() / 20).clamp(MIN_POLL_INTERVAL, 10 * MIN_POLL_INTERVAL));
             }
         }
     }

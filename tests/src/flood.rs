@@ -38,7 +38,7 @@ impl Flood {
         );
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
         let thread = from.spawn_thread(move || {
-            runtime().block_on(run_flood(target, per_second, &stopped, &count))
+            runtime().block_on(run_flood(target, per_second, &stopped, &count));
         });
         Self {
             stop,

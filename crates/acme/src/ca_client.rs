@@ -116,7 +116,7 @@ impl CaClient {
                 // Either a previous leader completed the rollover before it crashed, or the CA no longer has the
                 // account, in which case a new one is registered below.
                 Err(error) => {
-                    tracing::info!(directory = directory_url, %error, "skipping the account key rollover")
+                    tracing::info!(directory = directory_url, %error, "skipping the account key rollover");
                 }
             }
         }

@@ -48,7 +48,7 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let log = open_log(&file, 1 << 20, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
     let record_unauthenticated = |last_octet: u8| {
-        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"))
+        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
     };
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);

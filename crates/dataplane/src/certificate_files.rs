@@ -47,7 +47,7 @@ impl CertificateFiles {
     pub(crate) fn new(secrets: SecretStore, certificates: Certificates) -> Self {
         match Bundle::placeholder() {
             Ok(bundle) => {
-                certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone())
+                certificates.set_placeholder(bundle.pem().clone(), bundle.leaf().sha1.clone());
             }
             Err(error) => {
                 tracing::error!(%error, "cannot create a placeholder certificate; binds must wait until their ACME certificates are issued");

@@ -123,7 +123,7 @@ impl Fault for OneWayPartition {
     fn inject(&mut self, runner: &FaultRunner) {
         let network = runner.fleet().network();
         self.for_each_path(runner.fleet(), |from, to| {
-            network.partition_one_way(from, to)
+            network.partition_one_way(from, to);
         });
     }
 

@@ -352,7 +352,7 @@ fn drop_syn_handover_is_hitless_and_leaves_no_rule() {
     let drop_syn = |settings: &mut AgentSettings| {
         settings
             .haproxy_lines
-            .push("handover = \"drop-syn\"".into())
+            .push("handover = \"drop-syn\"".into());
     };
     let fleet = Fleet::builder().nodes(1).settings(drop_syn).start();
     fleet.apply_and_wait(1, &fleet.spec("first"));

@@ -70,7 +70,7 @@ fn services_spec(etcd: &Etcd<'_>) -> String {
 
 fn put_tcp_service(etcd: &Etcd<'_>, name: &str, port: u16, server: &BackendServer) {
     let put = |field: &str, value: &str| {
-        etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value)
+        etcd.put(&format!("/haproxy/tcp-services/{name}/{field}"), value);
     };
     put("upstreams/one", &server.address().to_string());
     put("internal_port", &server.address().port().to_string());

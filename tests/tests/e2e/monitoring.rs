@@ -142,7 +142,7 @@ fn prometheus_scrapes_metrics_and_problems() {
 
     let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
     let wait = |description: &str, expression: &str, count| {
-        prometheus.wait_series(description, expression, count)
+        prometheus.wait_series(description, expression, count);
     };
     wait("all agents are scraped", "up == 1", 3);
     wait("there is one leader", "hafleet_is_leader == 1", 1);

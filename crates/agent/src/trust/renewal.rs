@@ -230,7 +230,7 @@ impl RenewalLoop {
                 intermediate_ca::renew_node_certificate(&self.config, ca, &details)?;
             }
             None if is_due && self.credentials.is_issued_by_intermediate_ca() => {
-                self.renew_via_peer().await?
+                self.renew_via_peer().await?;
             }
             _ => return Ok(()),
         }

@@ -311,7 +311,7 @@ impl RevocationLoop {
                     result = Err(format!(
                         "cannot fetch the revocation list from {}: {error}",
                         source.node
-                    ))
+                    ));
                 }
             }
         }

@@ -90,7 +90,7 @@ pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
             return Err(invalid("restart_impact.servers", "must not be empty"));
         }
         Check::RestartImpact(check) => {
-            validate_server_count("restart_impact.servers", &check.servers)?
+            validate_server_count("restart_impact.servers", &check.servers)?;
         }
         Check::Up(check) => {
             require_name("up.backend", &check.backend)?;

@@ -230,7 +230,7 @@ pub fn adopt_fetched(
         })?;
     match outcome {
         AdoptOutcome::Adopted { lost: 0 } => {
-            tracing::info!(%kind, stamp = %revision_id, "caught up")
+            tracing::info!(%kind, stamp = %revision_id, "caught up");
         }
         AdoptOutcome::Adopted { lost } => {
             tracing::warn!(%kind, stamp = %revision_id, lost, "caught up; local revisions became conflicts");

@@ -137,7 +137,7 @@ pub enum WriteError {
         len: usize,
         limit: usize,
     },
-    #[error("{0} attached files exceed the limit of {MAX_TEXTS}")]
+    #[error("{0} attached files exceed the limit of {MAX_ATTACHMENTS}")]
     TooManyAttachments(usize),
     /// This leader's term was superseded while the write was being prepared.
     #[error("another node has become the leader: try again")]

@@ -161,7 +161,7 @@ impl DiscoveryController {
                     .then_some(desired)
             }
         });
-        let written = written.await?;
+        let written = Box::pin(written).await?;
         let newest = || Some(writer.fleet.endpoints.document()?.header().clone());
         // A certificate that was not stored fails the round, although the endpoints were written.
         certificate_error

@@ -276,7 +276,9 @@ impl DnsController {
         for reply in replies {
             match plan.clone() {
                 Some(plan) => {
-                    drop(reply.send(plan.map_err(|error| DnsRequestError::Publisher(error.into()))))
+                    drop(
+                        reply.send(plan.map_err(|error| DnsRequestError::Publisher(error.into()))),
+                    );
                 }
                 None => self.handle.send(DnsRequest::Plan(reply)),
             }

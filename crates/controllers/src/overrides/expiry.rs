@@ -153,7 +153,7 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     match rollout {
         // The candidate has become the spec, so this is no rollback.
         Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => {
-            overrides.drop_rollout()
+            overrides.drop_rollout();
         }
         Some(_) => overrides.roll_back(
             replaced.unwrap_or_else(|| "its time was over".to_owned()),

@@ -38,7 +38,7 @@ impl NameServer {
                     Ok(Err(error)) => last_error = format!("{name}, {address}: {error}"),
                     Err(_) => {
                         last_error =
-                            format!("{name}, {address}: no response within {QUERY_TIMEOUT:?}")
+                            format!("{name}, {address}: no response within {QUERY_TIMEOUT:?}");
                     }
                 }
             }

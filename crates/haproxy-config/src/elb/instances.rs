@@ -270,7 +270,7 @@ fn address_error(
                 return Some(InstanceAddressError::Forbidden(reason));
             }
             AddressVerdict::Loopback if !backend_addresses.contains(&socket_address) => {
-                loopback = Some(socket_address)
+                loopback = Some(socket_address);
             }
             AddressVerdict::Loopback | AddressVerdict::Allowed => {}
         }

@@ -85,7 +85,7 @@ pub(super) fn convert_defaults<'t>(
             ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
             ["timeout", name, span] if try_set_timeout(name, span, &mut timeouts) => {}
             ["option", name] if DEFAULT_OPTIONS.contains(name) => {
-                unset_options.retain(|option| option != name)
+                unset_options.retain(|option| option != name);
             }
             // hafleet always sets this option.
             ["option", "idle-close-on-response"] => {}

@@ -201,7 +201,7 @@ fn to_text_server(server: &Server<'_>) -> Option<TextServer> {
     for (word, value) in &server.dynamic_options {
         match (*word, *value) {
             ("weight", Some(value)) => {
-                parsed.weight = value.parse().ok().filter(|weight| *weight <= 256)?
+                parsed.weight = value.parse().ok().filter(|weight| *weight <= 256)?;
             }
             ("disabled", _) => parsed.is_disabled = true,
             ("enabled", _) => parsed.is_disabled = false,

@@ -60,7 +60,7 @@ impl OldStats {
         match open(current).await {
             Ok(session) => state.sessions.push((process, session)),
             Err(error) => {
-                tracing::debug!(%error, "cannot collect the final statistics of an old process")
+                tracing::debug!(%error, "cannot collect the final statistics of an old process");
             }
         }
     }

@@ -133,7 +133,7 @@ const IPTABLES_NFT: [&str; 2] = ["iptables-nft", "ip6tables-nft"];
 #[ignore = "needs root"]
 fn syns_are_held_with_iptables_legacy() {
     sandboxed_as_root(async || {
-        assert_syns_held(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await
+        assert_syns_held(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await;
     });
 }
 
@@ -153,7 +153,7 @@ fn syns_are_held_with_nft() {
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_legacy() {
     sandboxed_as_root(async || {
-        assert_syns_retransmitted(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await
+        assert_syns_retransmitted(FirewallChoice::IptablesLegacy, &IPTABLES_LEGACY).await;
     });
 }
 
@@ -161,7 +161,7 @@ fn syns_are_retransmitted_with_iptables_legacy() {
 #[ignore = "needs root"]
 fn syns_are_retransmitted_with_iptables_nft() {
     sandboxed_as_root(async || {
-        assert_syns_retransmitted(FirewallChoice::IptablesNft, &IPTABLES_NFT).await
+        assert_syns_retransmitted(FirewallChoice::IptablesNft, &IPTABLES_NFT).await;
     });
 }
 

@@ -90,7 +90,7 @@ impl NodeProcess {
                 }
                 None => {
                     self.gather_state
-                        .on_sync_finished(sync, Err(GatherError::NotConnected), now)
+                        .on_sync_finished(sync, Err(GatherError::NotConnected), now);
                 }
             }
         }

@@ -445,7 +445,7 @@ impl NodeProcess {
                 }
             }
             PendingCall::ListConflicts | PendingCall::FetchConflict => {
-                self.on_conflict_sync_reply(reply)
+                self.on_conflict_sync_reply(reply);
             }
             PendingCall::Revocations(id) => self.on_revocations_reply(id, reply),
             // Only timeouts arrive here; responses go to `on_cloud_reply`.

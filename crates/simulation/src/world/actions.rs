@@ -130,7 +130,7 @@ impl World<'_> {
                 }
                 let body = format!("body {id}");
                 return self.step(to, |process| {
-                    process.begin_write(id, *kind, body, *is_forced)
+                    process.begin_write(id, *kind, body, *is_forced);
                 });
             }
             Action::Rollout { node, command } => {

@@ -61,7 +61,7 @@ impl<T: Expiring> Content for Timed<T> {
                 (self.clock, self.checkpoint) = (clock, None);
             }
             Err(error) => {
-                tracing::error!(%revision, %error, "ignoring an unreadable {kind} document")
+                tracing::error!(%revision, %error, "ignoring an unreadable {kind} document");
             }
         }
     }

@@ -108,7 +108,7 @@ impl RolloutController {
             None => return self.conclude(&rollout).await,
             Some(CanaryAction::Fail(reason)) => {
                 self.roll_back(&rollout, &reason, RollbackCause::Candidate)
-                    .await?
+                    .await?;
             }
             Some(CanaryAction::Suspend(reason)) => {
                 let comment = format!("suspended until a retry: {reason}");

@@ -267,7 +267,7 @@ pub(crate) async fn wait_for_guard(
             Ok(response) => break response,
             // A leader election may be in progress.
             Err(_) if Instant::now() + POLL_INTERVAL < retry_deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(failure) => {
                 print::note(&format!(

@@ -309,7 +309,7 @@ impl Redactor {
                     }
                 }
                 Item::Table(table) => {
-                    self.redact_toml_table(&format!("{path}."), table, is_valid, lines)
+                    self.redact_toml_table(&format!("{path}."), table, is_valid, lines);
                 }
                 Item::None => {}
             }

@@ -167,7 +167,7 @@ impl AcmeController {
             let entry = (name.as_str(), reason);
             match progress.problem(state.stored.get(name), now) {
                 Some(OrderProblem::Missing) if is_referenced(&loaded.spec, name) => {
-                    missing.push(entry)
+                    missing.push(entry);
                 }
                 Some(OrderProblem::Overdue) => overdue.push(entry),
                 Some(OrderProblem::Missing) | None => {}

@@ -121,7 +121,7 @@ impl OrderJob {
                 PreflightOutcome::PortClosed if attempts_left == 0 => return Ok(()),
                 PreflightOutcome::Failed(reason) if attempts_left == 0 => return Err(reason),
                 PreflightOutcome::PortClosed | PreflightOutcome::Failed(_) => {
-                    tokio::time::sleep(PREFLIGHT_INTERVAL).await
+                    tokio::time::sleep(PREFLIGHT_INTERVAL).await;
                 }
             }
         }

@@ -91,7 +91,7 @@ impl TermState {
                         .record_window(window, now);
                 }
                 TaskResult::Maintenance(job, result) => {
-                    self.maintenance.record_result(&job, result, now)
+                    self.maintenance.record_result(&job, result, now);
                 }
                 TaskResult::ZoneSweep => {}
             }

@@ -253,7 +253,7 @@ impl Validator<'_> {
                 );
             }
             (RateKey::Header, Some(name)) => {
-                self.check_header_name(&format!("{path}.header"), name)
+                self.check_header_name(&format!("{path}.header"), name);
             }
             (_, Some(_)) => {
                 let message = "`header` has no effect: remove it, or set `by: header`";
