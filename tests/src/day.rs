@@ -189,7 +189,7 @@ impl DailyChanges {
             }
             _ => {
                 self.timeout_secs = 30 + random;
-                "a timeout"
+                "timeout changed"
             }
         }
     }

@@ -1,4 +1,8 @@
-//! A web site served by machines that each run their own systemd, optionally with an HAProxy that predates hafleet.
+//! A test fixture that simulates a web site: clients, two backend servers and load balancer machines.
+//!
+//! Each machine boots its own systemd in a network namespace, optionally with an HAProxy that was installed before
+//! hafleet. Clients and backend servers share one more namespace, called "outside" because it is outside the load
+//! balancers.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,13 +24,14 @@ use crate::request::http_get_from;
 use crate::scratch::ScratchDir;
 use crate::systemd::Systemd;
 
-/// The address of the backend servers.
+/// The address of the backend servers in the outside namespace.
 pub const OUTSIDE_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 /// The /24 subnet of the machines and the backend servers.
 const DEFAULT_SUBNET: [u8; 3] = [10, 77, 0];
 /// The /24 subnet used in the manual's examples.
 const DOCS_SUBNET: [u8; 3] = [192, 0, 2];
-/// The number of the machine called `witness`.
+/// The machine number that gets the host name `witness` instead of `lb9`, for a node that only counts towards the
+/// quorum.
 pub const WITNESS_NUMBER: u8 = 9;
 /// The time allowed for HAProxy to start serving.
 const HAPROXY_START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +62,8 @@ pub struct AgentUnit {
     groups: String,
 }
 
-/// A unit's name, its text, and its files below `/etc` as pairs of path and content.
+/// A systemd unit to install on a machine: `(unit name, unit file content, extra files)`. Each extra file is `(path
+/// relative to /etc, content)`.
 pub type ServiceUnit<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)]);
 
 /// A network with two backend servers, to which tests add machines.
@@ -95,9 +101,10 @@ impl Site {
         Self::in_subnet(DEFAULT_SUBNET)
     }
 
-    /// Creates a site whose machines have the addresses used in the manual. The private ranges of
-    /// [`MockAws::PRIVATE_RANGES`] are local to the outside namespace, so tests can start servers on any of those
-    /// addresses.
+    /// Creates a site for running the manual's examples, whose machines have the manual's addresses in 192.0.2.0/24.
+    ///
+    /// The ranges of [`MockAws::PRIVATE_RANGES`] are local to the outside namespace, so tests can start servers on any
+    /// private address that an example uses.
     pub fn for_docs() -> Self {
         Self::in_subnet(DOCS_SUBNET)
     }
@@ -105,7 +112,9 @@ impl Site {
     fn in_subnet(subnet: [u8; 3]) -> Self {
         let (switch, outside) = (Network::new(), Namespace::new("outside"));
         switch.attach(&outside, address_in(subnet, 1));
-        if subnet != DEFAULT_SUBNET {
+        // Only `for_docs` uses another subnet. The manual's examples also need servers on private addresses.
+        let is_for_docs = subnet != DEFAULT_SUBNET;
+        if is_for_docs {
             for range in MockAws::PRIVATE_RANGES {
                 let name = outside.name();
                 ip(&["-n", name, "route", "add", "local", range, "dev", "lo"]);
@@ -292,14 +301,14 @@ impl AgentUnit {
             let existing = fs::read_to_string(Path::new("/etc").join(file));
             existing.expect("passwd and group should be readable") + &line
         };
-        let home = "/var/lib/hafleet:/usr/sbin/nologin";
+        let home_and_shell = "/var/lib/hafleet:/usr/sbin/nologin";
         Self {
             text: unit
                 .expect("unit file should be readable")
                 .replace("[Service]\n", &service),
             users: append_to(
                 "passwd",
-                format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home}\n"),
+                format!("hafleet:x:{AGENT_UID}:{AGENT_UID}::{home_and_shell}\n"),
             ),
             groups: append_to("group", format!("hafleet:x:{AGENT_UID}:\n")),
         }
@@ -309,7 +318,8 @@ impl AgentUnit {
         &self.text
     }
 
-    /// Returns the files to pass to [`Self::service`].
+    /// Returns the `/etc/passwd` and `/etc/group` files that define the agent's user. Pass them to [`Self::service`],
+    /// which borrows them.
     pub fn files(&self) -> [(&str, &str); 2] {
         [("passwd", &self.users), ("group", &self.groups)]
     }
@@ -377,9 +387,10 @@ impl SiteMachine {
         socket.unwrap_or_else(|| panic!("{text}")).to_owned()
     }
 
-    /// Returns the status of `server` in the backend `site`, queried on the Runtime API socket `path`.
-    pub fn server_state(&self, path: &str, server: &str) -> String {
-        let stat = self.runtime_command(path, "show stat");
+    /// Returns the `status` column of `show stat`, such as `UP` or `MAINT`, for `server` in the backend named `site`.
+    /// `socket_path` is the Runtime API socket on the machine.
+    pub fn server_state(&self, socket_path: &str, server: &str) -> String {
+        let stat = self.runtime_command(socket_path, "show stat");
         let row = stat
             .lines()
             .find(|line| line.starts_with(&format!("site,{server},")));

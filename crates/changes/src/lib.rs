@@ -7,6 +7,7 @@
 //! Each module depends only on those below it:
 //!
 //! - [`rpc`]: the RPC handlers.
+//! - [`apply`]: the [`Changes`] services, and the steps of `hafleet apply`.
 //! - [`rollout`]: canaries and waves. It reads traffic and health through [`NodeStatistics`] and [`CriticalProblems`].
 //! - [`commit`]: the ordered writes, and the edit lock. [`rollout_store`]: the rollout's record in the overrides.
 //! - [`validate`]: turns text into a `ValidatedSpec`.

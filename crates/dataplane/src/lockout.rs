@@ -10,7 +10,8 @@ use hafleet_model::{NodeId, Spec};
 
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
 const WIDEST_BLOCK: (u8, u8) = (8, 32);
-/// The same limits for deny lists. Lists of countries and hijacked networks contain whole, much wider allocations.
+/// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser, because published lists
+/// of countries and hijacked networks legitimately contain entire address allocations that exceed [`WIDEST_BLOCK`].
 const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
 
 /// The addresses that must not be denied by accident.
@@ -26,6 +27,7 @@ impl LockoutGuard {
         let nodes = view.members.iter().flat_map(|member| {
             let report = &member.report;
             let mut addresses = BTreeSet::from([report.address.ip(), report.data_address]);
+            // `report.machine` holds the IP addresses of the node's host, except loopback and link-local addresses.
             addresses.extend(report.addresses.values().chain(&report.machine));
             addresses
                 .into_iter()
@@ -49,11 +51,13 @@ impl LockoutGuard {
             .find(|caller| network.contains(caller.to_canonical()));
         too_wide(network, WIDEST_BLOCK)
             .or_else(|| caller.map(|caller| format!("you are connecting from {caller}")))
-            .or_else(|| self.protected_reason(network))
+            .or_else(|| self.lockout_reason(network))
     }
 
     /// Parses the deny list `text`, and skips dangerous entries unless the `previous` version of the list has them too.
     pub fn parse_deny_list(&self, text: &str, previous: &str) -> NetworkList {
+        // `leading_networks` reads the address or CIDR at the start of each line. The previous list is parsed only if
+        // an entry is dangerous.
         let previous: LazyCell<BTreeSet<_>, _> =
             LazyCell::new(|| NetworkList::leading_networks(previous).collect());
         NetworkList::parse_guarded(text, |network| {
@@ -62,7 +66,11 @@ impl LockoutGuard {
         })
     }
 
-    /// Describes the first dangerous entry of `text`, a deny list that has already been converted.
+    /// Returns a warning about the first entry of the deny list `text` that could cause a lockout. Unlike
+    /// [`Self::parse_deny_list`], this only reports the entry, which stays in effect.
+    ///
+    /// `text` must have one address or CIDR at the start of each line, as the output of [`NetworkList::parse`] does.
+    /// Other notations, such as address ranges, are not checked.
     pub(crate) fn warning(&self, text: &str) -> Option<String> {
         NetworkList::leading_networks(text).find_map(|network| {
             let objection = self.objection_to_entry(network)?;
@@ -71,11 +79,11 @@ impl LockoutGuard {
     }
 
     fn objection_to_entry(&self, network: Network) -> Option<String> {
-        too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.protected_reason(network))
+        too_wide(network, WIDEST_LIST_ENTRY).or_else(|| self.lockout_reason(network))
     }
 
     /// Returns why denying `network` would lock out clients, a node or a trusted proxy.
-    fn protected_reason(&self, network: Network) -> Option<String> {
+    fn lockout_reason(&self, network: Network) -> Option<String> {
         if network.contains_all_of_ipv4() {
             return Some("it contains all IPv4 clients".to_owned());
         }
@@ -123,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn block_spares_the_caller_the_nodes_and_trusted_proxies() {
+    fn block_is_rejected_if_it_covers_the_caller_a_node_or_a_trusted_proxy() {
         let callers = ["198.51.100.9".parse().unwrap()];
         let objection = |text: &str| guard().objection_to_block(text.parse().unwrap(), &callers);
         for (network, reason) in [

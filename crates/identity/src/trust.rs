@@ -25,12 +25,16 @@ struct KnownIntermediate {
     revocation_key: RevocationKey,
 }
 
+/// An immutable snapshot of the CAs that this node trusts, with a client certificate verifier for them. It is rebuilt
+/// when the CAs or the revocations change.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
     /// The intermediate CAs that are not revoked.
     trusted_intermediates: Vec<CertificateDer<'static>>,
-    /// All intermediate CAs, including revoked ones.
+    /// All intermediate CAs, including revoked ones, so that [`Self::revocation_keys`] can link a certificate to its
+    /// revoked issuer even if the chain omits that issuer.
     known_intermediates: Vec<KnownIntermediate>,
+    /// All trust anchors: the root CAs and also `trusted_intermediates`. rustls calls every trust anchor a root.
     roots: Arc<RootCertStore>,
     /// Verifies a client certificate's chain, validity period and key usage against `roots`.
     verifier: Arc<dyn ClientCertVerifier>,
@@ -39,12 +43,17 @@ pub(crate) struct TrustStore {
 impl TrustStore {
     /// Trusts the root CAs of `material`, and each unrevoked fleet-wide intermediate CA in `candidates` or in the local
     /// certificate chain.
+    ///
+    /// `candidates` are certificates that claim to be intermediate CAs. They need no prior verification: any that is
+    /// not a fleet-wide intermediate CA signed by a trusted root CA is ignored.
     pub(crate) fn new(
         fleet: &FleetName,
         material: &KeyMaterial,
         candidates: &[CertificateDer<'static>],
         revocations: &Revocations,
     ) -> Self {
+        // Collect the valid intermediate CAs without duplicates. The local chain starts with this node's leaf
+        // certificate, which is skipped.
         let local_chain = material.certified.cert.iter().skip(1);
         let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
@@ -53,6 +62,7 @@ impl TrustStore {
                 KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new),
             );
         }
+        // Start with only the root CAs, then add the unrevoked intermediate CAs as further trust anchors.
         let mut trust = Self {
             trusted_intermediates: Vec::new(),
             known_intermediates: known,
@@ -63,12 +73,13 @@ impl TrustStore {
         let unrevoked = unrevoked.filter(|ca| !revocations.is_revoked(&ca.revocation_key));
         let unrevoked: Vec<_> = unrevoked.map(|ca| ca.certificate.clone()).collect();
         let mut roots = RootCertStore::clone(&material.roots);
-        // These certificates have already been parsed successfully.
-        let (added, _) = roots.add_parsable_certificates(unrevoked.iter().cloned());
+        // `KnownIntermediate::verify` has already parsed these certificates, so the count of unparsable ones is
+        // ignored.
+        let (added_count, _) = roots.add_parsable_certificates(unrevoked.iter().cloned());
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         // Without a usable intermediate CA, keep the verifier that trusts only the root CAs.
-        if let (true, Ok(verifier)) = (added > 0, verifier.build()) {
+        if let (true, Ok(verifier)) = (added_count > 0, verifier.build()) {
             (trust.trusted_intermediates, trust.roots, trust.verifier) =
                 (unrevoked, roots, verifier);
         }
@@ -97,7 +108,7 @@ impl TrustStore {
                 && chain.any(|presented| certificate::is_signed_by_any(presented, issuer))
         });
         let omitted = omitted.map(|ca| ca.revocation_key.clone());
-        // The handshake has already parsed the whole chain.
+        // The handshake has already parsed the whole chain, so parsing it again is not expected to fail.
         let presented = certificate::revocation_keys(chain).unwrap_or_default();
         presented.into_iter().chain(omitted).collect()
     }

@@ -1,4 +1,5 @@
-//! An HTTP proxy in front of moto that records API calls and injects faults.
+//! An HTTP proxy that records AWS API calls and injects faults. It forwards calls to moto, the mock AWS server that the
+//! tests use.
 
 use std::io::{self, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -213,8 +214,9 @@ impl Shared {
         call.response_time = Some(call.received_at.elapsed());
     }
 
-    /// Returns the current fault, blocking while that fault holds the call. Returns `None` once the proxy is stopped.
-    fn wait_for_fault(&self, is_association: bool) -> Option<AwsFault> {
+    /// Blocks until no fault holds the call, then returns the fault that applies at that time. Returns `None` once the
+    /// proxy is stopped.
+    fn wait_until_released(&self, is_association: bool) -> Option<AwsFault> {
         let mut state = self.state();
         let holds_call = |fault| {
             fault == AwsFault::Hang || (is_association && fault == AwsFault::AssociationsHeld)
@@ -277,14 +279,15 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
         let is_assume_role = action == "AssumeRole";
         let is_association = action == "AssociateAddress";
         let signed_at = request.header("x-amz-date").unwrap_or_default();
-        let has_server_date = signed_at.starts_with("20990101T");
+        // A client that has corrected its clock signs requests for the day of `SKEWED_DATE`.
+        let is_signed_for_skewed_date = signed_at.starts_with("20990101T");
         let authorization = request.header("authorization").unwrap_or_default();
         let is_old_session = authorization.contains("OLDSESSION");
         let is_ec2 = authorization.contains("/ec2/");
         let call_index = shared.record_call(action.clone());
         let is_later_page = parameter("NextToken").is_some();
         let forward = || http::exchange(shared.upstream, &request);
-        let Some(fault) = shared.wait_for_fault(is_association) else {
+        let Some(fault) = shared.wait_until_released(is_association) else {
             break;
         };
         let is_denied = fault.denies(&action, authorization);
@@ -334,7 +337,7 @@ fn serve(mut connection: TcpStream, shared: &Shared) -> io::Result<()> {
                 query_error(403, "ExpiredToken").write(&mut connection)?;
             }
             AwsFault::ClockSkew => {
-                let mut response = match has_server_date {
+                let mut response = match is_signed_for_skewed_date {
                     true => forward()?,
                     false => ec2_error(401, "AuthFailure"),
                 };
@@ -362,7 +365,8 @@ fn end_of_first_instance(body: &[u8]) -> usize {
 
 fn xml_response(status: u16, body: &str) -> Message {
     Message {
-        start_line: format!("HTTP/1.1 {status} Said"),
+        // Clients ignore the reason phrase, so one phrase serves for every status.
+        start_line: format!("HTTP/1.1 {status} Injected"),
         headers: vec!["Content-Type: text/xml".to_owned()],
         body: body.as_bytes().to_vec(),
     }
@@ -373,7 +377,7 @@ fn ec2_error(status: u16, code: &str) -> Message {
     xml_response(
         status,
         &format!(
-            "<Response><Errors><Error><Code>{code}</Code><Message>as the test wants it</Message></Error></Errors><RequestID>0</RequestID></Response>"
+            "<Response><Errors><Error><Code>{code}</Code><Message>fault injected by the test</Message></Error></Errors><RequestID>0</RequestID></Response>"
         ),
     )
 }
@@ -381,7 +385,7 @@ fn ec2_error(status: u16, code: &str) -> Message {
 /// Builds an error response in the format of the other Query API services.
 fn query_error(status: u16, code: &str) -> Message {
     let error = format!(
-        "<Error><Type>Sender</Type><Code>{code}</Code><Message>as the test wants it</Message></Error>"
+        "<Error><Type>Sender</Type><Code>{code}</Code><Message>fault injected by the test</Message></Error>"
     );
     xml_response(status, &format!("<ErrorResponse>{error}</ErrorResponse>"))
 }

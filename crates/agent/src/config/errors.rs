@@ -17,6 +17,8 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
             Some(figment::Source::File(file)) => file.display().to_string(),
             // Defaults derived from the host or from other keys are attributed to the file.
             Some(_) => path.display().to_string(),
+            // Figment's environment provider sets no source, unlike files and defaults, so the value came from an
+            // environment variable.
             None => "environment".to_owned(),
         },
     );
@@ -84,30 +86,39 @@ fn likely_cause(text: &str) -> Option<String> {
     })
 }
 
-/// Finds the section that accepts the key `name`, by deserializing a probe for each section.
+/// Returns where the misplaced key `name` belongs, as text for the hint "move it to …", or `None` if it is valid
+/// nowhere.
+///
+/// Serde cannot list the keys of `Config`. This function therefore deserializes small probe documents and inspects the
+/// resulting errors.
 fn find_section(name: &str) -> Option<String> {
     let parse_error = |text: String| -> Option<figment::Error> {
         let result: Result<Config, _> = Figment::from(Toml::string(&text)).extract();
         result.err()
     };
-    // The error for the unknown key "?" lists all top-level keys.
-    let Kind::UnknownField(_, sections) = parse_error("\"?\" = 1".to_owned())?.kind else {
+    // No field is called "?", so this probe fails with an error that lists all top-level keys, both sections and plain
+    // settings.
+    let Kind::UnknownField(_, top_level_keys) = parse_error("\"?\" = 1".to_owned())?.kind else {
         return None;
     };
-    if sections.contains(&name) {
+    if top_level_keys.contains(&name) {
         return Some("the top of the file, before all sections".to_owned());
     }
+    // Probes whether `section` knows `key`. The dummy value 1 may have the wrong type, so an error does not always mean
+    // that the key is unknown.
     let accepts = |section: &str, key: &str| {
         let error = parse_error(format!("{section} = {{ {key:?} = 1 }}"));
         error.is_none_or(|error| match &error.kind {
             Kind::UnknownField(..) => false,
-            // A top-level key that is not a section rejects the table itself.
+            // An error at a deeper path concerns the dummy value, and a missing field concerns another key: in both
+            // cases `key` was recognised. Any other error at the top level means that `section` is a plain setting,
+            // which rejects the table itself.
             _ => error.path.len() != 1 || matches!(error.kind, Kind::MissingField(_)),
         })
     };
-    // Skip sections with user-defined keys, which accept any name.
+    // A section that even accepts "?" has user-defined keys. It would match every name, so skip it.
     let has_key = |section: &&&'static str| accepts(section, name) && !accepts(section, "?");
-    let section = sections.iter().find(has_key)?;
+    let section = top_level_keys.iter().find(has_key)?;
     Some(format!("[{section}]"))
 }
 

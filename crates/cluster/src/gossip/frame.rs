@@ -6,10 +6,13 @@
 //!
 //! - A delta whose maximum version is lower than one of its values, or whose versions are close to overflowing.
 //! - More nodes than fit in the digest that every node must be able to send.
-//! - Versions of this node's state that it never published. This is recorded, because peers that accepted them ignore
-//!   this run until it restarts. Published versions pass and have no effect: a peer echoes them in reply to an outdated
-//!   digest.
-//! - A newer generation of this node. This is also recorded, because peers then ignore the current generation.
+//! - A version of this node's own state that is higher than any it has published. Peers that accepted such a version
+//!   ignore this node's real updates until it restarts, so [`FrameRules::saw_forged_state`] reports the rejection.
+//!   Versions that this node did publish are accepted: peers echo them in reply to an outdated digest, which is harmless.
+//! - A newer generation of this node. Peers that know it ignore the current generation, so
+//!   [`FrameRules::newer_generation`] reports the rejection.
+//!
+//! A generation identifies one run of a node's agent, and increases with each restart.
 //!
 //! State that one peer relays about another cannot be verified, and the code that uses it allows for that.
 
@@ -42,6 +45,17 @@ const MAX_BLOCK_LEN: usize = u16::MAX as usize;
 const PREAMBLE_LEN: usize = 4;
 /// The length of the three counters in a digest entry.
 const COUNTERS_LEN: usize = 24;
+
+// The tags of message types, delta operations and block types in chitchat's wire format.
+const MESSAGE_SYN: u8 = 0;
+const MESSAGE_SYN_ACK: u8 = 1;
+const MESSAGE_ACK: u8 = 2;
+const OP_NODE: u8 = 0;
+const OP_KEY_VALUE: u8 = 1;
+const OP_SET_MAX_VERSION: u8 = 2;
+const BLOCK_END: u8 = 0;
+const BLOCK_COMPRESSED: u8 = 1;
+const BLOCK_UNCOMPRESSED: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
@@ -82,7 +96,7 @@ pub(crate) struct FrameRules {
     local_version: Arc<AtomicU64>,
     /// The highest generation of this node that a peer has reported, if it is above the current one.
     newer_generation: Arc<AtomicU64>,
-    /// Whether a peer has sent state for this run that it never published.
+    /// Whether a peer has sent a version of this node's current generation that this node never published.
     saw_forged_state: Arc<AtomicBool>,
 }
 
@@ -110,8 +124,8 @@ impl FrameRules {
             .filter(|generation| *generation > self.generation)
     }
 
-    /// Returns whether a peer has sent this run's state at an unpublished version. Nodes that accepted that version
-    /// ignore this run's real updates.
+    /// Returns whether a peer has sent a version of this node's current generation that this node never published.
+    /// Nodes that accepted that version ignore this node's real updates until it restarts.
     pub(crate) fn saw_forged_state(&self) -> bool {
         self.saw_forged_state.load(Ordering::SeqCst)
     }
@@ -131,15 +145,17 @@ impl FrameRules {
         }
     }
 
+    /// Validates and decodes a frame, and records forged local state for [`Self::saw_forged_state`].
     pub(crate) fn check(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
-        let result = self.validate(bytes);
+        let result = self.decode(bytes);
         if result == Err(FrameError::ForgedLocalState) {
             self.saw_forged_state.store(true, Ordering::SeqCst);
         }
         result
     }
 
-    fn validate(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
+    /// Checks each part of the frame, then deserializes it with chitchat.
+    fn decode(&self, bytes: &[u8]) -> Result<ChitchatMessage, FrameError> {
         if bytes.len() > MAX_FRAME_LEN {
             return Err(FrameError::TooLarge { len: bytes.len() });
         }
@@ -147,9 +163,9 @@ impl FrameRules {
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
         let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // The types are Syn (0), SynAck (1), Ack (2) and BadCluster (3). Chitchat checks the rest of the preamble.
+        // Chitchat checks the rest of the preamble and handles the other message types, such as BadCluster (3).
         match kind {
-            0 => {
+            MESSAGE_SYN => {
                 self.check_digest(&mut input)?;
                 let fleet: String = read(&mut input)?;
                 if fleet != self.fleet.as_str() {
@@ -158,11 +174,11 @@ impl FrameRules {
                     });
                 }
             }
-            1 => {
+            MESSAGE_SYN_ACK => {
                 self.check_digest(&mut input)?;
                 self.check_delta(&mut input)?;
             }
-            2 => self.check_delta(&mut input)?,
+            MESSAGE_ACK => self.check_delta(&mut input)?,
             _ => {}
         }
         let mut remaining = bytes;
@@ -208,24 +224,27 @@ impl FrameRules {
         let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
         let mut highest: Option<u64> = None;
-        // The highest acceptable version for the current node.
+        // A delta lists each node followed by its values. This is the highest acceptable version for the node whose
+        // values are being read.
         let mut limit = MAX_COUNTER;
         while !input.is_empty() {
-            // The operations are Node (0), KeyValue (1) and SetMaxVersion (2).
             match read::<u8>(&mut input)? {
-                0 => {
+                OP_NODE => {
                     let id: ChitchatId = read(&mut input)?;
                     limit = self.version_limit(&id)?;
                     let last_gc_version = check_counter(read(&mut input)?, "a version")?;
                     check_counter(read(&mut input)?, "a version")?;
-                    check_limit(last_gc_version, limit)?;
+                    reject_unpublished_version(last_gc_version, limit)?;
                     highest = Some(0);
                 }
-                1 => {
+                OP_KEY_VALUE => {
                     let previous = highest.ok_or_else(|| malformed("a value precedes its node"))?;
-                    highest = Some(check_limit(check_value(&mut input, previous)?, limit)?);
+                    highest = Some(reject_unpublished_version(
+                        check_value(&mut input, previous)?,
+                        limit,
+                    )?);
                 }
-                2 => {
+                OP_SET_MAX_VERSION => {
                     let previous =
                         highest.ok_or_else(|| malformed("a version precedes its node"))?;
                     let version = check_counter(read(&mut input)?, "a version")?;
@@ -234,7 +253,7 @@ impl FrameRules {
                             what: "a maximum version",
                         });
                     }
-                    highest = Some(check_limit(version, limit)?);
+                    highest = Some(reject_unpublished_version(version, limit)?);
                 }
                 _ => return Err(malformed("unknown operation")),
             }
@@ -242,8 +261,8 @@ impl FrameRules {
         Ok(())
     }
 
-    /// Validates `id` and returns the highest version that a peer may send for it. For this run, that is the latest
-    /// published version.
+    /// Validates `id` and returns the highest version that a peer may send for it. For this node's current
+    /// generation, that is the latest published version.
     fn version_limit(&self, id: &ChitchatId) -> Result<u64, FrameError> {
         check_node(id)?;
         self.check_generation(id)?;
@@ -267,7 +286,9 @@ impl FrameRules {
     }
 }
 
-fn check_limit(version: u64, limit: u64) -> Result<u64, FrameError> {
+/// Returns `version` unless it exceeds `limit`, which comes from [`FrameRules::version_limit`]. Only this node's own
+/// state has a limit below [`MAX_COUNTER`], so a higher version means that the local state was forged.
+fn reject_unpublished_version(version: u64, limit: u64) -> Result<u64, FrameError> {
     if version <= limit {
         Ok(version)
     } else {
@@ -350,9 +371,8 @@ fn read<T: Deserializable>(input: &mut &[u8]) -> Result<T, FrameError> {
 fn read_blocks(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
     let mut decompressed = Vec::new();
     loop {
-        // The block types are NoMoreBlocks (0), Compressed (1) and Uncompressed (2).
         let block_type = read::<u8>(input)?;
-        if block_type == 0 {
+        if block_type == BLOCK_END {
             return Ok(decompressed);
         }
         let len = usize::from(read::<u16>(input)?);
@@ -361,8 +381,8 @@ fn read_blocks(input: &mut &[u8]) -> Result<Vec<u8>, FrameError> {
             .ok_or_else(|| malformed("truncated block"))?;
         *input = remaining;
         match block_type {
-            1 => decompressed.extend(decompress(bytes).map_err(malformed)?),
-            2 => decompressed.extend_from_slice(bytes),
+            BLOCK_COMPRESSED => decompressed.extend(decompress(bytes).map_err(malformed)?),
+            BLOCK_UNCOMPRESSED => decompressed.extend_from_slice(bytes),
             _ => return Err(malformed("unknown block type")),
         }
         if decompressed.len() > MAX_DECOMPRESSED_LEN {

@@ -1,4 +1,13 @@
 //! Plans the replacement of fleet certificates and their addition to or removal from binds.
+//!
+//! A fleet certificate is one that hafleet installs on the nodes (an [`InstalledCertificate`]), unlike a file that the
+//! operator manages. Only fleet certificates can be added or replaced without a reload.
+//!
+//! Planning uses three states:
+//!
+//! - `running`: the state that the HAProxy process reports. A list or certificate in it is *loaded*.
+//! - `applied`: the record of the configuration that the agent last applied.
+//! - `desired`: the configuration to apply now.
 
 use super::{AppliedConfig, PlanBuilder, RuntimeState, Step};
 use crate::certificates::InstalledCertificate;
@@ -13,27 +22,29 @@ pub struct RunningCrtList {
     pub files: Vec<String>,
 }
 
-/// Adds the steps that reconcile the loaded certificates with `desired`, or returns the reason why a reload is
-/// required.
+/// Appends to `builder` the steps that reconcile the loaded certificates with `desired`. An error is the reason why a
+/// reload is required instead.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
     applied: &AppliedConfig,
     desired: &RenderedConfig,
 ) -> Result<(), String> {
-    let is_unchanged = desired.digest() == applied.digest;
+    let is_config_unchanged = desired.digest() == applied.digest;
     let mut added = Vec::new();
     for list in desired.certificate_lists() {
         match running.certificate_lists.get(&list.name) {
-            Some(loaded) => added.extend(compare_list(builder, loaded, list, desired)?),
-            // The process was started without this bind.
-            None if is_unchanged => {}
+            Some(loaded) => added.extend(plan_list_changes(builder, loaded, list, desired)?),
+            // The process was started without this bind, although the configuration has not changed since. A reload
+            // would load the same configuration again, so do not request one.
+            None if is_config_unchanged => {}
             None => return Err(format!("HAProxy has not loaded bind {}", list.name)),
         }
     }
-    let retained = desired.certificates().iter();
+    // A certificate that was just added is already current. Any other certificate may need to be replaced.
+    let certificates = desired.certificates().iter();
     for certificate in
-        retained.filter(|installed| !added.iter().any(|path| *path == installed.path()))
+        certificates.filter(|installed| !added.iter().any(|path| *path == installed.path()))
     {
         builder
             .steps
@@ -42,8 +53,9 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// Adds the steps that turn the `loaded` list into `list`, and returns the added files.
-fn compare_list<'l>(
+/// Appends to `builder` the steps that turn the `loaded` list into the desired `list`, and returns the added files. An
+/// error is the reason why a reload is required instead.
+fn plan_list_changes<'l>(
     builder: &mut PlanBuilder,
     loaded: &RunningCrtList,
     list: &'l CertificateList,
@@ -53,10 +65,11 @@ fn compare_list<'l>(
         return Ok(&[]);
     }
     let loaded_files = loaded.files.iter().cloned();
-    let (retained, removed): (Vec<_>, Vec<_>) =
+    let (kept_files, removed): (Vec<_>, Vec<_>) =
         loaded_files.partition(|file| list.files.contains(file));
-    // HAProxy can only append, and it serves the earlier of two certificates for the same name.
-    let added = list.files.strip_prefix(retained.as_slice()).ok_or_else(|| {
+    // HAProxy can only append, and it serves the earlier of two certificates for the same name. The kept files must
+    // therefore be a prefix of the desired list; any other order needs a reload.
+    let added = list.files.strip_prefix(kept_files.as_slice()).ok_or_else(|| {
         let name = &list.name;
         format!("the order of the certificates of bind {name} changed; append new certificates to avoid a reload")
     })?;
@@ -90,7 +103,9 @@ fn replacement(
     let path = certificate.path();
     let is_applied = applied.certificates.get(path) == Some(&certificate.digest());
     let is_served = match running.certificates.get(path) {
+        // HAProxy was queried and reported the fingerprint of its copy.
         Some(Some(sha1)) => certificate.has_fingerprint(sha1),
+        // HAProxy was queried and has no certificate at this path, so there is nothing to replace at runtime.
         Some(None) => {
             return Err(format!(
                 "HAProxy has not loaded certificate {}",

@@ -11,17 +11,22 @@ use crate::process::ProcessId;
 /// The number of exits within [`CRASH_LOOP_WINDOW`] that constitutes a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;
 const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(3_600);
-/// The minimum uptime that ends a crash loop. HAProxy must also have stayed up for as long as its last
-/// [`CRASH_LOOP_EXITS`] exits spanned.
+/// The minimum time without an exit that ends a crash loop.
+///
+/// A slow loop takes longer to end: the time from the first to the last of the latest [`CRASH_LOOP_EXITS`] exits
+/// applies if it is longer. For example, three exits 10 minutes apart are reported until 20 minutes after the third.
+/// Otherwise the problem would clear between crashes.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(120);
 
 /// The recent unexpected exits of a node's HAProxy.
 #[derive(Debug, Default)]
 pub(super) struct ExitHistory {
-    /// The exits within [`CRASH_LOOP_WINDOW`] before the most recent one.
+    /// The exits within [`CRASH_LOOP_WINDOW`] before the most recent one, oldest first. Each has a monotonic time for
+    /// measuring intervals and a wall-clock time for reporting.
     recent: VecDeque<(Instant, SystemTime)>,
-    /// The time of the first exit in the current series.
-    since: Option<SystemTime>,
+    /// The time reported as the start of the crash loop. It stays fixed during a loop, even after that exit has left
+    /// `recent`. Outside a loop, it is the time of the oldest exit in `recent`.
+    loop_started_at: Option<SystemTime>,
     /// The last process whose exit was recorded.
     last: Option<ProcessId>,
     last_status: Option<ExitStatus>,
@@ -44,12 +49,16 @@ impl ExitHistory {
         self.record_at(Instant::now(), SystemTime::now());
     }
 
-    fn record_at(&mut self, now: Instant, time: SystemTime) {
-        let loop_start = self.since.filter(|_| self.crash_loop_at(now).is_some());
+    /// Records an exit. `now` and `wall_time` are the same moment on the monotonic clock and on the wall clock.
+    fn record_at(&mut self, now: Instant, wall_time: SystemTime) {
+        let ongoing_loop_start = self
+            .loop_started_at
+            .filter(|_| self.crash_loop_at(now).is_some());
         self.recent
             .retain(|(exited_at, _)| now.saturating_duration_since(*exited_at) < CRASH_LOOP_WINDOW);
-        self.recent.push_back((now, time));
-        self.since = loop_start.or_else(|| self.recent.front().map(|(_, time)| *time));
+        self.recent.push_back((now, wall_time));
+        self.loop_started_at =
+            ongoing_loop_start.or_else(|| self.recent.front().map(|(_, exited_at)| *exited_at));
     }
 
     /// Returns the details of the crash loop, if HAProxy is in one.
@@ -63,10 +72,12 @@ impl ExitHistory {
             .get(self.recent.len().checked_sub(CRASH_LOOP_EXITS)?)?;
         let (last, _) = self.recent.back()?;
         let span = last.saturating_duration_since(*first);
-        let since = self.since?.duration_since(SystemTime::UNIX_EPOCH);
+        let since_epoch = self.loop_started_at?.duration_since(SystemTime::UNIX_EPOCH);
         (now.saturating_duration_since(*last) < span.max(MIN_STABLE_UPTIME)).then(|| CrashLoop {
             count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
-            since_ms: i64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(i64::MAX),
+            since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
+                .unwrap_or(i64::MAX),
+            // `how` is the released name for the exit code or signal of the latest exit, here and in the log.
             how: self
                 .last_status
                 .map(|status| status.to_string())

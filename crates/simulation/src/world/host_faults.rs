@@ -11,7 +11,8 @@ use crate::packet::{GossipEntry, Packet};
 use crate::plan::Millis;
 
 const CLONE_GOSSIP_INTERVAL: Millis = 250;
-/// The number of messages after which a clone's agent detects the original node and stops.
+/// The number of messages after which a clone stops. This stands in for the clone's agent detecting the original, which
+/// is not simulated.
 const MAX_CLONE_MESSAGES: u64 = 20;
 
 /// A cloned machine that gossips under the ID of a fleet member.
@@ -37,6 +38,8 @@ impl World<'_> {
 
     /// Handles a tick that is blocked by a hung disk. After a timeout, the node reports the fault and gives up
     /// leadership.
+    ///
+    /// `epoch` identifies the process for which the tick was scheduled, so that the tick cannot affect a later process.
     pub(super) fn tick_with_hung_disk(&mut self, node: usize, epoch: u64) -> StepResult {
         let Some((since, until)) = self.machines[node].disk_hang else {
             return Ok(());
@@ -51,7 +54,8 @@ impl World<'_> {
         self.step(node, |process| process.handle_hung_disk(now))
     }
 
-    /// Starts a clone of `node`, which gossips with a higher generation until it detects the original.
+    /// Starts a clone of `node`, which gossips with a higher generation. See [`Self::gossip_as_clone`] for when it
+    /// stops.
     pub(super) fn clone_machine(&mut self, node: usize) -> StepResult {
         let Some(process) = self.machines[node].process.as_ref() else {
             return Ok(());
@@ -61,11 +65,14 @@ impl World<'_> {
         };
         let generation = process.generation + 1 + self.rng.between(0, 10_000);
         let mut report = blank_report(id, generation, address(node));
+        // Like any agent that has just started, the clone is still discovering its peers and does not replace a lost
+        // leader.
         report.is_settling = true;
         let facts = Facts {
             report: Arc::new(report),
             has_left: false,
             conflict_digests: BTreeMap::new(),
+            // The clone has not seen any peer become unreachable.
             gone: BTreeMap::new(),
             admitted: BTreeSet::new(),
             successor: None,
@@ -86,6 +93,10 @@ impl World<'_> {
         Ok(())
     }
 
+    /// Sends one gossip message from `clone` to a random node, and schedules the next message.
+    ///
+    /// The clone stops when the original has restarted with a higher generation, when it has sent
+    /// [`MAX_CLONE_MESSAGES`], or when the fault phase of the plan ends.
     pub(super) fn gossip_as_clone(&mut self, mut clone: ClonedNode) -> StepResult {
         let node = clone.entry.node;
         let process = self.machines[node].process.as_ref();
@@ -102,6 +113,8 @@ impl World<'_> {
         let to = self.rng.index(self.plan.nodes);
         let packet = Packet::Gossip {
             entries: vec![clone.entry.clone()],
+            // The receiver does not respond to a reply. A response would reach the original, which has the same
+            // address.
             is_reply: true,
         };
         if to != node {

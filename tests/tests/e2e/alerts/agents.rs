@@ -1,4 +1,7 @@
 //! Scenarios for agent configuration, connectivity and membership.
+//!
+//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
+//! problem ID, under which `docs/src/problems.md` describes the problem.
 
 use std::fs;
 use std::net::TcpListener;
@@ -22,6 +25,7 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
         let config = "[statsd]\nreceivers = [\"stats.invalid\"]\ninterval = \"1s\"\n";
         fixture.add_agent_config(1, config.to_owned())
     }),
+    // The ELB-compatible API runs without TLS, so private keys would be uploaded unencrypted.
     scenario("elb-in-clear", |fixture| {
         fixture.add_agent_config(2, elb_config(fixture, 2, "tls = false\n"))
     }),
@@ -39,6 +43,8 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
     scenario("traces-not-sent", |fixture| {
         let config = "[traces]\notlp = \"http://127.0.0.1:4317\"\n";
         let undo = fixture.add_agent_config(3, config.to_owned());
+        // Apply a change, so that the agent has a trace to export. "first" is only the marker that the spec adds to
+        // responses, so replacing it is harmless.
         fixture.apply(&fixture.spec.replace("first", "traced"));
         undo
     }),
@@ -47,22 +53,26 @@ pub(crate) const CONFIGURATION: &[Scenario] = &[
 
 /// Problems with connectivity and node identity. A duplicate node is still reported for almost a minute after it stops.
 pub(crate) const CONNECTIVITY: &[Scenario] = &[
+    // Two live nodes cannot reach each other directly.
     scenario("path-cut", |fixture| {
         let [one, other] = [1, 2].map(|number| fixture.fleet.node(number).address());
         fixture.fleet.network().partition(one, other);
         Box::new(move || fixture.fleet.network().heal(one, other))
     }),
+    // Two machines use the same node ID and certificate, as after cloning a disk.
     scenario("twins", |fixture| {
         let clone = fixture.fleet.duplicate_node(3);
         clone.start_agent();
         Box::new(move || {
             drop(clone);
             if !is_long_run() {
-                // Restart the original, which remembers the duplicate that it rejected.
+                // The original keeps reporting the duplicate for almost a minute. A long run (`HAFLEET_LONG`) waits for
+                // that; a short run clears the report with a restart.
                 fixture.fleet.restart_agent(3);
             }
         })
     }),
+    // A node's certificate expires soon or, as here, is invalid.
     scenario("identity-ends", |fixture| {
         let file = fixture
             .fleet
@@ -71,18 +81,21 @@ pub(crate) const CONNECTIVITY: &[Scenario] = &[
             .identity_dir
             .join("cert.pem");
         let original = fs::read(&file).expect("a certificate");
-        fs::write(&file, "no certificate").expect("a file");
-        Box::new(move || fs::write(&file, &original).expect("a file"))
+        fs::write(&file, "no certificate").expect("cert.pem should be writable");
+        Box::new(move || fs::write(&file, &original).expect("cert.pem should be writable"))
     })
+    // Send requests to the affected node, to check that the reported severity matches the effect on clients.
     .with_client_probe(|fixture| fixture.fails_on(&[1], 8080)),
 ];
 
-/// Scenarios that stop or replace an agent. They must run separately.
+/// Scenarios that stop or replace an agent. They would interfere with each other, so the test triggers and clears one
+/// at a time instead of triggering the whole group together.
 pub(crate) const RESTARTS: &[Scenario] = &[
     scenario("node-silent", |fixture| {
         fixture.fleet.kill_agent(3);
         Box::new(|| fixture.fleet.node(3).start_agent())
     }),
+    // The agents run different versions, as during an upgrade.
     scenario("versions-apart", |fixture| {
         let node = fixture.fleet.node(3);
         let mut settings = node.settings().clone();
@@ -91,6 +104,7 @@ pub(crate) const RESTARTS: &[Scenario] = &[
         node.start_agent_with(&settings);
         Box::new(|| fixture.fleet.restart_agent(3))
     }),
+    // An lb-agent client replaces the fleet's spec on one node with a local HAProxy configuration.
     scenario("own-configuration", |fixture| {
         let config = "[lb_agent]\ndefault_backend = \"app\"\nscope = \"node\"\n";
         let undo = fixture.add_agent_config(2, config.to_owned());
@@ -173,6 +187,7 @@ fn create_world_readable_token<'s>(fixture: &'s Fixture<'_>) -> Undo<'s> {
         fixture.fleet.client().run_command(curl).stdout
     };
     let response = scrape();
+    // The agent rejects a world-readable token. Its error response refers the user to `hafleet status`.
     assert!(response.contains("hafleet status"), "{response}");
     Box::new(move || {
         // The test machine has no `hafleet` group.

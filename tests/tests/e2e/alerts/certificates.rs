@@ -1,4 +1,7 @@
 //! Scenarios for the TLS certificates that HAProxy presents to clients.
+//!
+//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
+//! problem ID, under which `docs/src/problems.md` describes the problem.
 
 use std::process::Command;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Scenarios for hosts, clocks and manual overrides.
+//!
+//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
+//! problem ID, under which `docs/src/problems.md` describes the problem.
 
 use hafleet_tests::{clock, disk, is_long_run};
 use rustix::process::Signal;

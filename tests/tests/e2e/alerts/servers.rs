@@ -1,4 +1,7 @@
 //! Scenarios for health checks, service discovery, spec changes and deny lists.
+//!
+//! Each scenario provokes one problem and returns the undo step that clears it. A scenario's name is the released
+//! problem ID, under which `docs/src/problems.md` describes the problem.
 
 use std::fs;
 use std::net::{SocketAddr, TcpStream};

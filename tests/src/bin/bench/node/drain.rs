@@ -1,4 +1,7 @@
-//! Requests lost when a server with requests in flight is drained and removed.
+//! Verifies that draining and then removing a server loses no requests.
+//!
+//! The benchmark fills a slow server with requests, then drains and removes the server while they are in flight. Those
+//! requests must complete on that server, and all later requests must reach the remaining server.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -47,10 +50,13 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         BackendServer::start_with_delay(&testbed.node, LEAVING.into(), "leaving", SERVER_DELAY);
     let _staying = BackendServer::start(&testbed.node, STAYING.into(), "staying");
     let mut helper = testbed.start_helper()?;
+    // `staying` starts with weight 0, so that all in-flight requests go to `leaving`.
     let initial_spec = spec(&[
         ("leaving", LEAVING.into(), 100),
         ("staying", STAYING.into(), 0),
     ]);
+    // `staying` now accepts requests. `leaving` keeps its weight, so that only the drain can keep new requests away
+    // from it.
     let draining_spec = spec(&[
         ("leaving", LEAVING.into(), 100),
         ("staying", STAYING.into(), 100),
@@ -99,8 +105,8 @@ fn drain_and_remove() -> Result<(u64, String), String> {
         ));
     }
     let note = format!(
-        "{} in flight, {} of {LATER_REQUESTS} during the drain, {} of {LATER_REQUESTS} after the removal; drain {:.0} \
-         ms, removal {:.0} ms",
+        "lost: {} in flight, {} of {LATER_REQUESTS} during the drain, {} of {LATER_REQUESTS} after the removal; drain \
+         {:.0} ms, removal {:.0} ms",
         losses[0],
         losses[1],
         losses[2],

@@ -12,7 +12,8 @@ use crate::measurement::Measurement;
 use crate::reloads::sleep_for;
 
 const SERVICES: u16 = 500;
-/// Exceeds the 20 s for which an agent polls the health checks of a new configuration more often.
+/// The delay before measuring. For 20 s after a configuration change, the agent polls health check results more often,
+/// which would inflate the idle CPU usage.
 const SETTLE_TIME: Duration = Duration::from_secs(25);
 const MEASUREMENT_WINDOW: Duration = Duration::from_secs(30);
 
@@ -69,6 +70,8 @@ pub(crate) fn measure() -> Vec<Measurement> {
             1.0,
         )
         .with_note(format!("agent {agent:.2}, HAProxy {haproxy:.2}")),
+        // No client connects and the spec has no health checks, so any connection would be load that hafleet itself
+        // puts on the servers.
         Measurement::must_equal(
             "500 idle TCP services: connections to servers",
             f64::from(accepted),

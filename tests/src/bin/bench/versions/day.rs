@@ -13,7 +13,7 @@ use crate::reloads::{ReloadCounter, to_f64};
 
 /// The descriptions from [`DailyChanges`] of changes that may need a reload: settings that HAProxy reads only at
 /// startup, and backends that need a new template.
-const MAY_NEED_RELOAD: [&str; 2] = ["a timeout", "service added"];
+const MAY_NEED_RELOAD: [&str; 2] = ["timeout changed", "service added"];
 
 pub(super) fn measure(haproxy_binary: &Path) -> Vec<Measurement> {
     let current = count_reloads(&start_fleet(haproxy_binary));
