@@ -52,6 +52,7 @@ pub async fn check(
         }
         false => {
             candidate.check_features(changes.validator.features)?;
+            changes.fleet.require_for_spec(&resolved.text)?;
             changes
                 .validator
                 .check_all_versions(&candidate, &resolved.text, origin, permit)
