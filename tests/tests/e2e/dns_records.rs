@@ -69,7 +69,7 @@ fn records_track_the_nodes_in_service() {
 fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
     let dns_fleet = DnsFleet::prepare_with("shop", 3, Route53Fixture::start(), |_, settings| {
         let name = "HAFLEET_AGENT_DRAIN_ON_STOP".to_owned();
-        settings.environment.insert(name, "3s".to_owned());
+        settings.environment.insert(name, "20s".to_owned());
     });
     let fleet = &dns_fleet.fleet;
     dns_fleet.publish("");
@@ -78,6 +78,8 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
     for number in [fleet.follower(), fleet.wait_leader()] {
         let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
+        let is_removed = published.addresses().len() == 2;
+        assert!(is_removed, "the agent exited before its node had left DNS");
         dns_fleet.wait_published(&others);
         // The leader's probe finds that HAProxy still serves, which must not publish the node again.
         let (leader, id) = (fleet.wait_leader_among(&others), fleet.node(number).id());

@@ -70,7 +70,7 @@ pub struct Config {
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
-    /// How long the node is drained before the agent exits on a signal. Set where HAProxy stops with the agent.
+    /// How long a stopping agent may wait for its node to leave DNS. Set where HAProxy stops with the agent.
     pub drain_on_stop: Option<TimeSpan>,
     member_retention: Option<TimeSpan>,
     /// The node's EC2 instance.

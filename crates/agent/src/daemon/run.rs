@@ -57,7 +57,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::info!("agent stopping; HAProxy keeps running");
         return Ok(());
     };
-    let (cluster, leaving, mut tasks) =
+    let (cluster, leaving, withdrawal, mut tasks) =
         start(&config, features, standalone, resources, hangups, &stop)?;
     let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", status_updates);
@@ -72,12 +72,14 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         failure = panics.first() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
-    if let (Ok(None), Some(delay)) = (&result, config.drain_on_stop) {
-        tracing::info!(%delay, "draining this node before the agent stops");
-        cluster.update_report(|report| report.is_stopping = true);
+    if let (Ok(None), Some(limit)) = (&result, config.drain_on_stop) {
+        tracing::info!(%limit, "removing this node from DNS before the agent stops");
         // A second signal cuts the wait short.
         tokio::select! {
-            () = tokio::time::sleep(delay.duration()) => {}
+            () = withdrawal.run() => {}
+            () = tokio::time::sleep(limit.duration()) => {
+                tracing::warn!(%limit, "timed out; this node may still be in DNS; see `hafleet dns list`");
+            }
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }

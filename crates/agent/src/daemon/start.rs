@@ -13,6 +13,7 @@ use hafleet_cluster::{Cluster, PeerServer};
 use hafleet_controllers::blocklist::controller::{BlocklistController, BlocklistHandle};
 use hafleet_controllers::certificates::served::{self, CertificateMonitor};
 use hafleet_controllers::certificates::writer::CertificateWriter;
+use hafleet_controllers::dns::withdrawal::Withdrawal;
 use hafleet_controllers::members::leave::LeaveSignal;
 use hafleet_controllers::rate_limits::controller::{FleetCounts, RateLimitController};
 use hafleet_controllers::virtual_ip::vrrp;
@@ -81,7 +82,7 @@ pub(super) fn start(
     resources: AgentResources,
     hangups: Signal,
     stop: &CancellationToken,
-) -> Result<(Cluster, LeaveSignal, Tasks), AgentError> {
+) -> Result<(Cluster, LeaveSignal, Withdrawal, Tasks), AgentError> {
     let Standalone {
         proxy, inspector, ..
     } = standalone;
@@ -204,6 +205,10 @@ pub(super) fn start(
     // Loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
     let leaving = api.leaving.clone();
+    let withdrawal = Withdrawal {
+        fleet: fleet.clone(),
+        dns: api.dns.clone(),
+    };
     tasks.spawn(
         "reloads by signal",
         reload_on_sighup(hangups, api.local.reloads.clone()),
@@ -285,7 +290,7 @@ pub(super) fn start(
         server.await.map_err(|error| with_causes(&error))
     };
     tasks.spawn_fallible("gRPC server", server);
-    Ok((cluster, leaving, tasks))
+    Ok((cluster, leaving, withdrawal, tasks))
 }
 
 /// Reloads HAProxy on each SIGHUP (`systemctl reload`), so that it rereads the files that its configuration refers to.

@@ -9,3 +9,4 @@ pub mod requests;
 pub mod rpc;
 pub(crate) mod service_state;
 mod status;
+pub mod withdrawal;

@@ -201,6 +201,12 @@ impl Peer {
         peer.unpack(response).map(|log| log.records)
     }
 
+    /// Fetches the DNS status of the peer, which must be the leader.
+    pub async fn dns_status(mut self) -> Result<v1::ListDnsResponse, Status> {
+        let request = request_with_timeout(v1::ListDnsRequest {}, PUBLISH_TIMEOUT);
+        Ok(self.admin.list_dns(request).await?.into_inner())
+    }
+
     /// Fetches the blocklist status of `node`, which responds once its HAProxy has applied the blocks of `revision`.
     pub async fn blocks(
         cluster: &Cluster,

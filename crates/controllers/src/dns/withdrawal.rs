@@ -1,0 +1,63 @@
+//! Removal of this node from DNS before its agent exits (`drain_on_stop`).
+
+use std::time::Duration;
+
+use hafleet_api::v1;
+use hafleet_state::{Fleet, Peer};
+
+use super::requests::DnsHandle;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The handles with which a stopping agent removes its node from DNS.
+pub struct Withdrawal {
+    pub fleet: Fleet,
+    pub dns: DnsHandle,
+}
+
+impl Withdrawal {
+    /// Announces that this node is stopping, and waits until the leader has removed it from all DNS records.
+    ///
+    /// Returns immediately if there is nothing to wait for. The caller must apply a timeout.
+    pub async fn run(&self) {
+        let cluster = &self.fleet.cluster;
+        cluster.update_report(|report| report.is_stopping = true);
+        while self.may_be_unpublished() {
+            let status = self.leader_status().await;
+            if status.is_some_and(|status| is_settled(&status, self.fleet.node.as_str())) {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the spec has DNS records, and another node is live to take this node's clients.
+    fn may_be_unpublished(&self) -> bool {
+        let spec = self.fleet.specs.newest();
+        spec.is_some_and(|loaded| !loaded.spec.dns.records.is_empty())
+            && self.fleet.view().live_peers().next().is_some()
+    }
+
+    /// Returns the leader's DNS status, or `None` if there is no leader or it does not respond.
+    async fn leader_status(&self) -> Option<v1::ListDnsResponse> {
+        let view = self.fleet.view();
+        let (leader, _) = view.leader()?;
+        if *leader == self.fleet.node {
+            return self.dns.status();
+        }
+        let peer = Peer::new(&self.fleet.cluster, leader).ok()?;
+        peer.dns_status().await.ok()
+    }
+}
+
+/// Returns whether `node` has left all records, or must stay in them because no other node is in service (I8).
+fn is_settled(status: &v1::ListDnsResponse, node: &str) -> bool {
+    // A leader that has just been elected knows neither the nodes nor the records yet.
+    let is_unread = |name: &v1::DnsName| name.read_at.is_none() && name.changed_at.is_none();
+    if status.nodes.is_empty() || status.names.iter().any(is_unread) {
+        return false;
+    }
+    let is_published = |name: &v1::DnsName| name.nodes.iter().any(|id| id == node);
+    let is_in_service = |node: &v1::DnsNode| node.standing() == v1::dns_node::Standing::InService;
+    !status.names.iter().any(is_published) || !status.nodes.iter().any(is_in_service)
+}
