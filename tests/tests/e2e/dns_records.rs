@@ -78,7 +78,7 @@ fn drain_on_stop_unpublishes_the_node_while_haproxy_still_serves() {
     for number in [fleet.follower(), fleet.wait_leader()] {
         let others = dns_fleet.others(number);
         fleet.node(number).terminate_agent();
-        let is_removed = published.addresses().len() == 2;
+        let is_removed = dns_fleet.addresses().len() == 2;
         assert!(is_removed, "the agent exited before its node had left DNS");
         dns_fleet.wait_published(&others);
         // The leader's probe finds that HAProxy still serves, which must not publish the node again.
