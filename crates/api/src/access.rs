@@ -155,7 +155,8 @@ const ADMIN_METHODS: Methods = &[
     ("BlockNetworks", OPERATOR, LEADER_BLOCKS),
     ("UnblockNetworks", OPERATOR, LEADER_BLOCKS),
     ("ListBlocks", VIEWER, LOCAL),
-    ("ListDns", VIEWER, LEADER_DNS),
+    // A stopping node calls this to learn when it has left DNS.
+    ("ListDns", AccessRule::NodeOrRole(Role::Viewer), LEADER_DNS),
     ("PlanDns", VIEWER, LEADER_DNS),
     ("AdoptDns", ADMIN, LEADER_DNS),
     ("ReleaseDns", ADMIN, LEADER_DNS),

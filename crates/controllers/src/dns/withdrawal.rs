@@ -8,6 +8,8 @@ use hafleet_state::{Fleet, Peer};
 use super::requests::DnsHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The delay after a failed poll. A leader before 0.4.0 denies every poll, and records it in its audit log.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The handles with which a stopping agent removes its node from DNS.
 pub struct Withdrawal {
@@ -23,11 +25,12 @@ impl Withdrawal {
         let cluster = &self.fleet.cluster;
         cluster.update_report(|report| report.is_stopping = true);
         while self.may_be_unpublished() {
-            let status = self.leader_status().await;
-            if status.is_some_and(|status| is_settled(&status, self.fleet.node.as_str())) {
-                return;
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let delay = match self.leader_status().await {
+                Some(status) if is_settled(&status, self.fleet.node.as_str()) => return,
+                Some(_) => POLL_INTERVAL,
+                None => RETRY_INTERVAL,
+            };
+            tokio::time::sleep(delay).await;
         }
     }
 
