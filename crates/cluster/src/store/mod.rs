@@ -365,7 +365,7 @@ fn remedy(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::ReadOnlyFilesystem => {
             "; the disk is mounted read-only, possibly by the kernel after a failure (check dmesg): \
-             repair it or remount it writable, and the agent resumes automatically"
+             repair the file system or remount it writable, and the agent resumes automatically"
         }
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
             "; free disk space, and the agent resumes automatically"
