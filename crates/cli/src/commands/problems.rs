@@ -32,7 +32,7 @@ pub(crate) struct ExplainArgs {
 pub(crate) struct Entry {
     /// The primary ID, derived from the title.
     pub id: String,
-    /// Aliases, such as the IDs that earlier versions used.
+    /// Aliases, such as the IDs that earlier versions used. The name `also` is a released JSON key.
     also: Vec<String>,
     title: String,
     /// The body in Markdown, including subsections.
@@ -40,10 +40,10 @@ pub(crate) struct Entry {
 }
 
 pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
-    let all = entries(PAGE);
+    let all_entries = entries(PAGE);
     if args.ids.is_empty() {
         // A problem's heading is its ID. Other headings are general sections.
-        let problems: Vec<_> = all
+        let problems: Vec<_> = all_entries
             .into_iter()
             .filter(|entry| entry.id == entry.title)
             .collect();
@@ -60,7 +60,7 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
             print::table(&["id", "problem"], rows.collect())
         });
     }
-    let matches = args.ids.iter().map(|id| find_entry(&all, id));
+    let matches = args.ids.iter().map(|id| find_entry(&all_entries, id));
     let matches = matches.collect::<Result<Vec<_>, _>>()?;
     printer.print(&matches, |matches| {
         let matches = matches.iter().map(|entry| format_entry(entry));
@@ -70,16 +70,16 @@ pub(crate) fn run(args: &ExplainArgs, printer: Printer) -> Result<(), Failure> {
 
 fn find_entry<'e>(all: &'e [Entry], id: &str) -> Result<&'e Entry, Failure> {
     let requested = anchor(id);
-    let names = |entry: &'e Entry| std::iter::once(&entry.id).chain(&entry.also);
+    let id_and_aliases = |entry: &'e Entry| std::iter::once(&entry.id).chain(&entry.also);
     if let Some(entry) = all
         .iter()
-        .find(|entry| names(entry).any(|id| *id == requested))
+        .find(|entry| id_and_aliases(entry).any(|id| *id == requested))
     {
         return Ok(entry);
     }
     let mut suggestions: Vec<_> = all
         .iter()
-        .flat_map(names)
+        .flat_map(id_and_aliases)
         .map(|name| (strsim::jaro_winkler(name, &requested), name.as_str()))
         .filter(|(similarity, name)| {
             *similarity > SUGGESTION_THRESHOLD || name.contains(&requested)
@@ -110,7 +110,8 @@ fn anchor(heading: &str) -> String {
 pub(crate) fn entries(page: &str) -> Vec<Entry> {
     let mut headings: Vec<(HeadingLevel, Range<usize>)> = Vec::new();
     let mut entries: Vec<Entry> = Vec::new();
-    // An anchor precedes its heading, or lies between the heading and the body.
+    // An HTML anchor defines an alias. If it lies between a heading and the body, it belongs to that heading's entry.
+    // Otherwise it is kept in `pending_aliases` for the next heading, unless text comes first.
     let mut pending_aliases: Vec<String> = Vec::new();
     let (mut in_heading, mut body_has_started) = (false, true);
     for (event, range) in Parser::new_ext(page, Options::ENABLE_TABLES).into_offset_iter() {
@@ -149,13 +150,13 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
     }
     // `headings` and `entries` are parallel. Each body is the text between its heading and the end of its section.
     for (index, entry) in entries.iter_mut().enumerate() {
-        let mut later = headings.iter().skip(index);
-        let Some((level, heading)) = later.next() else {
+        let mut remaining_headings = headings.iter().skip(index);
+        let Some((level, heading)) = remaining_headings.next() else {
             continue;
         };
-        let end = later.find(|(next, _)| next <= level);
-        let end = end.map_or(page.len(), |(_, next)| next.start);
-        let text = page.get(heading.end..end).unwrap_or_default();
+        let next_section = remaining_headings.find(|(next, _)| next <= level);
+        let body_end = next_section.map_or(page.len(), |(_, next)| next.start);
+        let text = page.get(heading.end..body_end).unwrap_or_default();
         let text: Vec<_> = (text.lines())
             .filter(|line| !line.starts_with(ANCHOR_PREFIX))
             .collect();
@@ -193,7 +194,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
             Event::End(TagEnd::Table) => blocks.push(Block::Table(std::mem::take(&mut rows))),
             Event::End(TagEnd::CodeBlock) => blocks.push(Block::Code(std::mem::take(&mut buffer))),
             Event::End(TagEnd::Paragraph | TagEnd::Item | TagEnd::Heading(_)) => {
-                // The line that starts with "Next: " gets its own paragraph.
+                // The advice on what to do next, a line that starts with "Next: ", gets its own paragraph.
                 let text = std::mem::take(&mut buffer).replace("\nNext: ", "\n\nNext: ");
                 let parts = text.split("\n\n").filter(|part| !part.is_empty());
                 blocks.extend(parts.map(|part| Block::Paragraph(part.replace('\n', " "))));

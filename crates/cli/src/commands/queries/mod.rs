@@ -60,7 +60,7 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
         let lines = lines
             .lines()
             .map(|line| match line.starts_with("  hafleet ") {
-                // Commands are not wrapped, so that they can be copied.
+                // A suggested command is not wrapped, so that the user can copy it.
                 true => line.to_owned(),
                 false => print::wrap(line, 2),
             });
@@ -81,7 +81,6 @@ fn health_subset(command: &CheckCommand) -> Option<(&'static str, &'static str)>
     }
 }
 
-/// Converts a `check` subcommand into its API request.
 pub(crate) fn build_check(command: CheckCommand) -> Check {
     match command {
         CheckCommand::RollingRestart {
@@ -128,7 +127,6 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
     }
 }
 
-/// Returns the JSON output of a check, including its exit status.
 fn check_to_json(result: &Answer) -> Value {
     let mut value = json!(result);
     value["exit_status"] = result.standing().exit_status().into();
@@ -136,8 +134,8 @@ fn check_to_json(result: &Answer) -> Value {
 }
 
 pub(crate) async fn query(args: &QueryArgs, target: &Target, printer: Printer) -> ExitCode {
-    if let Some(limit) = args.wait {
-        return wait(args, limit, target, printer).await;
+    if let Some(timeout) = args.wait {
+        return wait(args, timeout, target, printer).await;
     }
     let evaluation = match evaluate_once(args, target).await {
         Ok(evaluation) => evaluation,
@@ -253,6 +251,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     let mut querier = None;
     let mut state = WaitState::default();
     while state.consecutive_successes < args.poll.successes {
+        // Stop if the next attempt would start after the deadline.
         if state.attempts > 0 && Instant::now() + args.poll.interval > deadline {
             break;
         }
@@ -262,6 +261,7 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         let outcome = poll_expression(&mut querier, &expression, &args.question, target);
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(outcome) => state.record(outcome),
+            // If the deadline interrupts a later attempt, the result of the previous attempt stands.
             Err(_) if state.attempts > 0 => break,
             Err(_) => state.record(Err(Failure::invalid("timed out waiting for a response"))),
         }
@@ -289,19 +289,20 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
     ExitCode::from(exit_status)
 }
 
-/// Evaluates `expression` once, reusing the previous connection unless it failed.
+/// Evaluates `expression` once. `cached_querier` keeps the connection between calls, and is cleared on failure so that
+/// the next call reconnects.
 async fn poll_expression(
-    querier: &mut Option<Querier>,
+    cached_querier: &mut Option<Querier>,
     expression: &Expression,
     args: &DataSourceArgs,
     target: &Target,
 ) -> Result<Evaluation, Failure> {
-    let mut connection = match querier.take() {
+    let mut connection = match cached_querier.take() {
         Some(connection) => connection,
         None => Querier::new(args, target).await?,
     };
     let evaluation = connection.evaluate(expression).await?;
-    *querier = Some(connection);
+    *cached_querier = Some(connection);
     Ok(evaluation)
 }
 

@@ -28,6 +28,7 @@ pub(crate) enum Querier {
 impl Querier {
     /// Connects to the fleet, unless `--stats` names standalone HAProxies.
     pub(super) async fn new(args: &DataSourceArgs, target: &Target) -> Result<Self, Failure> {
+        // clap defers errors in `--stats` values (see `StatsArg`), so report them here.
         for stats_arg in &args.stats {
             stats_arg.source()?;
         }
@@ -46,7 +47,6 @@ impl Querier {
         Ok(Self::from_client(Client::connect(target).await?, options))
     }
 
-    /// Wraps an existing connection.
     pub(crate) fn from_client(client: Client, options: QueryOptions) -> Self {
         Self::Fleet {
             query: Box::new(query::client(client.channel.clone())),
@@ -55,7 +55,6 @@ impl Querier {
         }
     }
 
-    /// Runs `check` across all load balancers.
     pub(crate) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
         match self {
             Self::Fleet {
@@ -65,6 +64,7 @@ impl Querier {
             } => {
                 let request = client.request(v1::CheckRequest {
                     check: Some(check.clone()),
+                    // `terms` is the released protobuf name of the query options.
                     terms: Some((*options).into()),
                 });
                 into_message(query.check(request).await)
@@ -78,7 +78,6 @@ impl Querier {
         }
     }
 
-    /// Evaluates `expression` across all load balancers.
     pub(crate) async fn evaluate(
         &mut self,
         expression: &Expression,

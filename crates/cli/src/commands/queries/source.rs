@@ -14,7 +14,6 @@ pub(crate) struct StatsSource {
     pub(crate) location: StatsLocation,
 }
 
-/// The location from which statistics are read.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum StatsLocation {
     Http(StatsPageUrl),
@@ -111,6 +110,7 @@ fn is_name(text: &str) -> bool {
     !text.is_empty() && text.chars().all(is_name_char)
 }
 
+/// Encloses an IPv6 address in brackets, so that a port can follow it.
 fn bracketed(host: &str) -> String {
     if host.contains(':') {
         format!("[{host}]")
@@ -159,11 +159,12 @@ fn is_socket(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket())
 }
 
-fn parse_page_url(rest: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> {
-    let host_start = host_offset(rest);
-    let (authority, path) = match rest[host_start..].find('/') {
-        Some(index) => rest.split_at(host_start + index),
-        None => (rest, "/"),
+/// Parses `[USER:PASSWORD@]HOST[:PORT][/PATH]`, the part of an HTTP URL after the scheme.
+fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> {
+    let search_start = host_offset(url);
+    let (authority, path) = match url[search_start..].find('/') {
+        Some(index) => url.split_at(search_start + index),
+        None => (url, "/"),
     };
     let (userinfo, address) = match authority.rsplit_once('@') {
         Some((userinfo, address)) => (Some(userinfo), address),
@@ -177,7 +178,7 @@ fn parse_page_url(rest: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError>
     let invalid = || SourceError(format!("invalid address {address:?}"));
     let (host, port) = match address
         .strip_prefix('[')
-        .and_then(|rest| rest.split_once(']'))
+        .and_then(|url| url.split_once(']'))
     {
         Some((host, port)) => (host, port.strip_prefix(':')),
         None => match address.split_once(':') {
@@ -203,16 +204,16 @@ fn parse_page_url(rest: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError>
     })
 }
 
-/// Returns the offset of the host if the password contains an unescaped `/`, and otherwise 0.
+/// Returns the offset from which to search for the `/` that starts the path. This is normally 0.
 ///
-/// Users often do not percent-encode passwords. The text before the first `/` then looks like `HOST:PORT` with an
-/// invalid port.
-fn host_offset(rest: &str) -> usize {
-    let first = rest.split('/').next().unwrap_or_default();
-    let port = first.rsplit_once(':').map(|(_, port)| port);
+/// Users often do not percent-encode passwords, so a password may contain `/`. The text before the first `/` then looks
+/// like `HOST:PORT` with an invalid port, and the search must start after the last `@`.
+fn host_offset(url: &str) -> usize {
+    let before_slash = url.split('/').next().unwrap_or_default();
+    let port = before_slash.rsplit_once(':').map(|(_, port)| port);
     let is_address = port.is_none_or(|port| port.parse::<u16>().is_ok());
-    match rest.rfind('@') {
-        Some(index) if !first.contains('@') && !is_address => index + 1,
+    match url.rfind('@') {
+        Some(index) if !before_slash.contains('@') && !is_address => index + 1,
         _ => 0,
     }
 }
@@ -222,11 +223,11 @@ fn percent_decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((first, tail)) = rest.split_first() {
-        let code = tail
+        let hex_digits = tail
             .get(..2)
-            .and_then(|code| std::str::from_utf8(code).ok());
-        let code = code.and_then(|code| u8::from_str_radix(code, 16).ok());
-        match (first, code) {
+            .and_then(|escaped_byte| std::str::from_utf8(escaped_byte).ok());
+        let escaped_byte = hex_digits.and_then(|escaped_byte| u8::from_str_radix(escaped_byte, 16).ok());
+        match (first, escaped_byte) {
             (b'%', Some(byte)) => {
                 bytes.push(byte);
                 rest = tail.get(2..).unwrap_or_default();

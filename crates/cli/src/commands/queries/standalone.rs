@@ -29,27 +29,28 @@ pub(super) fn ensure_supported(check: &Check) -> Result<(), Failure> {
     }
 }
 
-/// Reads the required data from all sources concurrently.
-pub(super) async fn collect(selection: &PartRequest, args: &DataSourceArgs) -> GatheredParts {
+/// Reads the data that `request` selects from all `--stats` sources concurrently. Sources that fail or time out are
+/// listed as missing.
+pub(super) async fn collect(request: &PartRequest, args: &DataSourceArgs) -> GatheredParts {
     let trust = HttpsTrust::new(args.stats_ca.as_deref());
     let sources = args.stats.iter();
     let sources: Vec<_> = sources
         .filter_map(|stats_arg| stats_arg.source().ok())
         .collect();
-    let parts = sources.iter().map(|source| {
-        let reading = read(source, selection, &trust);
+    let reads = sources.iter().map(|source| {
+        let reading = read(source, request, &trust);
         tokio::time::timeout(args.node_timeout, reading)
     });
     let mut responses = GatheredParts::default();
-    for (source, part) in sources.iter().zip(join_all(parts).await) {
+    for (source, result) in sources.iter().zip(join_all(reads).await) {
         let timed_out = || {
             Err(format!(
                 "no response within {} ms",
                 args.node_timeout.as_millis()
             ))
         };
-        match part.unwrap_or_else(|_| timed_out()) {
-            Ok(reading) => responses.parts.push(selection.extract(&reading)),
+        match result.unwrap_or_else(|_| timed_out()) {
+            Ok(reading) => responses.parts.push(request.extract(&reading)),
             Err(reason) => responses.missing.push(Missing {
                 node_id: source.name.clone(),
                 reason,
@@ -61,7 +62,7 @@ pub(super) async fn collect(selection: &PartRequest, args: &DataSourceArgs) -> G
 
 async fn read(
     source: &StatsSource,
-    selection: &PartRequest,
+    request: &PartRequest,
     trust: &HttpsTrust,
 ) -> Result<NodeReading, String> {
     let mut age = Duration::ZERO;
@@ -76,11 +77,12 @@ async fn read(
             text
         }
         StatsLocation::Unix(_) | StatsLocation::Tcp(_) => {
-            if selection.needs_info() {
+            if request.needs_info() {
                 info = transport::run_socket_command(&source.location, "show info").await?;
             }
-            let mask: u8 = selection.kinds().into_iter().map(RowKind::mask).sum();
-            // If no rows are needed, request the frontends to verify that HAProxy responds.
+            let mask: u8 = request.kinds().into_iter().map(RowKind::mask).sum();
+            // The arguments are the proxy, a bit mask of row types and the server; -1 selects all. If no rows are
+            // needed, request the frontends (mask 1) to verify that HAProxy responds.
             let command = format!("show stat -1 {} -1", if mask == 0 { 1 } else { mask });
             transport::run_socket_command(&source.location, &command).await?
         }

@@ -33,7 +33,6 @@ impl HttpsTrust {
     }
 }
 
-/// Fetches a statistics page over HTTP or HTTPS.
 pub(crate) async fn fetch_stats_page(
     page: &StatsPageUrl,
     https_trust: &HttpsTrust,
@@ -100,26 +99,26 @@ fn build_request(page: &StatsPageUrl) -> Result<Request<Empty<Bytes>>, String> {
         .map_err(|error| error.to_string())
 }
 
-/// Returns the credentials from the URL, the environment or the netrc file, in that order.
+/// Returns the user and password from the URL, the environment or the netrc file, in that order of precedence.
 fn find_credentials(page: &StatsPageUrl) -> Option<(String, String)> {
-    let environment = || {
+    let from_environment = || {
         let user = std::env::var("HAFLEET_STATS_USER").ok()?;
         Some((
             user,
             std::env::var("HAFLEET_STATS_PASSWORD").unwrap_or_default(),
         ))
     };
-    let file = || {
+    let from_netrc = || {
         let path = std::env::var_os("NETRC").map_or_else(
             || Some(home_dir()?.join(".netrc")),
             |path| Some(path.into()),
         )?;
         netrc::login(&std::fs::read_to_string(path).ok()?, &page.host)
     };
-    page.credentials.clone().or_else(environment).or_else(file)
+    page.credentials.clone().or_else(from_environment).or_else(from_netrc)
 }
 
-/// Returns the leading `HOST:PORT` of a path that is probably a URL without a scheme.
+/// Returns the leading `HOST:PORT` of `path`, if any. Such a path is probably a URL whose scheme the user forgot.
 fn host_port_prefix(path: &Path) -> Option<&str> {
     let text = path.to_str()?;
     let (host, port) = text.split('/').next()?.rsplit_once(':')?;
@@ -152,6 +151,7 @@ pub(super) async fn run_socket_command(
     }
 }
 
+/// Sends `command` over a connected stats socket and reads the whole reply.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     command: &str,

@@ -21,7 +21,6 @@ const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
 /// The reason why a roll stops early.
 pub(super) enum StopReason {
-    /// The servers that failed, each with the reason.
     ServersFailed(Vec<(String, String)>),
     /// Taking more servers out of service would be unsafe.
     Unsafe(Failure),
@@ -64,9 +63,7 @@ impl fmt::Display for StopReason {
 
 /// The result of waiting for a condition on several servers.
 enum WaitOutcome {
-    /// All servers meet the condition.
     Satisfied,
-    /// The servers that did not meet the condition in time, each with the reason.
     TimedOut(Vec<(String, String)>),
     Interrupted,
 }
@@ -89,7 +86,7 @@ impl Roll<'_> {
                     .update(|record| record.out.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
-            // A server that an earlier run left in maintenance stays there, because draining would admit sticky
+            // Do not drain a server that an earlier run left in maintenance, because a draining server accepts sticky
             // sessions again.
             if is_new || !before.not_in_maintenance_on(server).is_empty() {
                 self.set_state(server, ServerState::Drain).await?;
@@ -100,6 +97,7 @@ impl Roll<'_> {
             self.restore(&newly_drained).await?;
             return Err(stop_reason);
         }
+        // Each step appends the servers that fail to `failed`, and the next step continues with the others.
         let mut failed = Vec::new();
         let succeeded = self.run_commands(batch, &mut failed).await?;
         let healthy = self.wait_until_healthy(&succeeded, &mut failed).await?;
@@ -114,14 +112,14 @@ impl Roll<'_> {
         self.wait_for_replacements(&replaced, before).await
     }
 
-    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns the
-    /// reason if the roll must stop.
+    /// Waits for the sessions of draining servers to close, and then puts the servers into maintenance. Returns `None`
+    /// if the commands may run, or otherwise the reason why the roll must stop.
     ///
     /// A draining server still receives sticky sessions. In maintenance, those clients move to another server.
     async fn quiesce(&mut self, batch: &[String]) -> Result<Option<StopReason>, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
-        let sessions = |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
+        let open_sessions_reason = |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
             0 => None,
             sessions => Some(format!("{sessions} sessions")),
         };
@@ -132,10 +130,10 @@ impl Roll<'_> {
                 timeout,
                 true,
                 |snapshot, server| match snapshot.in_rotation_on(server).join(", ") {
-                    sending if !sending.is_empty() => {
-                        Some(format!("still receiving traffic from {sending}"))
+                    load_balancers_in_use if !load_balancers_in_use.is_empty() => {
+                        Some(format!("still receiving traffic from {load_balancers_in_use}"))
                     }
-                    _ => sessions(snapshot, server),
+                    _ => open_sessions_reason(snapshot, server),
                 },
             )
             .await;
@@ -153,10 +151,10 @@ impl Roll<'_> {
                 remaining.max(MIN_MAINTENANCE_WAIT),
                 true,
                 |snapshot, server| match snapshot.not_in_maintenance_on(server).join(", ") {
-                    reachable if !reachable.is_empty() => {
-                        Some(format!("not yet in maintenance on {reachable}"))
+                    lagging if !lagging.is_empty() => {
+                        Some(format!("not yet in maintenance on {lagging}"))
                     }
-                    _ => sessions(snapshot, server),
+                    _ => open_sessions_reason(snapshot, server),
                 },
             )
             .await;
@@ -168,13 +166,13 @@ impl Roll<'_> {
             Ok(snapshot) => snapshot,
             Err(failure) => return Ok(Some(StopReason::FleetError(failure))),
         };
-        let mut reachable = batch
+        let mut lagging = batch
             .iter()
             .filter(|server| !snapshot.not_in_maintenance_on(server).is_empty());
-        if let Some(server) = reachable.next() {
-            let lbs = snapshot.not_in_maintenance_on(server).join(", ");
+        if let Some(server) = lagging.next() {
+            let load_balancers = snapshot.not_in_maintenance_on(server).join(", ");
             let message = format!(
-                "{server} is still not in maintenance on {lbs} after {timeout:?}, and may receive traffic"
+                "{server} is still not in maintenance on {load_balancers} after {timeout:?}, and may receive traffic"
             );
             let failure = Failure::new(Exit::Unreachable, message);
             return Ok(Some(StopReason::FleetError(failure)));
@@ -186,8 +184,8 @@ impl Roll<'_> {
         Ok(None)
     }
 
-    /// Returns servers to service whose command has not run. Callers exclude servers that an earlier run left out of
-    /// service.
+    /// Returns the servers in `batch` to service without running their command. Callers must exclude servers that an
+    /// earlier run left out of service.
     async fn restore(&mut self, batch: &[String]) -> Result<(), Failure> {
         for server in batch {
             self.set_state(server, ServerState::Ready).await?;
@@ -198,7 +196,8 @@ impl Roll<'_> {
         Ok(())
     }
 
-    /// Runs the command concurrently for all servers in `batch`, and returns those for which it succeeded.
+    /// Runs the command concurrently for all servers in `batch`. Returns the servers for which it succeeded, and
+    /// appends the others to `failed`.
     async fn run_commands(
         &mut self,
         batch: &[String],
@@ -239,6 +238,7 @@ impl Roll<'_> {
             }
         });
         let results = join_all(runs).await;
+        // The printer task exits once all senders are dropped.
         drop(output);
         let _ = printer_task.await;
         let mut succeeded = Vec::new();
@@ -292,8 +292,8 @@ impl Roll<'_> {
                     snapshot.failing_on(server).as_slice(),
                 ) {
                     ([], []) => None,
-                    ([], lbs) => Some(format!("health checks are failing on {}", lbs.join(", "))),
-                    (lbs, _) => Some(format!("still in maintenance on {}", lbs.join(", "))),
+                    ([], load_balancers) => Some(format!("health checks are failing on {}", load_balancers.join(", "))),
+                    (load_balancers, _) => Some(format!("still in maintenance on {}", load_balancers.join(", "))),
                 },
             )
             .await;
@@ -332,19 +332,19 @@ impl Roll<'_> {
                 },
             )
             .await;
-        let mut pending = Vec::new();
+        let mut not_up = Vec::new();
         let snapshot = self.fleet.snapshot().await?;
-        for server in partition_by_outcome(servers, outcome, &mut pending) {
+        for server in partition_by_outcome(servers, outcome, &mut not_up) {
             if snapshot.contains(&server) {
                 self.mark_done(&server)?;
                 self.events.emit(&Event::Up { server: &server })?;
             }
         }
-        for (server, _) in &pending {
+        for (server, _) in &not_up {
             self.set_state_if_present(server, ServerState::Drain)
                 .await?;
         }
-        failed.append(&mut pending);
+        failed.append(&mut not_up);
         Ok(())
     }
 
@@ -355,12 +355,13 @@ impl Roll<'_> {
         })
     }
 
-    /// Marks as done, and returns, those of `servers` that no load balancer has any more, because the command replaced
-    /// them.
+    /// Finds the `servers` that no longer exist on any load balancer, because the command replaced them. Marks these
+    /// servers as done, and returns them.
     pub(super) async fn complete_replaced(
         &mut self,
         servers: &[String],
     ) -> Result<Vec<String>, Failure> {
+        // Only a server that is still recorded as out of service can have been replaced.
         if servers
             .iter()
             .all(|server| !self.journal.record.out.contains(server))
@@ -395,12 +396,12 @@ impl Roll<'_> {
                 timeout,
                 true,
                 |snapshot, _| {
-                    let new = snapshot
+                    let new_servers = snapshot
                         .names()
                         .iter()
                         .filter(|name| !before.contains(name));
-                    let up = new.filter(|name| snapshot.is_up(name)).count();
-                    let is_complete = up >= replaced.len();
+                    let up_count = new_servers.filter(|name| snapshot.is_up(name)).count();
+                    let is_complete = up_count >= replaced.len();
                     (!is_complete).then(|| "no replacement server is up".to_owned())
                 },
             )
@@ -427,7 +428,8 @@ impl Roll<'_> {
         }
     }
 
-    /// Polls until `pending_reason` returns `None` for all `servers`.
+    /// Polls the backend until all `servers` meet a condition. `pending_reason` returns why a server does not meet it
+    /// yet, or `None` if it does. `label` is shown as progress.
     async fn wait_for(
         &mut self,
         label: &str,

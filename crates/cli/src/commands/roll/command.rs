@@ -44,6 +44,7 @@ impl CommandTarget {
 #[derive(Debug)]
 pub(super) struct OutputLine {
     pub(super) server: String,
+    /// "stdout" or "stderr".
     pub(super) stream: &'static str,
     pub(super) text: String,
 }
@@ -189,11 +190,12 @@ mod tests {
         }
     }
 
+    /// Runs `script` with `sh`. Returns the result and the sorted output lines, each as `STREAM:TEXT`.
     async fn run_shell(script: &str, timeout: Duration) -> (Result<(), String>, Vec<String>) {
         let (output, mut lines) = mpsc::channel(16);
-        let (_kill, killed) = watch::channel(false);
+        let (_kill_sender, kill_signal) = watch::channel(false);
         let argv = ["sh".to_owned(), "-c".to_owned(), script.to_owned()];
-        let result = run(&test_target(), &argv, timeout, output, killed).await;
+        let result = run(&test_target(), &argv, timeout, output, kill_signal).await;
         let mut texts = Vec::new();
         while let Some(line) = lines.recv().await {
             texts.push(format!("{}:{}", line.stream, line.text));
@@ -218,9 +220,9 @@ mod tests {
         let (result, _) = run_shell("exit 7", minute).await;
         assert!(result.unwrap_err().contains("exit status: 7"));
         let (output, _lines) = mpsc::channel(1);
-        let (_kill, killed) = watch::channel(false);
+        let (_kill_sender, kill_signal) = watch::channel(false);
         let argv = ["/nonexistent/program".to_owned()];
-        let result = run(&test_target(), &argv, minute, output, killed).await;
+        let result = run(&test_target(), &argv, minute, output, kill_signal).await;
         assert!(
             result
                 .unwrap_err()

@@ -7,7 +7,8 @@ use crate::options::Format;
 use crate::print::{self, Printer};
 use crate::progress::Progress;
 
-/// A step in the progress of a roll. Variant and field names are part of the JSON output.
+/// A step in the progress of a roll. Variant and field names are released JSON names: `left_alone` means skipped, and
+/// `put_back` means restored.
 #[derive(Debug, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub(super) enum Event<'a> {
@@ -66,8 +67,8 @@ impl Event<'_> {
                 done,
             } => match done.len() {
                 0 => format!("{backend}: {}", todo.join(", ")),
-                done => format!(
-                    "{backend}: {done} already done; remaining: {}",
+                done_count => format!(
+                    "{backend}: {done_count} already done; remaining: {}",
                     todo.join(", ")
                 ),
             },
@@ -137,7 +138,6 @@ impl EventPrinter {
         }
     }
 
-    /// Starts a progress indicator.
     pub(super) fn progress(self, label: String) -> Progress {
         Progress::start(label)
     }

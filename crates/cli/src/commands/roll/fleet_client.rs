@@ -23,8 +23,10 @@ pub(super) struct FleetClient<'a> {
     target: &'a Target,
     backend: &'a str,
     options: QueryOptions,
+    /// The expression whose result is a [`BackendSnapshot`].
     query: Expression,
     querier: Option<Querier>,
+    /// The comment on each override, which tells other operators why the server is out of service.
     comment: String,
 }
 
@@ -48,7 +50,6 @@ impl<'a> FleetClient<'a> {
         })
     }
 
-    /// Sets the comment that tells other operators why a server is out of service.
     pub(super) fn set_comment(&mut self, comment: String) {
         self.comment = comment;
     }
@@ -59,6 +60,7 @@ impl<'a> FleetClient<'a> {
         Ok(into_message(client.admin.get_status(request).await)?.fleet)
     }
 
+    /// Takes the cached connection, or connects. Callers put it back only on success, so a failure causes a reconnect.
     async fn take_querier(&mut self) -> Result<Querier, Failure> {
         match self.querier.take() {
             Some(querier) => Ok(querier),
@@ -83,7 +85,6 @@ impl<'a> FleetClient<'a> {
         })
     }
 
-    /// Runs `check` across all load balancers.
     pub(super) async fn check(&mut self, check: &Check) -> Result<Answer, Failure> {
         let mut querier = self.take_querier().await?;
         let result = querier.check(check).await?;
