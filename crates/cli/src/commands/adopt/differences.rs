@@ -411,7 +411,7 @@ mod tests {
             ("lb3", BASE.to_owned()),
             (
                 "lb4",
-                BASE.replace("defaults\n", "# mine\ndefaults\n")
+                BASE.replace("defaults\n", "# local comment\ndefaults\n")
                     .replace("50s", "30s"),
             ),
             (
