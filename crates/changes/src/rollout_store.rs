@@ -1,5 +1,7 @@
-//! Updates the rollout record, which is a field of the overrides document. Spec commits and rollout transitions both
-//! depend on this module, so it never writes the spec.
+//! Updates the rollout record, which is a field of the overrides document. This module never writes the spec.
+//!
+//! A stored candidate is a patch against one spec text, its *base*. The candidate is inactive once the spec changes,
+//! but writing the base again would *revive* it. In the overrides, `tried` is the released name of the last rollback.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +18,7 @@ use hafleet_model::spec::Diagnostic;
 use hafleet_model::{Attachments, Digest, Document, NodeId, Overrides, Revision, RevisionId};
 use hafleet_state::{Author, Fleet, OverridesUpdate, now_ms, write_failure};
 
-/// The reason why the last wave ended.
+/// How the last wave ended. Each `String` is the reason that is recorded with the rollback.
 #[derive(Debug, Clone)]
 pub(crate) enum RolloutEnding {
     /// The spec remains in place, with this verdict for the last wave.
@@ -124,9 +126,9 @@ impl RolloutStore {
     pub(crate) async fn prepare_spec_write(
         &self,
         spec: &str,
-        writer: Author<'_>,
+        write_author: Author<'_>,
     ) -> Result<Option<Diagnostic>, Failure> {
-        let (author, force) = (writer.name, writer.force);
+        let (author, force) = (write_author.name, write_author.force);
         let current = self.fleet.specs.document();
         if current
             .as_ref()
@@ -139,7 +141,8 @@ impl RolloutStore {
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
             if let Some(overrides) = overrides.filter(|_| !force) {
-                // Nodes that missed the end of a canary would restart it if its base spec were restored.
+                // A node that missed the end of a canary would revive it, so first make sure that a quorum has the
+                // overrides.
                 let confirmed =
                     self.fleet
                         .cluster
@@ -160,7 +163,7 @@ impl RolloutStore {
                     "roll back the canary of an earlier spec".to_owned(),
                 )))
             };
-            let written = self.fleet.overrides.rewrite(writer, rewrite).await?;
+            let written = self.fleet.overrides.rewrite(write_author, rewrite).await?;
             if let Some(written) = written.filter(|_| !force) {
                 self.require_commit(written.committed, written.stored_by.len())?;
             }
@@ -175,8 +178,8 @@ impl RolloutStore {
         }))
     }
 
-    /// Rejects a spec write until a quorum has stored the end of the last canary, which the spec could revive
-    /// (invariant I16).
+    /// Fails unless a quorum has stored the end of the last canary, which a spec write could otherwise revive
+    /// (invariant I16). `stored_by` is the number of nodes that have stored it.
     fn require_commit(&self, is_committed: bool, stored_by: usize) -> Result<(), Failure> {
         let view = self.fleet.view();
         // Without leadership or a quorum, the spec write itself fails with a more precise error.
@@ -204,12 +207,12 @@ impl RolloutStore {
                 overrides.drop_rollout();
             }
             let comment = match ending {
-                RolloutEnding::Completed(last) => {
+                RolloutEnding::Completed(last_wave) => {
                     overrides.promotion = Some(Promotion {
                         spec: rollout.given,
                         revision,
                         at_ms: now_ms(),
-                        conclusion: self.overall_conclusion(rollout, last),
+                        conclusion: self.overall_conclusion(rollout, last_wave),
                     });
                     format!("the rollout of {revision} is complete")
                 }
@@ -228,7 +231,7 @@ impl RolloutStore {
                     reason.clone()
                 }
             };
-            // A rollout that has started in the meantime keeps its files.
+            // If another rollout has started in the meantime, keep the attachments that its candidate needs.
             let current = self.fleet.overrides.document();
             let files = current.filter(|_| overrides.rollout.is_some());
             Ok(Some(OverridesUpdate {
@@ -245,7 +248,7 @@ impl RolloutStore {
             .await
     }
 
-    /// Records that a write by `author` has ended the last wave of `rollout`.
+    /// Records that a write by `author` has ended the last wave of `rollout`. A failure to record this is only logged.
     pub(crate) async fn interrupt_last_wave(
         &self,
         rollout: &Rollout,
@@ -296,15 +299,16 @@ impl RolloutStore {
         written.await.map(drop)
     }
 
-    /// Returns the verdict of a whole rollout. Idle nodes in the last wave do not weaken the canary's verdict, but
-    /// alarms do.
-    fn overall_conclusion(&self, rollout: &Rollout, last: &Conclusion) -> Conclusion {
+    /// Returns the verdict of a whole rollout. If the last wave did not pass but raised no alarm, for example because
+    /// its nodes were idle, the verdict of the preceding canary wave applies. Otherwise the last wave's verdict
+    /// applies.
+    fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan
             .as_ref()
-            .filter(|_| last.verdict != Verdict::Passed)
+            .filter(|_| last_wave.verdict != Verdict::Passed)
         else {
-            return last.clone();
+            return last_wave.clone();
         };
         let view = self.fleet.view();
         let reports = view
@@ -317,7 +321,7 @@ impl RolloutStore {
         plan.conclusion
             .as_ref()
             .filter(|_| !has_alarm)
-            .unwrap_or(last)
+            .unwrap_or(last_wave)
             .clone()
     }
 }
@@ -334,7 +338,6 @@ pub(crate) fn expect_spec(expected: Revision, newest: &Document) -> Result<(), F
     }
 }
 
-/// Returns the warning that a change ends the canary of `rollout`.
 pub(crate) fn canary_ended_message(rollout: &Rollout) -> String {
     let names = node_names(&rollout.nodes);
     let author = &rollout.provenance.author;

@@ -89,7 +89,7 @@ fn current_spec(changes: &Changes) -> String {
 }
 
 async fn start_canary(changes: &Changes) -> Arc<Rollout> {
-    let new = NewRollout {
+    let new_rollout = NewRollout {
         nodes: [changes.fleet.node.clone()].into(),
         plan: None,
         provenance: Provenance {
@@ -102,7 +102,7 @@ async fn start_canary(changes: &Changes) -> Arc<Rollout> {
     let (text, origin) = (candidate(), SpecOrigin::to_apply(false));
     changes
         .rollouts
-        .start(&text, origin, None, new)
+        .start(&text, origin, None, new_rollout)
         .await
         .unwrap()
         .0
@@ -142,17 +142,17 @@ async fn edit_reaches_the_candidate_and_survives_its_promotion() {
     add_server(&changes).await.unwrap();
     assert!(current_spec(&changes).contains("s2") && !current_spec(&changes).contains("maxconn"));
 
-    // A canary has a candidate for both the old and the edited spec, whichever it has stored (invariant I19).
-    let (stored, edited) = changes.fleet.rollout().unwrap();
-    let before = stored.patch_for(Digest::of(BASE.as_bytes())).unwrap();
-    assert_eq!(before.apply(BASE), Some(candidate()));
-    assert!(edited.contains("s2") && edited.contains("maxconn"));
+    // The rollout keeps a patch for the old spec too, for canaries that have not stored the edit yet (invariant I19).
+    let (stored_rollout, edited_candidate) = changes.fleet.rollout().unwrap();
+    let patch_for_base = stored_rollout.patch_for(Digest::of(BASE.as_bytes())).unwrap();
+    assert_eq!(patch_for_base.apply(BASE), Some(candidate()));
+    assert!(edited_candidate.contains("s2") && edited_candidate.contains("maxconn"));
 
     let promoted = changes
         .rollouts
         .advance(&rollout, Advance::AllNodes, intent());
     assert!(promoted.await.unwrap().is_some());
-    assert_eq!(current_spec(&changes), edited);
+    assert_eq!(current_spec(&changes), edited_candidate);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,6 +184,7 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
 async fn controller_rolls_back_a_candidate_that_haproxy_rejects() {
     let (_node, changes) = start_leader().await;
     let (fleet, rollout) = (&changes.fleet, start_canary(&changes).await);
+    // Gossip what a canary reports when its HAProxy rejects the candidate. `tries` is the node's canary state.
     fleet.cluster.update_report(|report| {
         report.tries = Some(CanaryState {
             spec: rollout.given,
@@ -217,7 +218,7 @@ fn past_deadline<T>(call: impl Future<Output = T>) -> T {
         .max_blocking_threads(1);
     builder.build().unwrap().block_on(async {
         let (release, released) = mpsc::channel::<()>();
-        // Occupy the only blocking thread.
+        // Specs are parsed on a blocking thread. Keep the only one busy while the clock advances past the deadline.
         tokio::task::spawn_blocking(move || released.recv());
         let (result, ()) =
             tokio::join!(biased; call, tokio::time::advance(Duration::from_secs(60)));

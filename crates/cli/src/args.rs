@@ -35,7 +35,7 @@ use crate::options::{
 };
 use crate::prompt::ConfirmArgs;
 
-/// The text of `--version`, which also names a missing feature.
+/// The text of `--version`, which says so if the binary was built without the `ec2` feature.
 const VERSION: &str = match cfg!(feature = "ec2") {
     true => env!("CARGO_PKG_VERSION"),
     false => concat!(env!("CARGO_PKG_VERSION"), " (without ec2)"),
@@ -586,8 +586,8 @@ pub(crate) struct RenderArgs {
     pub certificate_dir: String,
 }
 
-/// Returns the top-level command of a command line that may be invalid. `arguments` starts with the program name.
-/// Option values and later arguments are ignored, because they may equal a command name.
+/// Finds the name of the top-level command in a command line that clap may have rejected. `arguments` starts with the
+/// program name. Option values are skipped, because they may equal a command name.
 pub(crate) fn top_level_command(arguments: &[String]) -> Option<&str> {
     let cli = Cli::command();
     let takes_value = |argument: &str| {
@@ -626,7 +626,7 @@ mod tests {
     }
 
     #[test]
-    fn output_is_a_file_only_after_update() {
+    fn output_option_names_a_file_only_after_the_update_command() {
         let parse = |arguments: &[&str]| Cli::try_parse_from(arguments);
         let cli = parse(&["hafleet", "nodes", "--output", "json"]).unwrap();
         assert_eq!(cli.format(), Format::Json);
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_not_mistaken_for_the_command() {
+    fn option_values_and_positionals_are_not_mistaken_for_the_command() {
         let command = |line: &str| {
             let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
             top_level_command(&arguments).map(str::to_owned)
@@ -669,7 +669,8 @@ mod tests {
     #[test]
     fn released_command_lines_still_parse() {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion};
-        // The recording of 0.3.0 has these two lines without a required argument, although 0.3.0 rejects them too.
+        // The list for 0.3.0 includes these two lines by mistake: they lack a required argument, so 0.3.0 rejects them
+        // too.
         const NEVER_ACCEPTED: [&str; 2] = ["certificate issuer put", "certificate renew"];
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
         let releases = std::fs::read_dir(releases).unwrap().flatten();

@@ -10,7 +10,7 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
     help::parse_from(arguments.map(OsString::from).collect())
 }
 
-/// Asserts that `line` parses, and returns the result in a comparable form.
+/// Asserts that `line` parses, and returns the parsed options as `Debug` text, so that two lines can be compared.
 fn assert_parses(line: &str) -> String {
     let cli = parse(line).unwrap_or_else(|error| panic!("{line}: {error}"));
     let command = match cli.command {
@@ -22,8 +22,8 @@ fn assert_parses(line: &str) -> String {
 }
 
 fn assert_equivalent(pairs: &[(&str, &str)]) {
-    for (line, expected) in pairs {
-        assert_eq!(assert_parses(line), assert_parses(expected), "{line}");
+    for (line_a, line_b) in pairs {
+        assert_eq!(assert_parses(line_a), assert_parses(line_b), "{line_a}");
     }
 }
 
@@ -66,8 +66,8 @@ fn aliases_parse_to_the_documented_command() {
 }
 
 #[test]
-fn every_noun_can_be_listed() {
-    for noun in [
+fn every_resource_has_a_list_subcommand() {
+    for resource in [
         "node",
         "backend",
         "server",
@@ -85,12 +85,12 @@ fn every_noun_can_be_listed() {
         "pki token",
         "compat elb key",
     ] {
-        assert_parses(&format!("{noun} list --output json"));
+        assert_parses(&format!("{resource} list --output json"));
     }
 }
 
 #[test]
-fn options_before_a_subcommand_are_never_ignored() {
+fn options_that_would_have_no_effect_are_rejected() {
     for line in [
         "block --for 1h add 192.0.2.1",
         "agent --config a vrrp",

@@ -46,7 +46,7 @@ fn find_files(directory: &Path, extensions: &[&str]) -> Vec<PathBuf> {
 
 /// Returns the text outside fenced code blocks.
 fn prose(text: &str) -> String {
-    let prose = lines_with_language(text).filter(|(block, _)| block.is_none());
+    let prose = lines_with_language(text).filter(|(language, _)| language.is_none());
     prose.flat_map(|(_, line)| [line, "\n"]).collect()
 }
 
@@ -65,39 +65,40 @@ fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)>
     })
 }
 
-/// Extracts the hafleet invocations from a shell line. Skips other uses of the name, such as `systemctl restart
-/// hafleet`.
+/// Extracts the arguments of each hafleet invocation in a shell line. Skips other uses of the name, such as `systemctl
+/// restart hafleet` and `journalctl -u hafleet`.
 fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
     let is_separator = |word: &String| {
         matches!(word.as_str(), "|" | "||" | "&&" | "&" | ";" | "<") || word.contains('>')
     };
-    let parts = words.split(is_separator).filter_map(|part| {
+    let invocations = words.split(is_separator).filter_map(|part| {
         let start = part.iter().position(|word| word == "hafleet")?;
         let previous = start.checked_sub(1).and_then(|previous| part.get(previous));
-        let is_argument = previous.is_some_and(|previous| previous.starts_with('-'));
+        let is_option_value = previous.is_some_and(|previous| previous.starts_with('-'));
         let part = part.get(start..)?;
         let is_command = part
             .get(1)?
             .starts_with(|c: char| c.is_ascii_lowercase() || c == '-');
-        (is_command && !is_argument).then(|| part.to_vec())
+        (is_command && !is_option_value).then(|| part.to_vec())
     });
-    parts.collect()
+    invocations.collect()
 }
 
 #[test]
 fn commands_in_code_blocks_parse() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
-        let mut input = String::new();
+        let mut pending_command = String::new();
         for (language, line) in lines_with_language(&text) {
-            // A `console` block mixes output with input, which follows a prompt such as `lb1$ ` or continues a line.
+            // A `console` block mixes commands and output. A command follows a prompt such as `lb1$ `, or a trailing
+            // `\`.
             let (prompt, rest) = line.split_once(['$', '#']).unwrap_or_default();
             let is_input = match language {
                 Some("sh" | "crontab") => true,
                 Some("console") => {
-                    !input.is_empty() || (!prompt.contains(' ') && rest.starts_with(' '))
+                    !pending_command.is_empty() || (!prompt.contains(' ') && rest.starts_with(' '))
                 }
                 _ => false,
             };
@@ -105,15 +106,15 @@ fn commands_in_code_blocks_parse() {
                 continue;
             }
             let line = match language {
-                Some("console") if input.is_empty() => rest,
+                Some("console") if pending_command.is_empty() => rest,
                 _ => line,
             };
             if let Some(continued) = line.strip_suffix('\\') {
-                input.push_str(continued);
+                pending_command.push_str(continued);
                 continue;
             }
-            input.push_str(line);
-            for arguments in hafleet_invocations(&std::mem::take(&mut input)) {
+            pending_command.push_str(line);
+            for arguments in hafleet_invocations(&std::mem::take(&mut pending_command)) {
                 count += 1;
                 // clap also reports `--help` as an error, with exit code 0.
                 if let Err(error) = Cli::try_parse_from(&arguments)
@@ -169,13 +170,14 @@ fn inline_commands_exist() {
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in pages() {
         let prose = prose(&text);
-        // Every second part is inside backticks.
+        // After splitting at backticks, every second part is an inline code span.
         for code in prose.split('`').skip(1).step_by(2) {
             if !code.starts_with("hafleet ") {
                 continue;
             }
             count += 1;
-            // The text after a bare `--` is another program's command line.
+            // Ignore another program's arguments after `--`, and everything after an ellipsis, a quote or a
+            // redirection.
             let code = code.split(" -- ").next().unwrap_or_default();
             let code = code.split(['…', '\'', '"', '>']).next().unwrap_or_default();
             errors.extend(
@@ -237,7 +239,7 @@ fn relative_links_resolve() {
     assert!(count > 100, "only {count} links were found");
 }
 
-/// Help texts, messages and the protocol refer to pages by title, because they cannot contain links.
+/// Help texts, messages and protobuf comments cannot contain links, so they cite pages by title after `docs:`.
 #[test]
 fn referenced_page_titles_exist() {
     let pages = pages();

@@ -1,4 +1,4 @@
-//! Connects to the first reachable agent with the caller's client certificate.
+//! Connects to the first reachable agent. The caller's *identity* is a directory with a client certificate and its key.
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -28,7 +28,7 @@ pub(crate) fn record_start_time() {
     LazyLock::force(&STARTED_AT);
 }
 
-/// Returns the time since the command started, which write requests add to their trace.
+/// Returns the time since the command started. Write requests send it, so that the revision's trace includes it.
 pub(crate) fn elapsed_since_start() -> Option<pbjson_types::Duration> {
     Some(STARTED_AT.elapsed().into())
 }
@@ -69,7 +69,7 @@ impl Client {
                     "{file} expires at {expiry} and could not be renewed: {failure}"
                 ));
             }
-            // The current certificate stays valid for a while, so a later command can retry a failed renewal.
+            // Unless the certificate expires soon, ignore the result: a later command can retry a failed renewal.
             _ => {}
         }
         Ok(client)
@@ -172,7 +172,8 @@ pub(crate) fn load_credentials(
     let files = IdentityFiles::from_directory(directory);
     let mut loaded = Credentials::load(&files);
     if matches!(loaded, Err(CredentialsError::WrongKey { .. })) {
-        // Another command may be renewing the identity. It locks the directory until the key and certificate match.
+        // Another command may be renewing the identity, and holds the directory's lock until the key and certificate
+        // match again. Wait for the lock, then retry.
         let lock = std::fs::File::open(directory).and_then(|handle| handle.lock_shared());
         loaded = lock.map_or(loaded, |()| Credentials::load(&files));
     }
@@ -180,12 +181,12 @@ pub(crate) fn load_credentials(
         CredentialsError::Expired { .. } => identity_error(error.to_string(), Some(directory)),
         error => Failure::invalid(error),
     })?;
-    for list in std::fs::read(files.revocations())
+    for crl in std::fs::read(files.revocations())
         .iter()
         .flat_map(|file| revocation::split(file))
     {
-        // An invalid list can be ignored, because it cannot undo a revocation.
-        let _ = credentials.add_crl(&list);
+        // An invalid revocation list can be ignored, because it cannot undo a revocation.
+        let _ = credentials.add_crl(&crl);
     }
     Ok((credentials, files))
 }

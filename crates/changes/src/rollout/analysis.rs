@@ -1,4 +1,5 @@
-//! Collects the inputs of the traffic analysis from other nodes, and combines their reports into a verdict.
+//! Collects the inputs of the traffic analysis from other nodes, and combines their reports into a verdict. A node's
+//! `Baseline` summarises its recent traffic. A change's `Scope` is the set of frontends and backends that it affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,15 +49,15 @@ impl Rollouts {
             baseline: true,
             ..PartRequest::default()
         };
-        let part = Peer::new(&self.fleet.cluster, node)
+        let response = Peer::new(&self.fleet.cluster, node)
             .ok()?
             .part(&request, BASELINE_TIMEOUT);
-        let part = tokio::time::timeout(BASELINE_TIMEOUT, part)
+        let response = tokio::time::timeout(BASELINE_TIMEOUT, response)
             .await
             .ok()?
             .ok()?;
         Some(block_in_place(|| {
-            Baseline::from_json(&part.message.baseline)
+            Baseline::from_json(&response.message.baseline)
         }))
     }
 
@@ -79,8 +80,8 @@ impl Rollouts {
             EligibleNode {
                 node: id.clone(),
                 version: report.data_plane.version.clone().unwrap_or_default(),
-                // Drained nodes score lowest, because their clients are about to leave. The added 1 ranks idle nodes
-                // above them.
+                // Drained nodes score 0, because their clients are about to leave. All other nodes score their coverage
+                // plus 1, so that even an idle node ranks above a drained node.
                 coverage: match drained.contains_key(id) {
                     true => 0,
                     false => coverage.get(id).map_or(1, |coverage| coverage + 1),
@@ -91,7 +92,8 @@ impl Rollouts {
         eligible.collect()
     }
 
-    /// Returns the verdict of the nodes that received `revision` without a canary.
+    /// Combines the verdicts of the nodes that received `revision` without a canary. Regressions in the `accepted`
+    /// frontends and backends are ignored.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,

@@ -26,7 +26,7 @@ impl Rollouts {
             }
             let document = self.fleet.cluster.revision(kind, header.stamp.revision)?;
             let overrides = document.and_then(|document| Overrides::parse(document.body()).ok());
-            // Each revision repeats the latest rollback, so skip duplicates.
+            // `tried` is the released name of the latest rollback. Later revisions repeat it, so skip duplicates.
             let rollback = overrides.and_then(|overrides| overrides.tried);
             rollbacks.extend(rollback.filter(|rollback| rollbacks.last() != Some(rollback)));
         }

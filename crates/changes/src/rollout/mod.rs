@@ -29,7 +29,7 @@ use status::RolloutStatus;
 /// The statistics of the fleet's HAProxy processes.
 #[async_trait]
 pub trait NodeStatistics: Send + Sync {
-    /// Queries the HAProxy of `node`.
+    /// Queries the HAProxy of `node`. The result is a [`Part`]: one node's share of the fleet's statistics.
     async fn query(
         &self,
         node: &NodeId,
@@ -43,7 +43,7 @@ pub trait NodeStatistics: Send + Sync {
 
 /// The health of the fleet.
 pub trait CriticalProblems: Send + Sync {
-    /// Returns the ID and the subject of each critical problem.
+    /// Returns one string per current critical problem, made of the problem's ID and subject.
     fn critical(&self) -> BTreeSet<String>;
 }
 

@@ -31,7 +31,8 @@ pub(crate) struct NewRollout {
 
 impl Rollouts {
     /// Starts a canary that runs `spec` on the nodes of `new_rollout`. The fleet's spec must have the revision
-    /// `expected`, if given. Returns the rollout, the write of the overrides, and warnings for the caller.
+    /// `expected`, if given. Returns the rollout, the receipt for the write of the overrides, and warnings for the
+    /// caller.
     pub(crate) async fn start(
         &self,
         spec: &str,
@@ -110,15 +111,16 @@ impl Rollouts {
             .writer
             .store_candidate(&rollout, &files, expected)
             .await?;
-        if let Some((before, _)) =
-            previous_rollout.filter(|(before, _)| !before.has_same_candidate(&rollout))
+        if let Some((previous, _)) =
+            previous_rollout.filter(|(previous, _)| !previous.has_same_candidate(&rollout))
         {
-            warnings.push(Diagnostic::new("", canary_ended_message(&before)));
+            warnings.push(Diagnostic::new("", canary_ended_message(&previous)));
         }
         Ok((rollout, written, warnings))
     }
 
-    /// Returns the nodes in `names` or, if there are none, the node with the most traffic for the change to `spec`.
+    /// Returns the nodes in `names`. If `names` is empty, selects the node whose traffic best covers the change to
+    /// `spec`.
     pub(crate) async fn select_canaries(
         &self,
         names: &[String],
@@ -140,7 +142,7 @@ impl Rollouts {
         let eligible = self.eligible(spec).await;
         let chosen = eligible
             .iter()
-            .min_by_key(|candidate| (candidate.rank(), &candidate.node));
+            .min_by_key(|eligible_node| (eligible_node.rank(), &eligible_node.node));
         let chosen = chosen.ok_or_else(|| {
             Failure::invalid("node_ids", "no live load balancer runs the fleet's spec")
         })?;
@@ -173,14 +175,14 @@ impl Rollouts {
     /// Waits until all `backends` have endpoints, for at most [`DISCOVERY_TIMEOUT`].
     async fn wait_for_endpoints(&self, backends: &[String]) {
         let mut endpoints = self.fleet.cluster.document(DocumentKind::Endpoints);
-        let discovered = async {
+        let all_discovered = async {
             while !backends.iter().all(|name| self.has_endpoints(name)) {
                 if endpoints.changed().await.is_err() {
                     return;
                 }
             }
         };
-        if tokio::time::timeout(DISCOVERY_TIMEOUT, discovered)
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, all_discovered)
             .await
             .is_err()
         {

@@ -21,10 +21,11 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     };
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or([].as_slice(), |plan| &plan.rules.waves);
-    let wave = plan.map_or(0, |plan| match plan.promoted {
+    let wave_number = plan.map_or(0, |plan| match plan.promoted {
         Some(_) => waves.len(),
         None => plan.wave + 1,
     });
+    // After the promotion, all nodes run the spec, so no canaries are listed.
     let nodes = rollout.nodes.iter();
     let nodes = nodes.filter(|_| rollout.promoted().is_none());
     v1::Rollout {
@@ -32,7 +33,7 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
         nodes: nodes.map(node).collect(),
         provenance: Some(rollout.provenance.clone().into()),
         waves: waves.iter().map(ToString::to_string).collect(),
-        wave: u32::try_from(wave).unwrap_or(u32::MAX),
+        wave: u32::try_from(wave_number).unwrap_or(u32::MAX),
         next: None,
         waits: plan
             .and_then(|plan| plan.paused.clone())
@@ -41,7 +42,8 @@ pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     }
 }
 
-/// Returns a canary's state and error. `Silent` means unreachable, and `Apart` that it runs a local configuration.
+/// Returns a canary's state, and its error if it has one. The states have released names: `Silent` means unreachable,
+/// `Refused` that HAProxy rejected the candidate, and `Apart` that the node runs a local configuration instead.
 fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::State, String) {
     use v1::rollout_node::State;
     let Some(member) = member.filter(|member| member.liveness.is_live()) else {
@@ -62,6 +64,7 @@ fn node_state(member: Option<&Member>, rollout: &Rollout) -> (v1::rollout_node::
     }
 }
 
+/// Converts the traffic of the canaries (`nodes`) and of the nodes on the old spec (`others`) to its API message.
 pub(crate) fn comparison(status: RolloutStatus) -> v1::RolloutComparison {
     let traffic = |counts: Counts| v1::RolloutTraffic {
         requests: counts.responses,

@@ -20,7 +20,7 @@ use super::status::rollout_message;
 use crate::commit::CommitCause;
 use crate::rollout_store::{RolloutEnding, node_names};
 
-/// The options of `ApplySpec` that concern rollouts. The request's fields of the same names document them.
+/// The rollout options of `ApplySpec`. See the fields of the same names in [`v1::ApplySpecRequest`].
 #[derive(Default)]
 pub(crate) struct ApplyOptions {
     pub(crate) can_follow: bool,
@@ -31,7 +31,7 @@ pub(crate) struct ApplyOptions {
     pub(crate) accept: BTreeSet<String>,
 }
 
-/// The target of a promotion.
+/// How far [`Rollouts::advance`] moves a rollout.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Advance {
     NextWave,
@@ -46,9 +46,9 @@ pub(crate) enum Delivery {
     WithoutCanary(Box<RolloutPlan>),
     /// The spec is already the fleet's spec, so the caller aborts this rollout, which would replace it.
     Aborts(Arc<Rollout>),
-    /// The caller starts this rollout, based on the current spec.
+    /// The caller starts this rollout. The document is the current spec, which the rollout is based on.
     Waves(Arc<Document>, Box<NewRollout>),
-    /// This rollout of the same spec is already in progress, based on the current spec.
+    /// A rollout of the same spec is already in progress. The document is the current spec, which it is based on.
     InProgress(Arc<Document>, Arc<Rollout>),
 }
 
@@ -85,7 +85,7 @@ impl Rollouts {
         }
         let eligible = self.eligible(spec).await;
         if !options.replace {
-            // Another rollout may have started while the baselines were fetched.
+            // Another rollout may have started while the previous step waited for the nodes' traffic data.
             self.ensure_no_automatic_rollout()?;
         }
         let NextWave::Wave(wave, nodes) =
@@ -118,15 +118,15 @@ impl Rollouts {
         Ok(Delivery::Waves(current, new_rollout.into()))
     }
 
-    /// Returns the automatic rollout that is based on `current`, or that was promoted to `current` and is in its last
-    /// wave.
+    /// Returns the automatic rollout in progress: either its candidate is based on `current`, or its candidate has been
+    /// promoted to `current` and the last wave is still being analysed.
     fn active_rollout(&self, current: &Document) -> Option<Arc<Rollout>> {
         let revision_id = current.revision_id();
         let rollout = self.fleet.overrides.unexpired().rollout?;
         let is_based_on_current = rollout.patch_for(revision_id.digest).is_some();
         let is_active =
             rollout.plan.is_some() && (is_based_on_current || rollout.is_promoted_to(revision_id));
-        // A single load balancer accepts the next spec at once.
+        // In a fleet with one load balancer, the analysis of a change does not block the next change.
         (is_active && !rollout.skipped_canary()).then_some(rollout)
     }
 
@@ -166,7 +166,8 @@ impl Rollouts {
         })
     }
 
-    /// Starts the next wave of `rollout`, or promotes its candidate. Returns the write of the spec after a promotion.
+    /// Starts the next wave of `rollout` and returns `None`, or promotes its candidate and returns the write of the
+    /// spec.
     pub(crate) async fn advance(
         &self,
         rollout: &Rollout,
@@ -183,8 +184,8 @@ impl Rollouts {
         };
         let next_step = plan.map(|plan| {
             // A rollout without nodes has not started its current wave, or must restart it.
-            let from = plan.wave + usize::from(!rollout.nodes.is_empty());
-            next_wave(&plan.rules.waves, from, &rollout.nodes, &eligible)
+            let first_wave = plan.wave + usize::from(!rollout.nodes.is_empty());
+            next_wave(&plan.rules.waves, first_wave, &rollout.nodes, &eligible)
         });
         if next_step == Some(NextWave::All) && rollout.nodes.is_empty() {
             // No canary has run the candidate, so it must not be promoted.
@@ -207,7 +208,7 @@ impl Rollouts {
         Ok(None)
     }
 
-    /// Restores the revision before the promoted `rollout`, unless a later one exists.
+    /// Restores the spec revision that preceded the promotion of `rollout`. Fails if the spec has changed again since.
     pub(crate) async fn revert(
         &self,
         rollout: &Rollout,
@@ -313,19 +314,19 @@ impl Rollouts {
     }
 }
 
-/// Returns the error that rejects another spec while `rollout` is in progress.
 fn in_progress_error(rollout: &Rollout) -> Failure {
     let plan = rollout.plan.as_ref();
     let waves = plan.map_or(0, |plan| plan.rules.waves.len());
-    let wave = plan.filter(|plan| plan.promoted.is_none());
+    let unpromoted_plan = plan.filter(|plan| plan.promoted.is_none());
     Failure::RolloutInProgress {
         author: rollout.provenance.author.clone(),
-        wave: wave.map_or(waves, |plan| plan.wave + 1),
+        wave: unpromoted_plan.map_or(waves, |plan| plan.wave + 1),
         waves,
     }
 }
 
-/// Returns the parts of `spec` that affect clients through HAProxy. The other parts configure the fleet as a whole.
+/// Returns `spec` without the sections that configure the fleet as a whole, and do not affect how HAProxy serves
+/// clients.
 fn client_facing(spec: &Spec) -> Spec {
     Spec {
         rollout: None,

@@ -1,4 +1,4 @@
-//! The RPC handlers of this crate. They translate requests and responses; the agent's table routes calls to them.
+//! The RPC handlers of this crate, which translate requests and responses. The `agent` crate routes calls to them.
 
 pub mod plan;
 pub mod rollouts;

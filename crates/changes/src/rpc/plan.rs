@@ -21,7 +21,7 @@ use crate::validate::undo::check_undo;
 /// The timeout for resolving a certificate's domain name.
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Handles `PlanSpec`.
+/// Validates the spec, then plans it on this node and, unless `this_node_only` is set, on every other live node.
 pub async fn plan(
     changes: &Changes,
     request: Request<v1::PlanSpecRequest>,
@@ -45,7 +45,7 @@ pub async fn plan(
         .await?;
     let spec = resolved.text.as_str();
     let mut candidate = changes.local.renderer.read(spec, origin)?;
-    // A request for one node's plan is part of a fan-out, whose coordinator runs the tests.
+    // Another node sets `this_node_only` when it collects the plans of all nodes, and runs the routing tests itself.
     candidate.enforces_tests = !this_node_only;
     if !this_node_only {
         candidate.check_features(changes.validator.features)?;
@@ -68,20 +68,20 @@ pub async fn plan(
     }
     let base = changes.fleet.specs.document();
     let base_revision = base.as_ref().map(|base| base.revision().to_string());
-    let name = base_revision.as_deref().unwrap_or("nothing");
-    let text = base.as_ref().map_or("", |base| base.body());
+    let base_label = base_revision.as_deref().unwrap_or("nothing");
+    let base_text = base.as_ref().map_or("", |base| base.body());
     let diff = block_in_place(|| {
         changes
             .validator
             .files
-            .diff((name, text), ("this spec", spec))
+            .diff((base_label, base_text), ("this spec", spec))
     });
     let orders = changes.certificate_orders(&candidate, permission).await;
     let mut nodes = Vec::new();
     if !changes.local.renderer.is_witness {
         nodes.push(changes.plan_locally(&candidate).await);
     }
-    // Peers acquire their own permits. Holding this permit while waiting for them could deadlock.
+    // Other nodes acquire their own validation permits. Holding this permit while waiting for them could deadlock.
     drop(permit);
     if !this_node_only {
         let peers = changes.fleet.live_peers_with_haproxy().into_iter();
@@ -136,8 +136,8 @@ impl Changes {
         }
     }
 
-    /// Describes the certificates that the fleet would order for `candidate`. Only callers who may apply it get DNS
-    /// lookups.
+    /// Describes the ACME certificates that `candidate` needs and the fleet does not have yet. If the caller may apply
+    /// the spec, also checks the DNS records of the domains that use HTTP-01.
     async fn certificate_orders(
         &self,
         candidate: &RenderedSpec,
@@ -178,11 +178,11 @@ impl Changes {
             public.chain([report.data_address])
         });
         let node_addresses: BTreeSet<IpAddr> = node_addresses.collect();
-        let foreign = resolved
+        let unknown_address = resolved
             .into_iter()
             .find(|address| !node_addresses.contains(address))?;
         Some(format!(
-            "{name} resolves to {foreign}, which is not a known address of any node"
+            "{name} resolves to {unknown_address}, which is not a known address of any node"
         ))
     }
 }

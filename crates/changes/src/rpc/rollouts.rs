@@ -1,4 +1,5 @@
-//! The RPC handlers that start, show, promote, pause and abort rollouts.
+//! The RPC handlers that start, show, promote, pause and abort rollouts. Among the released field names, `lasting` is a
+//! duration, `given` is the candidate's digest, and `tried` and `taken_back` are the last rollback.
 
 use std::time::Duration;
 
@@ -70,19 +71,19 @@ pub async fn get(
     let request = request.into_inner();
     // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
     // rather than neither.
-    let (current, promoted) = (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
-    let stored = rollouts.fleet.overrides.newest();
-    let assess = |revision, accept| analysis_message(rollouts.assess_revision(revision, &accept));
-    let requested = optional("revision", &request.revision)?;
+    let (canary_rollout, promoted_rollout) = (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
+    let overrides = rollouts.fleet.overrides.newest();
+    let assess = |revision, accepted_proxies| analysis_message(rollouts.assess_revision(revision, &accepted_proxies));
+    let requested_revision = optional("revision", &request.revision)?;
     let mut response = v1::GetRolloutResponse {
-        taken_back: stored.value.tried.clone().map(rollback_message),
-        promotion: stored.value.promotion.clone().map(Into::into),
-        analysis: requested.map(|revision| assess(revision, request.accept.into_iter().collect())),
+        taken_back: overrides.value.tried.clone().map(rollback_message),
+        promotion: overrides.value.promotion.clone().map(Into::into),
+        analysis: requested_revision.map(|revision| assess(revision, request.accept.into_iter().collect())),
         ..v1::GetRolloutResponse::default()
     };
-    let Some((rollout, text)) = current else {
+    let Some((rollout, candidate_text)) = canary_rollout else {
         let view = rollouts.fleet.view();
-        response.rollout = promoted.map(|rollout| rollout_message(&view, &rollout));
+        response.rollout = promoted_rollout.map(|rollout| rollout_message(&view, &rollout));
         return Ok(Response::new(response));
     };
     let status = rollouts.status.borrow().clone();
@@ -96,12 +97,12 @@ pub async fn get(
         true => String::new(),
         false => {
             let base = rollouts.fleet.revision(None)?;
-            let name = base.revision().to_string();
+            let base_label = base.revision().to_string();
             block_in_place(|| {
                 rollouts
                     .validator
                     .files
-                    .diff((&name, base.body()), ("this spec", &text))
+                    .diff((&base_label, base.body()), ("this spec", &candidate_text))
             })
         }
     };
@@ -131,11 +132,11 @@ pub async fn promote(
     let base = rollouts.fleet.specs.document().ok_or(Failure::NoSpec)?;
     let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
     expect_digest(&rollout, &request.expected_digest)?;
-    let names = node_names(&rollout.nodes);
-    audit.set_subject(names.as_str());
+    let canary_names = node_names(&rollout.nodes);
+    audit.set_subject(canary_names.as_str());
     let comment = [request.comment, rollout.provenance.comment.clone()];
     let comment = comment.into_iter().find(|text| !text.is_empty());
-    let comment = comment.unwrap_or_else(|| format!("promote the canary on {names}"));
+    let comment = comment.unwrap_or_else(|| format!("promote the canary on {canary_names}"));
     let intent = WriteIntent::new(author, comment, false);
     let target = match request.all {
         true => Advance::AllNodes,

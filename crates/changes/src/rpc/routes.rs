@@ -1,4 +1,5 @@
-//! The `GetRoute` handler, which reports how HAProxy would route a request.
+//! The `GetRoute` handler, which reports how HAProxy would route a request. It sends the request through a temporary
+//! HAProxy process (a *dry run*). A witness node has no HAProxy, so it forwards the call.
 
 use hafleet_api::call::{RpcResult, caller, validate_node_id};
 use hafleet_api::relay::InProcessClient;
@@ -26,7 +27,7 @@ pub async fn get<A: Admin>(
     if changes.local.renderer.is_witness {
         return forward_to_peer(&changes.fleet, client, request.into_inner()).await;
     }
-    // Every caller needs a permit, because the dry run starts an HAProxy process that may use a lot of memory.
+    // Every caller needs a concurrency permit, because the dry run's HAProxy process may use a lot of memory.
     let permit = changes.permits.acquire(&caller.identity).await?;
     let mut request = request.into_inner();
     let files = std::mem::take(&mut request.files);
@@ -90,7 +91,6 @@ async fn forward_to_peer<A: Admin>(
     Err(no_haproxy(&reasons).into())
 }
 
-/// Converts `request` to a validated routing test.
 fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     let address = |field, text: &str| match text {
         "" => Ok(None),
@@ -113,14 +113,13 @@ fn route_test(request: v1::GetRouteRequest) -> Result<RouteTest, Failure> {
     }
 }
 
-/// Returns an error for the request field `name`. Errors in other fields are attributed to `url`.
+/// Returns an error for the request field `name`, or for `url` if `name` is not a field of the request.
 fn invalid_field(name: &str, problem: String) -> Failure {
     let mut fields = ["method", "headers", "from", "to"].into_iter();
     let field = fields.find(|field| *field == name);
     Failure::invalid(field.unwrap_or("url"), problem)
 }
 
-/// Converts the result of a dry run to its API message.
 pub fn route_message(route: RouteTrace) -> v1::GetRouteResponse {
     let status = route.status().unwrap_or_default().into();
     let differences = route.differences.into_iter();
@@ -152,6 +151,7 @@ pub fn route_message(route: RouteTrace) -> v1::GetRouteResponse {
     }
 }
 
+/// Returns the reason why a rule may behave differently in the dry run than in production.
 fn describe_difference(difference: DryRunDifference) -> &'static str {
     match difference {
         DryRunDifference::Percentage => "it matches a percentage of requests",

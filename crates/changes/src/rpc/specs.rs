@@ -66,7 +66,7 @@ pub async fn check(
     }))
 }
 
-/// Marks a call for the audit log if it carries a `spec`. An empty `spec` refers to the stored spec.
+/// Marks a call for the audit log if the caller submitted a `spec`. An empty `spec` refers to the stored spec.
 pub(crate) fn audit_proposal<T>(request: &Request<T>, spec: &str) {
     if !spec.is_empty() {
         audit_context(request).set_subject("a proposed spec");
@@ -190,7 +190,7 @@ pub async fn rollback(
         .writer
         .commit_stored(earlier.body(), CommitCause::Replace, expect, intent)
         .await?;
-    // A new revision ends a rollout implicitly. If the spec is unchanged, the rollout must be aborted.
+    // A new revision ends a rollout implicitly. If the rollback wrote no new revision, abort the rollout explicitly.
     if let Some((rollout, _)) = changes.fleet.rollout().filter(|_| written.is_unchanged) {
         written.warnings.push(
             changes
@@ -272,6 +272,7 @@ pub async fn schema(_: Request<v1::GetSpecSchemaRequest>) -> RpcResult<v1::GetSp
     Ok(Response::new(v1::GetSpecSchemaResponse { json_schema }))
 }
 
+/// Lists the files of a spec revision or, if the request has a `name`, returns only that file, with its content.
 pub async fn files(
     fleet: &Fleet,
     request: Request<v1::GetSpecFilesRequest>,
@@ -286,19 +287,19 @@ pub async fn files(
     };
     let contents = loaded.spec.files.iter();
     let contents = contents.filter_map(|(name, file)| Some((name, file.text()?)));
-    let selected = contents.filter(|(file, _)| name.is_empty() || **file == name);
-    let files = selected.map(|(file, content)| {
-        let stored = match entries.get(file) {
+    let selected = contents.filter(|(file_name, _)| name.is_empty() || **file_name == name);
+    let files = selected.map(|(file_name, content)| {
+        let reference = match entries.get(file_name) {
             Some(SpecFile::Kept(stored)) => stored.clone(),
             _ => KeptFile::default(),
         };
-        let digest = stored.sha256;
+        let digest = reference.sha256;
         let digest = digest.unwrap_or_else(|| Digest::of(content.as_bytes()));
         v1::SpecFileInfo {
-            name: file.clone(),
+            name: file_name.clone(),
             bytes: u64::try_from(content.len()).unwrap_or(u64::MAX),
             sha256: digest.to_string(),
-            from: stored.from.unwrap_or_default(),
+            from: reference.from.unwrap_or_default(),
             content: match name.is_empty() {
                 true => String::new(),
                 false => content.as_ref().to_owned(),

@@ -1,4 +1,5 @@
-//! Validation of a spec: its files, the capabilities of all agents, every HAProxy version in the fleet, and ports that are in use.
+//! Validates a spec against its files, the capabilities of all agents, every HAProxy version in the fleet, and the
+//! ports in use. A *witness* is a node without HAProxy; it delegates the HAProxy checks to another node.
 
 pub(crate) mod undo;
 mod versions;
@@ -67,11 +68,12 @@ impl Validator {
         stopwatch.start("read the spec");
         let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
-        let newest = self.fleet.specs.newest();
-        rendered.enforces_tests = rendered.needs_tests(newest.as_ref().map(|newest| &newest.spec));
+        let current_spec = self.fleet.specs.newest();
+        rendered.enforces_tests = rendered.needs_tests(current_spec.as_ref().map(|current_spec| &current_spec.spec));
         rendered.check_features(self.features)?;
         self.fleet.require_for_spec(text)?;
         stopwatch.start("check with HAProxy");
+        // Reuse the result of an earlier HAProxy check of this configuration, unless routing tests must run.
         let cached = rendered.cached_warnings(&self.renderer.inspector);
         let warnings = match cached.filter(|_| !rendered.enforces_tests) {
             Some(warnings) => warnings,
@@ -94,8 +96,8 @@ impl Validator {
         })
     }
 
-    /// Validates `candidate`, the rendered `spec`, and runs its tests with the local HAProxy. A witness asks another
-    /// node.
+    /// Validates `candidate`, which is the rendered form of `spec`, and runs its routing tests. Uses the local HAProxy
+    /// or, on a witness, the HAProxy of another node.
     pub(crate) async fn check_with_haproxy(
         &self,
         candidate: &RenderedSpec,

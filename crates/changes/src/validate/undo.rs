@@ -1,4 +1,4 @@
-//! Detects when a spec would undo the changes of other users.
+//! Detects when a spec would undo the changes of other users, typically because it was edited from an outdated copy.
 
 use std::sync::Arc;
 
@@ -12,8 +12,9 @@ use hafleet_state::{Fleet, Permit, parse_with_timeout};
 const MAX_REVISIONS: usize = 10;
 const MAX_PATHS: usize = 3;
 
-/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. Fails if `spec`
-/// undoes an *unseen* revision (one newer than `base_revision`), by any author, or if the parse deadline passes.
+/// Returns a warning for each revision that `spec` undoes, back to the last revision by `author`. `base_revision` is
+/// the latest revision that the caller can have seen; later revisions are *unseen*. Fails if `spec` undoes an unseen
+/// revision by any author, or if parsing times out.
 pub(crate) async fn check_undo(
     fleet: &Fleet,
     spec: &str,
@@ -52,31 +53,31 @@ fn search_history(
     let is_unseen = |document: &Document| {
         base_revision.is_some_and(|base_revision| document.revision() > base_revision)
     };
-    // The spec cache is not used: it replaces the digests of files with their contents.
-    let items = |text: &str| Some(SpecItems::from_spec(&spec::load(text).ok()?.spec));
-    let Some((proposed, current)) = items(spec).zip(items(revision.body())) else {
+    // Parse each text directly, because the spec cache would replace the digests of files with their contents.
+    let parse_items = |description: &str| Some(SpecItems::from_spec(&spec::load(description).ok()?.spec));
+    let Some((proposed, current)) = parse_items(spec).zip(parse_items(revision.body())) else {
         return Ok(Vec::new());
     };
     let (mut after, mut warnings) = (current.clone(), Vec::new());
-    for count in 1..=MAX_REVISIONS {
+    for step in 1..=MAX_REVISIONS {
         let parent = revision.header().parent.map(|parent| parent.revision);
-        // The last step covers all remaining unseen revisions at once.
+        // At the limit, compare directly with `base_revision`, which covers all remaining unseen revisions at once.
         let skips_to_base =
-            count == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
+            step == MAX_REVISIONS && is_unseen(&revision) && parent != base_revision;
         let parent = if skips_to_base { base_revision } else { parent };
         let Some(parent) = parent.and_then(|parent| fleet.revision(Some(parent)).ok()) else {
             break;
         };
-        let Some(before) = items(parent.body()) else {
+        let Some(before) = parse_items(parent.body()) else {
             break;
         };
         let paths = proposed.undoes((&before, &after), &current);
         if !paths.is_empty() {
-            let text = describe(&revision, skips_to_base, &paths);
+            let description = describe(&revision, skips_to_base, &paths);
             if is_unseen(&revision) {
-                return Err(Failure::WouldUndo(text));
+                return Err(Failure::WouldUndo(description));
             }
-            warnings.push(Diagnostic::new("", format!("this spec {text}")));
+            warnings.push(Diagnostic::new("", format!("this spec {description}")));
         }
         if !is_unseen_or_by_other_author(&parent, author, base_revision) {
             break;

@@ -47,13 +47,8 @@ enum Verdict {
 }
 
 impl Validator {
-    /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and with one node of every other
-    /// version.
-    ///
-    /// `permit` is released after the local check, because the other nodes acquire their own permits.
-    ///
-    /// # Errors
-    /// Fails if any version rejects the spec. Only the local HAProxy can reject a previously stored spec.
+    /// Fails if any version rejects the spec. For a previously stored spec, rejections by other versions are only
+    /// warnings.
     pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
@@ -66,23 +61,23 @@ impl Validator {
             drop(permit);
             report
         };
-        let (mut report, others) = match self.renderer.is_witness {
+        let (mut report, other_checks) = match self.renderer.is_witness {
             true => {
                 let report = local_check.await?;
-                let others = self.check_other_versions(&report.node, spec).await;
-                (report, others)
+                let other_checks = self.check_other_versions(&report.node, spec).await;
+                (report, other_checks)
             }
             false => {
-                let others = self.check_other_versions(&self.fleet.node, spec);
-                try_join(local_check, others.map(Ok)).await?
+                let other_checks = self.check_other_versions(&self.fleet.node, spec);
+                try_join(local_check, other_checks.map(Ok)).await?
             }
         };
-        merge_checks(&mut report.warnings, others, origin != SpecOrigin::Stored)?;
+        merge_checks(&mut report.warnings, other_checks, origin != SpecOrigin::Stored)?;
         Ok(report)
     }
 
-    /// Queries one node of each version other than that of `checked_node`. Agents that do not advertise rollout support
-    /// are skipped, because they would forward the request or fail to parse the spec.
+    /// Validates `spec` on one node of each version other than that of `checked_node`. Agents that predate rollouts are
+    /// skipped, because they would forward the request or fail to parse the spec.
     async fn check_other_versions(&self, checked_node: &NodeId, spec: &str) -> Vec<VersionCheck> {
         let view = self.fleet.view();
         let checked_version = view.member(checked_node).and_then(version);
@@ -101,6 +96,7 @@ impl Validator {
         join_all(versions.map(|(version, nodes)| self.check_version(version, nodes, spec))).await
     }
 
+    /// Validates `spec` on `nodes`, which all run `version`, with staggered requests. The first verdict is used.
     async fn check_version(
         &self,
         version: Version,
@@ -192,11 +188,11 @@ fn merge_checks(
         };
         match verdict {
             Verdict::Accepted(peer_warnings) => {
-                let new = peer_warnings
+                let new_warnings = peer_warnings
                     .into_iter()
                     .filter(|warning| !warnings.contains(warning));
-                let new: Vec<_> = new.map(|warning| labelled("", warning)).collect();
-                warnings.extend(new);
+                let new_warnings: Vec<_> = new_warnings.map(|warning| labelled("", warning)).collect();
+                warnings.extend(new_warnings);
             }
             Verdict::Rejected {
                 errors: rejections,

@@ -156,17 +156,17 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         .filter(|argument| is_documented(argument));
     // An alias does not repeat the arguments of its target.
     let arguments = arguments.filter(|_| !about.starts_with("Alias for "));
-    let (shared, specific): (Vec<_>, Vec<_>) =
+    let (common_arguments, specific_arguments): (Vec<_>, Vec<_>) =
         arguments.partition(|argument| common.contains(argument));
     write!(text, "\n### hafleet {path}\n\n").unwrap();
-    if !specific.is_empty() || !shared.is_empty() {
+    if !specific_arguments.is_empty() || !common_arguments.is_empty() {
         let usage = command.clone().render_usage().to_string();
         let usage = usage.lines().next().unwrap_or_default();
         write!(text, "`{}`: ", usage.trim_start_matches("Usage: ")).unwrap();
     }
     let period = if about.ends_with('?') { "" } else { "." };
     write!(text, "{about}{period}").unwrap();
-    // Keep only the notes between the examples and the pointer to global options.
+    // The text after the help has examples, notes and a pointer to the global options. Keep only the notes.
     let after_help = command.get_after_help().map(ToString::to_string);
     let after_help = after_help.unwrap_or_default();
     let notes = after_help.split("\n\n").filter(|part| {
@@ -176,11 +176,11 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
         write!(text, " {}", note.replace('\n', " ")).unwrap();
     }
     text.push('\n');
-    if !specific.is_empty() || !shared.is_empty() {
-        write!(text, "\n{}", format_arguments(specific.into_iter())).unwrap();
+    if !specific_arguments.is_empty() || !common_arguments.is_empty() {
+        write!(text, "\n{}", format_arguments(specific_arguments.into_iter())).unwrap();
     }
-    if !shared.is_empty() {
-        let names = shared.iter().filter_map(|option| option.get_long());
+    if !common_arguments.is_empty() {
+        let names = common_arguments.iter().filter_map(|option| option.get_long());
         let names: Vec<_> = names.map(|name| format!("`--{name}`")).collect();
         let names = names.join(", ");
         writeln!(text, "- [Common options](#common-options): {names}").unwrap();

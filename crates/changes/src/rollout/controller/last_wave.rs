@@ -19,12 +19,12 @@ use super::{RolloutController, poll};
 use crate::rollout::Rollouts;
 use crate::rollout_store::RolloutEnding;
 
-/// The time by which the nodes' analyses may exceed `settle`.
+/// The extra time that the nodes' analyses get after the plan's minimum analysis time (`settle`) has passed.
 const GRACE_PERIOD: Duration = Duration::from_secs(35);
 
 pub(super) struct LastWave {
     candidate_digest: Digest,
-    /// The verdict that led to the promotion, until it is stored.
+    /// The verdict that led to the promotion. It is kept here so that it can be written to the overrides.
     conclusion: Option<Conclusion>,
     processes: BTreeMap<NodeId, ProcessCheck>,
     started_at: Instant,
@@ -57,20 +57,20 @@ impl LastWave {
     /// Polls the monitored HAProxy processes, and returns the first reason to roll back `revision`.
     async fn check_processes(&mut self, rollouts: &Rollouts, revision: Revision) -> Option<String> {
         let (request, nodes) = (poll::process_only(), self.processes.keys());
-        let parts =
+        let responses =
             join_all(nodes.map(|node| rollouts.statistics.query(node, &request, poll::TIMEOUT)))
                 .await;
         let view = rollouts.fleet.view();
         let now = self.started_at.elapsed();
-        let mut nodes = self.processes.iter_mut().zip(parts);
-        nodes.find_map(|((node, process), part)| {
+        let mut nodes = self.processes.iter_mut().zip(responses);
+        nodes.find_map(|((node, process), response)| {
             let observation = match view.member(node).map(|member| &member.report.apply) {
                 Some(ApplyState::Failed {
                     revision: failed,
                     error,
                     ..
                 }) if *failed == revision => Observation::Rejected(error.clone()),
-                _ => poll::observation(part, None, true),
+                _ => poll::observation(response, None, true),
             };
             let failure = process.observe(now, node, &observation);
             // An unreachable node, or an HAProxy that was already down, does not justify rolling back the whole fleet.
@@ -98,7 +98,8 @@ impl RolloutController {
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
         let stored = rollouts.fleet.overrides.unexpired().rollout;
-        // The spec has been written, but the overrides do not record the promotion yet.
+        // The candidate has been written as the spec, but the overrides do not record the promotion yet. Record it
+        // first.
         if stored.is_some_and(|stored| stored.promoted().is_none()) {
             let verify = |stored: &Rollout| match stored.has_same_candidate(&rollout) {
                 true => Ok(()),

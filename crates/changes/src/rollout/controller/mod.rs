@@ -1,7 +1,6 @@
-//! The leader's loop that analyses canaries, advances rollouts and rolls them back.
-//!
-//! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. While a wave is suspended, the overrides keep the
-//! rollout but name no node.
+//! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. After an alarm, it may *suspend* a
+//! wave: the canaries return to the current spec, and later retry the candidate to confirm the alarm. Meanwhile, the
+//! stored rollout lists no nodes. The `settle` rule of a rollout is the minimum time for which a wave is analysed.
 
 mod last_wave;
 mod poll;
@@ -28,7 +27,7 @@ use poll::Poller;
 /// The loop's schedule. Changes to the overrides wake the loop; the timer only retries failed writes.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 5_000);
 
-/// The maximum time for which a rollout may have no nodes. It exceeds the wait for discovery sources.
+/// The maximum time for which a rollout may list no nodes. It exceeds the initial wait for new discovery sources.
 const UNASSIGNED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The leader task that monitors rollouts.
@@ -120,7 +119,7 @@ impl RolloutController {
                     .await?;
             }
         }
-        // The action is stored. After a failed write, it stays pending for the next round.
+        // The action has been stored. If the write had failed, the action would have stayed pending for the next round.
         if let Some(wave) = &mut self.wave {
             wave.action = None;
         }
@@ -129,9 +128,9 @@ impl RolloutController {
 
     fn current_canary(&self) -> Option<Arc<Rollout>> {
         let fleet = &self.rollouts.fleet;
-        let spec = fleet.specs.document()?.revision_id().digest;
+        let spec_digest = fleet.specs.document()?.revision_id().digest;
         let overrides = fleet.overrides.unexpired();
-        overrides.rollout_for(spec).cloned()
+        overrides.rollout_for(spec_digest).cloned()
     }
 
     async fn start_wave(&self, rollout: Arc<Rollout>) -> Wave {
@@ -155,8 +154,8 @@ impl RolloutController {
         }
     }
 
-    /// Restarts or rolls back a rollout that has had no nodes for too long. A rollout has no nodes while its sources
-    /// are polled and while it is suspended, and stays in that state if the leader fails then.
+    /// Restarts or rolls back a rollout that has listed no nodes for too long. The list is empty while new discovery
+    /// sources are polled and while a wave is suspended. If the leader fails at such a time, the list stays empty.
     async fn wait_for_nodes(&mut self, rollout: &Arc<Rollout>) -> Result<(), Failure> {
         let since = *self.unassigned_since.get_or_insert_with(Instant::now);
         if since.elapsed() < UNASSIGNED_TIMEOUT {
@@ -196,7 +195,8 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         tracing::warn!(reason, "rolling back a canary");
         let change = |overrides: &mut Overrides| {
-            // A suspended rollout names no node.
+            // A suspended rollout lists no nodes. Restore them, so that the rollback record (`tried`) names the
+            // canaries.
             if let Some(rollout) = &mut overrides.rollout {
                 Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
@@ -276,8 +276,8 @@ impl Wave {
     }
 }
 
-/// Returns whether `stored` has the same candidate as `expected`, ignoring later edits, and either the same nodes or
-/// none.
+/// Returns whether `stored` has the same submitted candidate (`given`) as `expected`, and either the same nodes or, as
+/// during a suspension, no nodes.
 fn is_same_canary(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
     stored.given == expected.given && has_same_nodes
@@ -288,7 +288,7 @@ impl LeaderTask for RolloutController {
     const CATCH_UP_DELAY: Option<Duration> = None;
 
     async fn changed(&mut self) {
-        // The analysis starts with the first poll after all canaries run the candidate, so that poll is not delayed.
+        // Wake up as soon as all canaries run the candidate, because the analysis starts with the next poll.
         let wave = self.wave.as_ref();
         let has_started = |view: &Arc<View>| {
             wave.is_some_and(|wave| wave.poller.has_started(view, &wave.rollout))

@@ -1,4 +1,4 @@
-//! Polls the canaries, and the nodes on the old spec that they are compared with.
+//! Polls the HAProxy statistics of the canaries and of their *peers*: nodes on the old spec that serve as a comparison.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,11 +15,11 @@ use hafleet_state::PartError;
 
 use crate::rollout::Rollouts;
 
-/// The maximum number of polled canaries, and of polled *peers*: the nodes on the old spec.
+/// The maximum number of canaries that are polled. The same limit applies to peers.
 const MAX_NODES: usize = 10;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// The row count above which the interval doubles, because generating statistics delays HAProxy's requests.
+/// The number of statistics rows above which the poll interval doubles, because producing them delays client requests.
 const MANY_ROWS: usize = 1_000;
 
 /// The nodes that are polled during one wave.
@@ -93,18 +93,18 @@ impl Poller {
         // Read the view first: a node that switches during the poll may respond with the counters of the old spec.
         let view = rollouts.fleet.view();
         let nodes = || self.canaries.iter().chain(&self.peers);
-        let parts =
+        let responses =
             join_all(nodes().map(|node| rollouts.statistics.query(node, &request, TIMEOUT))).await;
-        let tables = parts
+        let tables = responses
             .iter()
             .flatten()
-            .filter_map(|part| part.table.as_ref());
+            .filter_map(|response| response.table.as_ref());
         let has_many_rows = tables.map(Statistics::len).any(|rows| rows > MANY_ROWS);
-        let observations = nodes().zip(parts).map(|(node, part)| {
+        let observations = nodes().zip(responses).map(|(node, response)| {
             let member = view.member(node);
             let observation = match rejection(member, rollout) {
                 Some(error) => Observation::Rejected(error),
-                None => observation(part, member, runs_candidate(member, rollout)),
+                None => observation(response, member, runs_candidate(member, rollout)),
             };
             (node.clone(), observation)
         });
@@ -123,15 +123,16 @@ pub(super) fn process_only() -> PartRequest {
     }
 }
 
+/// Converts a node's poll `response` to an observation. `member` supplies the degraded backends that the node gossips.
 pub(super) fn observation(
-    part: Result<Part, PartError>,
+    response: Result<Part, PartError>,
     member: Option<&Member>,
     is_candidate: bool,
 ) -> Observation {
-    match part {
-        Ok(part) => {
-            let process = part.info.number("Pid").unwrap_or_default();
-            let sample = part.table.map(|table| Sample::parse(&table, process));
+    match response {
+        Ok(response) => {
+            let process = response.info.number("Pid").unwrap_or_default();
+            let sample = response.table.map(|table| Sample::parse(&table, process));
             let degraded = member.map(|member| member.report.backends.worst.clone());
             Observation::Running {
                 is_candidate,
@@ -145,7 +146,7 @@ pub(super) fn observation(
 }
 
 fn runs_candidate(member: Option<&Member>, rollout: &Rollout) -> bool {
-    // `tries` is the released name of a node's canary state.
+    // `tries` is the released name of a node's canary state. `runs` is set once its HAProxy runs the candidate.
     let canary = member.and_then(|member| member.report.tries);
     canary.is_some_and(|canary| canary.runs && rollout.has_candidate(canary.spec))
 }

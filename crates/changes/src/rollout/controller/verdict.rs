@@ -1,4 +1,5 @@
-//! Advances a rollout from one wave to the next.
+//! Acts on the verdict of a wave: advances or pauses the rollout. Two of a rollout's rules limit the analysis of a
+//! wave: `settle` is its minimum duration, and `patience` is its timeout while there is too little traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,20 +16,20 @@ use super::last_wave::LastWave;
 use super::{RollbackCause, RolloutController, Wave, is_same_canary};
 use crate::rollout::waves::Advance;
 
-/// The minimum time for which a manual canary is analysed.
+/// The minimum analysis time of a manual canary, which has no plan to specify one.
 const MANUAL_SETTLE: Duration = Duration::from_secs(60);
 
 pub(super) fn rules(rollout: &Rollout) -> AnalysisRules {
-    let manual = RolloutPlan::new(RolloutRules::default());
-    let plan = rollout.plan.as_ref().unwrap_or(&manual);
+    let default_plan = RolloutPlan::new(RolloutRules::default());
+    let plan = rollout.plan.as_ref().unwrap_or(&default_plan);
     let settle = match rollout.plan {
         Some(_) => plan.rules.settle.duration(),
         None => MANUAL_SETTLE,
     };
     AnalysisRules {
         min_duration: settle,
-        // `known` holds the critical problems that predate the rollout. This change may be their fix, so it does not
-        // wait for more traffic.
+        // `known` holds the critical problems that predate the rollout. If there are any, the change may be an urgent
+        // fix, so the analysis does not wait for more traffic.
         timeout: match plan.known.is_empty() {
             true => plan.rules.patience.duration().max(settle),
             false => settle,
@@ -67,11 +68,11 @@ impl RolloutController {
         };
         let critical = self.rollouts.problems.critical();
         let new_problems: Vec<_> = critical.difference(&plan.known).cloned().collect();
-        // A stored conclusion means that the wave has already paused for it, and an admin has resumed the rollout.
+        // If the plan has a conclusion, this wave has already paused for approval, and an admin has resumed it.
         let needs_approval = conclusion.verdict != Verdict::Passed
             && plan.rules.then == Then::Pause
             && plan.conclusion.is_none();
-        // Pause for new critical problems that outlast the timeout, or for approval. Otherwise advance.
+        // New critical problems delay the next wave, and pause the rollout if they outlast the analysis timeout.
         let (reason, conclusion) = if !new_problems.is_empty() {
             let reason = format!(
                 "there are new critical problems: {}",

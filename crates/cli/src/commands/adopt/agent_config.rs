@@ -13,8 +13,8 @@ use toml_edit::{DocumentMut, Item, Table, value};
 use super::inspection::{HAPROXY_HOME, Inspection};
 use crate::failure::Failure;
 
-/// The keys to remove, because they belong to another process mode or may name directories that do not survive a
-/// reboot.
+/// The `[haproxy]` keys that are removed first. Their old values may describe another way of running HAProxy, or name
+/// directories that do not survive a reboot.
 const OBSOLETE_KEYS: [&str; 8] = [
     "binary",
     "unit",
@@ -47,8 +47,8 @@ pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String
         ProcessMode::Sysvinit { script } => drop(haproxy.insert("script", path_value(script))),
         _ => {}
     }
-    if let Some(first) = inspection.files.first() {
-        haproxy.insert("config_file", path_value(first));
+    if let Some(first_file) = inspection.files.first() {
+        haproxy.insert("config_file", path_value(first_file));
     }
     if let Some(socket) = &inspection.serving.master_socket {
         haproxy.insert("master_socket", path_value(socket));
@@ -56,15 +56,15 @@ pub(super) fn with_haproxy(text: &str, inspection: &Inspection) -> Result<String
     if let Some(binary) = &inspection.binary {
         haproxy.insert("binary", path_value(binary));
     }
-    if let Some(files) = &inspection.files_dir.path {
-        haproxy.insert("files_dir", path_value(files));
+    if let Some(files_dir) = &inspection.files_dir.path {
+        haproxy.insert("files_dir", path_value(files_dir));
     }
     // The directory must be persistent, because HAProxy starts before the agent at boot and needs it then.
     haproxy.insert("runtime_dir", value(HAPROXY_HOME));
     Ok(document.to_string())
 }
 
-/// Parses `text` as an agent configuration, reporting errors against `path`.
+/// Parses `text` as an agent configuration. `Config::load` needs a temporary file, but errors name `path` instead.
 pub(super) fn parse(path: &Path, text: &str) -> Result<Config, Failure> {
     let mut temporary = tempfile::Builder::new()
         .suffix(".toml")
@@ -90,8 +90,8 @@ pub(super) fn write(path: &Path, text: &str) -> Result<(), Failure> {
     Ok(result.with_context(|| path.display().to_string())?)
 }
 
-/// Returns the drop-in that relaxes a hardened agent unit. HAProxy's files, socket and service belong to root, and the
-/// agent switches to another user to validate configurations.
+/// Returns the systemd drop-in that relaxes a hardened agent unit. The agent needs these privileges because HAProxy's
+/// files, socket and service belong to root, and because it switches to another user to validate configurations.
 pub(super) fn privileges_drop_in(inspection: &Inspection) -> String {
     let directory = inspection.files.first().and_then(|path| path.parent());
     let directory = directory.unwrap_or(Path::new("/etc/haproxy"));

@@ -7,11 +7,11 @@ const IDLE_CLOSE: &str = "option idle-close-on-response";
 /// Makes a new process restore the server states.
 const LOAD_STATE: &str = "load-server-state-from-file global";
 
-/// Adds the missing directives to `text`. Also returns the added lines, each group with the number (from 1) of the line
-/// that it follows.
+/// Adds the missing directives to `text`. Returns the new text and, for each changed section, the line number (from 1)
+/// of its header and the lines that were inserted after the header.
 pub(super) fn add_reload_directives(
     text: &str,
-    has_idle_close: bool,
+    supports_idle_close: bool,
 ) -> (String, Vec<(usize, Vec<String>)>) {
     let lines: Vec<_> = text.lines().collect();
     let (mut updated, mut added) = (String::new(), Vec::new());
@@ -23,16 +23,17 @@ pub(super) fn add_reload_directives(
         }
         let section = lines.iter().skip(index + 1);
         let section: Vec<_> = section.take_while(|line| !is_header(line)).collect();
-        let has_directive = |first: &str, second: &str| {
+        // An empty `wanted_value` matches any value. The negated form, `no option ...`, also counts as a setting.
+        let has_directive = |wanted_keyword: &str, wanted_value: &str| {
             section.iter().any(|line| {
                 let words = split(line);
                 let words: Vec<_> = words.iter().map(String::as_str).collect();
-                matches!(words.as_slice(), [keyword, value, ..] if *keyword == first && (second.is_empty() || *value == second))
-                    || matches!(words.as_slice(), ["no", keyword, value, ..] if *keyword == first && *value == second)
+                matches!(words.as_slice(), [keyword, value, ..] if *keyword == wanted_keyword && (wanted_value.is_empty() || *value == wanted_value))
+                    || matches!(words.as_slice(), ["no", keyword, value, ..] if *keyword == wanted_keyword && *value == wanted_value)
             })
         };
         let mut missing = Vec::new();
-        if has_idle_close
+        if supports_idle_close
             && has_directive("mode", "http")
             && !has_directive("option", "idle-close-on-response")
         {

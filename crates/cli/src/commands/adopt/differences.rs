@@ -1,7 +1,7 @@
-//! Merges similar configurations into one template, with a conditional for each difference, and resolves those
-//! differences.
+//! Merges the nodes' similar haproxy.cfg files into one template, with a conditional on the node ID for each
+//! difference. *Settling* a difference replaces its conditional with one node's text.
 //!
-//! Differences in whitespace are ignored, because HAProxy ignores them too.
+//! All texts are compared with the most common one, the *base text*. Whitespace is ignored, as it is by HAProxy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -38,34 +38,36 @@ impl MergedTemplate {
     /// Merges `texts`, which is keyed by node ID, by diffing each text against the most common one.
     pub(super) fn merge(texts: &BTreeMap<String, String>) -> Self {
         let base = most_common(texts.values());
-        let (lines, normalized) = (split_lines(&base), normalized_lines(&base));
+        let (base_lines, normalized_base) = (split_lines(&base), normalized_lines(&base));
         let diffs: BTreeMap<&str, LineDiff<'_>> = texts
             .values()
-            .map(|text| (text.as_str(), LineDiff::new(text, &normalized)))
+            .map(|text| (text.as_str(), LineDiff::new(text, &normalized_base)))
             .filter(|(_, diff)| !diff.changes.is_empty())
             .collect();
         let mut segments = Vec::new();
-        let mut end = 0;
+        let mut copied_until = 0;
         for range in changed_ranges(diffs.values()) {
-            let common = lines.get(end..range.start).unwrap_or_default().concat();
+            let common = base_lines.get(copied_until..range.start).unwrap_or_default().concat();
             segments.extend((!common.is_empty()).then(|| Segment::Common(escape_tags(&common))));
-            let base_text = lines.get(range.clone()).unwrap_or_default().concat();
+            let base_text = base_lines.get(range.clone()).unwrap_or_default().concat();
+            // Group the nodes by their version of this range. The key is the normalised text; the value is the text and
+            // nodes.
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
                 let variant = diffs.get(text.as_str());
                 let variant =
-                    variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &lines));
+                    variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &base_lines));
                 let (_, nodes) = variants
                     .entry(normalized_lines(&variant))
                     .or_insert((variant, Vec::new()));
                 nodes.push(node.clone());
             }
-            end = range.end;
+            copied_until = range.end;
             segments.push(Segment::Difference(ordered_variants(
                 variants.into_values().collect(),
             )));
         }
-        let rest = lines.get(end..).unwrap_or_default().concat();
+        let rest = base_lines.get(copied_until..).unwrap_or_default().concat();
         segments.extend((!rest.is_empty()).then(|| Segment::Common(escape_tags(&rest))));
         Self(segments)
     }
@@ -96,10 +98,10 @@ impl MergedTemplate {
                 }
                 continue;
             };
-            let next = tag.strip_prefix("{% elif ").and_then(parse_condition);
-            if next.is_some() || tag == "{% else %}" {
+            let elif_nodes = tag.strip_prefix("{% elif ").and_then(parse_condition);
+            if elif_nodes.is_some() || tag == "{% else %}" {
                 let text = String::new();
-                variants.push(Variant { nodes: next, text });
+                variants.push(Variant { nodes: elif_nodes, text });
             } else if tag == "{% endif %}" {
                 in_conditional = false;
             } else if let Some(variant) = variants.last_mut() {
@@ -150,7 +152,6 @@ impl MergedTemplate {
         true
     }
 
-    /// Renders the template source.
     pub(super) fn to_template(&self) -> String {
         let mut template = String::new();
         for segment in &self.0 {
@@ -219,10 +220,10 @@ impl MergedTemplate {
                     let _ = write!(output, "\n       {nodes:<16} {line}");
                 }
             }
-            let last = variants
+            let last_header = variants
                 .last()
                 .and_then(|variant| last_section(&variant.text));
-            section = last.unwrap_or(section);
+            section = last_header.unwrap_or(section);
         }
         output
     }
@@ -251,18 +252,18 @@ impl<'t> LineDiff<'t> {
         }
     }
 
-    /// Returns this text's version of `range`, a line range in the base text. No change may cross the range's
-    /// boundaries.
+    /// Returns the lines of this text that correspond to `range` in the base text. Each change must lie entirely inside
+    /// or entirely outside `range`.
     fn text_for(&self, range: &Range<usize>, base: &[&str]) -> String {
-        let (mut text, mut from) = (String::new(), range.start);
-        let inside = self.changes.iter();
-        let inside = inside.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
-        for (old, new) in inside {
-            text.push_str(&base.get(from..old.start).unwrap_or_default().concat());
+        let (mut text, mut copied_until) = (String::new(), range.start);
+        let changes_in_range = self.changes.iter();
+        let changes_in_range = changes_in_range.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
+        for (old, new) in changes_in_range {
+            text.push_str(&base.get(copied_until..old.start).unwrap_or_default().concat());
             text.push_str(&self.lines.get(new.clone()).unwrap_or_default().concat());
-            from = old.end;
+            copied_until = old.end;
         }
-        text.push_str(&base.get(from..range.end).unwrap_or_default().concat());
+        text.push_str(&base.get(copied_until..range.end).unwrap_or_default().concat());
         text
     }
 }
@@ -283,7 +284,6 @@ fn split_lines(text: &str) -> Vec<&str> {
     lines
 }
 
-/// Returns the lines of `text` with whitespace normalised.
 fn normalized_lines(text: &str) -> Vec<String> {
     split_lines(text)
         .into_iter()
@@ -316,7 +316,7 @@ fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
         .unwrap_or_default()
 }
 
-/// Orders the variants by their number of nodes. The most common variant comes last and becomes the `else` branch.
+/// Converts `(text, nodes)` groups to variants. The group with the most nodes comes last, as the `else` branch.
 fn ordered_variants(mut groups: Vec<(String, Vec<String>)>) -> Vec<Variant> {
     groups.sort_by_key(|(_, nodes)| nodes.len());
     let count = groups.len();

@@ -19,7 +19,7 @@ const MAX_DIFF_LINES: usize = 6;
 /// The time limit for diffing large files, after which the diff may overstate the changes.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's local configuration.
+/// The configuration that an adopted node runs until it follows the fleet's spec.
 pub(super) struct LocalConfig {
     /// The haproxy.cfg.
     pub(super) text: String,
@@ -59,6 +59,7 @@ struct Variant<'a> {
 
 /// Copies the referenced files into the spec, and rewrites the configurations to refer to the copies.
 pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInput {
+    // For each referenced path: the kind of file, and the nodes whose configuration references it.
     let mut references: BTreeMap<&str, (FileKind, Vec<&str>)> = BTreeMap::new();
     for (node, config) in configs {
         for file in named_files(&config.text) {
@@ -71,7 +72,8 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
         }
     }
     let (mut imported, mut remarks) = (ImportedFiles::default(), Vec::new());
-    let mut names: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
+    // For each node: the name in the spec that replaces each of its paths.
+    let mut spec_names: BTreeMap<&str, BTreeMap<String, String>> = BTreeMap::new();
     for (name, (kind, nodes)) in references
         .into_iter()
         .filter(|(_, (kind, _))| kind.is_allowed_in_spec())
@@ -87,15 +89,15 @@ pub(super) fn import_files(configs: &BTreeMap<String, LocalConfig>) -> MergeInpu
             let suffix = variant.nodes.first().map_or("", String::as_str);
             let spec_name = imported.add(Path::new(name), kind, variant.content, suffix);
             for node in nodes.iter().copied().filter(|node| variant.has_node(node)) {
-                let names = names.entry(node).or_default();
-                names.insert(name.to_owned(), spec_name.clone());
+                let spec_names = spec_names.entry(node).or_default();
+                spec_names.insert(name.to_owned(), spec_name.clone());
             }
         }
         remarks.extend(describe_differences(name, &variants));
     }
     let texts = configs.iter().map(|(node, config)| {
-        let names = names.remove(node.as_str()).unwrap_or_default();
-        (node.clone(), rename_files(&config.text, &names))
+        let spec_names = spec_names.remove(node.as_str()).unwrap_or_default();
+        (node.clone(), rename_files(&config.text, &spec_names))
     });
     MergeInput {
         texts: texts.collect(),
@@ -182,11 +184,11 @@ fn changed_lines(base: &str, other: &str) -> String {
         ChangeTag::Delete => Some(format!("\n    - {}", change.value())),
         ChangeTag::Insert => Some(format!("\n    + {}", change.value())),
     });
-    let visible: String = lines.by_ref().take(MAX_DIFF_LINES).collect();
-    match (lines.count(), visible.is_empty()) {
+    let shown_lines: String = lines.by_ref().take(MAX_DIFF_LINES).collect();
+    match (lines.count(), shown_lines.is_empty()) {
         (0, true) => "\n    (only line endings differ)".to_owned(),
-        (0, false) => visible,
-        (more, _) => format!("{visible}\n    and {more} more"),
+        (0, false) => shown_lines,
+        (more, _) => format!("{shown_lines}\n    and {more} more"),
     }
 }
 

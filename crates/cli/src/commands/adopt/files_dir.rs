@@ -22,15 +22,16 @@ pub(super) struct FilesDir {
 }
 
 impl FilesDir {
-    pub(super) fn choose(serving: &HaproxyInstance, blockers: &mut Vec<String>) -> Self {
-        let owner = serving.user;
-        let Some(container) = &serving.container else {
+    /// Chooses the directory for `instance`. Adds to `blockers` if its container's mounts prevent the adoption.
+    pub(super) fn choose(instance: &HaproxyInstance, blockers: &mut Vec<String>) -> Self {
+        let owner = instance.user;
+        let Some(container) = &instance.container else {
             // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
             let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
-            let files =
+            let path =
                 (owner != 0 || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
             return Self {
-                path: files,
+                path: path,
                 link: None,
                 owner,
             };
@@ -44,8 +45,8 @@ impl FilesDir {
             ));
             return Self::default();
         };
-        let resolved = fs::canonicalize(&container.directory);
-        let link = match resolved {
+        let same_path_on_host = fs::canonicalize(&container.directory);
+        let link = match same_path_on_host {
             Ok(existing)
                 if fs::canonicalize(host_dir).is_ok_and(|host_dir| host_dir == existing) =>
             {
@@ -69,7 +70,6 @@ impl FilesDir {
         }
     }
 
-    /// Creates the symlink and the directory, if needed.
     pub(super) fn create(&self) -> anyhow::Result<()> {
         if let Some((link, link_target)) = &self.link {
             let parent = link.parent().unwrap_or(Path::new("/"));

@@ -30,12 +30,12 @@ pub(super) struct Inspection {
     pub(super) serving: HaproxyInstance,
     /// The display name, such as `haproxy.service`.
     pub(super) name: String,
-    /// The joined content of `files`.
+    /// The content of all configuration `files`, joined into one text.
     pub(super) file: SpecFile,
     pub(super) files: Vec<PathBuf>,
     /// The configuration with the lines in `added` inserted.
     pub(super) text: String,
-    /// The inserted lines, each group with the number of the original line that it follows.
+    /// The lines inserted for hitless reloads. Each group has the number of the original line that it follows.
     pub(super) added: Vec<(usize, Vec<String>)>,
     pub(super) version: String,
     /// The HAProxy binary, if it differs from the one that the agent would find by default.
@@ -210,7 +210,7 @@ impl Inspection {
                     })
                     .collect();
                 let errors = errors.join("\n    ");
-                // Relative paths work with a master process, whose working directory is known.
+                // With a master process, the working directory is known, so relative paths cannot be the cause.
                 let remedy = match !self.serving.has_master && errors.contains("failed to open") {
                     true => "\n    Relative paths cannot be resolved here; use absolute paths",
                     false => "",
@@ -243,7 +243,6 @@ impl Inspection {
     }
 }
 
-/// Formats the note that a server keeps its drain or maintenance state.
 fn preserved_state_note((server, state): (String, AdminState)) -> String {
     match state {
         AdminState::Drain => format!("Server {server} is draining; this state is preserved."),
@@ -266,13 +265,13 @@ struct Binaries {
 }
 
 async fn find_binaries(
-    serving: &HaproxyInstance,
+    instance: &HaproxyInstance,
     socket: Option<&RuntimeSocket>,
 ) -> Result<Binaries, Failure> {
     let to_failure = |error: &dyn std::fmt::Display| {
-        Failure::new(Exit::Refused, format!("{}: {error}", display_name(serving)))
+        Failure::new(Exit::Refused, format!("{}: {error}", display_name(instance)))
     };
-    if serving.container.is_some() {
+    if instance.container.is_some() {
         let installed = Binary::find(None).await.map_err(|_| {
             to_failure(
                 &"the host needs HAProxy to validate the container's configuration. Install the \
@@ -290,7 +289,7 @@ async fn find_binaries(
             program: None,
         });
     }
-    let program = serving.executable().map_err(|error| to_failure(&error))?;
+    let program = instance.executable().map_err(|error| to_failure(&error))?;
     let running = Binary::find(Some(&program.fd_path())).await;
     let running = running.map_err(|error| to_failure(&error))?.version;
     let program = Some(program.path).filter(|path| path.is_file());

@@ -1,7 +1,6 @@
-//! `hafleet adopt --merge` and `--settle`: combines the nodes' local configurations into the fleet's spec.
-//!
-//! Shared lines are written once. Each difference becomes a template conditional, so every node keeps its own version
-//! until a user settles the difference.
+//! After `hafleet adopt`, each node runs its original haproxy.cfg as a *local configuration*. In the merged spec,
+//! shared lines appear once. Each difference becomes a template conditional, so every node keeps its own version until
+//! a user *settles* the difference by choosing one version for all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
@@ -52,7 +51,7 @@ impl FromStr for Settlement {
 struct MergeReport {
     revision: String,
     nodes: Vec<String>,
-    /// The number of remaining differences.
+    /// The number of remaining differences. `places` is the released JSON key.
     places: usize,
     /// The nodes whose HAProxy was reloaded.
     reloaded: Vec<String>,
@@ -70,14 +69,14 @@ pub(super) async fn merge(
     printer: Printer,
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
-    let before = fleet_status(&mut client).await?;
+    let status_before = fleet_status(&mut client).await?;
     let mut local_configs = BTreeMap::new();
     // Query each node directly, because gossip may not yet show its local configuration.
-    let live = before
+    let live_load_balancers = status_before
         .nodes
         .iter()
         .filter(|node| node.liveness() == Liveness::Live && !node.witness);
-    for node in live {
+    for node in live_load_balancers {
         if let Some(config) = fetch_local_config(&mut client, &node.id).await? {
             local_configs.insert(node.id.clone(), config);
         }
@@ -97,7 +96,7 @@ pub(super) async fn merge(
         false => files::import_files(&local_configs),
     };
     let template = MergedTemplate::merge(&texts);
-    let (current, expected) = current_spec(&mut client).await?;
+    let (current, current_revision) = current_spec(&mut client).await?;
     let file_names: Vec<_> = files.keys().cloned().collect();
     if printer.is_human_readable() {
         print::line(&format_comparison(&template, &nodes))?;
@@ -107,16 +106,16 @@ pub(super) async fn merge(
     }
     remarks.iter().for_each(|remark| print::note(remark));
     let mut warnings = password_warnings(&texts);
-    if let Some(revision) = &expected {
+    if let Some(revision) = &current_revision {
         warnings.push(format!(
             "This replaces the fleet's current spec, revision {revision}."
         ));
     }
-    let others = before
+    let unadopted_nodes = status_before
         .nodes
         .iter()
         .filter(|node| !nodes.contains(&node.id) && !node.witness);
-    warnings.extend(others.map(|node| {
+    warnings.extend(unadopted_nodes.map(|node| {
         format!(
             "{} has no local configuration and will use the most common one.",
             node.id
@@ -128,7 +127,7 @@ pub(super) async fn merge(
         &template,
         current.as_ref(),
         to_spec_files(files),
-        expected,
+        current_revision,
         "merge the nodes' local configurations",
     )
     .await?;
@@ -138,14 +137,14 @@ pub(super) async fn merge(
         });
         into_message(client.admin.follow_fleet(request).await)?;
     }
-    let after = wait_for_revision(&mut client, &nodes, &revision).await?;
+    let status_after = wait_for_revision(&mut client, &nodes, &revision).await?;
     let pid = |status: &v1::FleetStatus, id: &String| {
         let node = status.nodes.iter().find(|node| node.id == *id)?;
         Some(node.haproxy.as_ref()?.pid)
     };
     let reloaded = nodes
         .iter()
-        .filter(|node| pid(&before, node) != pid(&after, node));
+        .filter(|node| pid(&status_before, node) != pid(&status_after, node));
     let report = MergeReport {
         revision,
         places: template.difference_count(),
@@ -179,7 +178,7 @@ pub(super) async fn settle(
         .into_iter()
         .map(|node| node.id)
         .collect();
-    let (current, expected) = current_spec(&mut client).await?;
+    let (current, current_revision) = current_spec(&mut client).await?;
     let template = current.as_ref().and_then(|spec| spec.template.as_ref());
     let template = template.map_or("", String::as_str);
     let mut merged_template = MergedTemplate::parse(template);
@@ -211,8 +210,8 @@ pub(super) async fn settle(
     let mut files = current.as_ref().map(|spec| spec.files.clone());
     let files = files.get_or_insert_default();
     let settled = merged_template.to_template();
-    let names = |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
-    let unreferenced: BTreeSet<_> = &names(template) - &names(&settled);
+    let referenced_files = |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
+    let unreferenced: BTreeSet<_> = &referenced_files(template) - &referenced_files(&settled);
     files.retain(|name, _| !unreferenced.contains(name.as_str()));
     let report = MergeReport {
         files: files.keys().cloned().collect(),
@@ -222,7 +221,7 @@ pub(super) async fn settle(
             &merged_template,
             current.as_ref(),
             (std::mem::take(files), HashMap::new()),
-            expected,
+            current_revision,
             &comment,
         )
         .await?,
@@ -309,8 +308,8 @@ async fn current_spec(client: &mut Client) -> Result<(Option<Spec>, Option<Strin
     }
 }
 
-/// Applies `merged` as the fleet's spec and returns the new revision. The [`Spec::preserved_sections`] of
-/// `current` are kept.
+/// Applies `merged` as the fleet's spec and returns the new revision, keeping the [`Spec::preserved_sections`] of
+/// `current`. The pair is the result of [`to_spec_files`]. Fails if the fleet's revision is no longer `expected`.
 async fn apply_merged(
     client: &mut Client,
     merged: &MergedTemplate,
@@ -338,7 +337,6 @@ async fn apply_merged(
     Ok(response.revision.unwrap_or_default().revision)
 }
 
-/// Builds the spec that replaces `current`.
 fn merged_spec(
     merged: &MergedTemplate,
     current: Option<&Spec>,
@@ -366,12 +364,13 @@ fn serialize_spec(spec: &Spec) -> Result<String, Failure> {
         let files = serde_json::json!({"files": &spec.files});
         text.push_str(&serde_saphyr::to_string(&files).map_err(anyhow::Error::from)?);
     }
-    let block = [
+    let blocks = [
         ("haproxy_cfg", &spec.haproxy_cfg),
         ("template", &spec.template),
     ];
-    for (key, block) in block {
+    for (key, block) in blocks {
         let Some(block) = block else { continue };
+        // A YAML literal block that is indented by 2 and keeps its trailing blank lines.
         text.push_str(&format!("{key}: |2+\n"));
         for line in block.lines() {
             let line = match line.is_empty() {
@@ -481,7 +480,6 @@ fn format_comparison(merged: &MergedTemplate, nodes: &BTreeSet<String>) -> Strin
     }
 }
 
-/// Formats the notice that files will be copied into the spec.
 fn format_files_notice(names: &[String]) -> String {
     format!(
         "{} {} copied into the spec. HAProxy reloads once and no longer reads the local files. If \

@@ -48,7 +48,7 @@ struct AdoptionReport {
     version: String,
     ports: Vec<u16>,
     files: Vec<PathBuf>,
-    /// The paths of the backups.
+    /// The paths of the backups. `kept` is the released JSON key.
     kept: Vec<PathBuf>,
     /// The PID of the serving HAProxy process.
     pid: u32,
@@ -138,7 +138,8 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         prompt::confirm("Adopt this HAProxy now?")?;
     }
 
-    let was_active = systemd::is_booted() && systemd::is_active(systemd::AGENT_UNIT);
+    // Back up the files and save the record first, so that every later step can be undone.
+    let agent_was_active = systemd::is_booted() && systemd::is_active(systemd::AGENT_UNIT);
     let mut record = AdoptionRecord {
         version: 1,
         at: jiff::Timestamp::now().as_second(),
@@ -156,7 +157,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
         record.back_up(file)?;
     }
     record.write(&config.data_dir)?;
-    if was_active {
+    if agent_was_active {
         systemd::systemctl(&["stop", systemd::AGENT_UNIT])?;
     }
     match take_over(&inspection, &new_config, &record).await {
@@ -165,7 +166,7 @@ async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<()
             record.restore_files()?;
             record.remove_link()?;
             AdoptionRecord::remove(&config.data_dir)?;
-            if was_active {
+            if agent_was_active {
                 systemd::systemctl(&["start", systemd::AGENT_UNIT])?;
             }
             return Err(failure);
@@ -263,9 +264,9 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
         .load()
         .ok()
         .and_then(|loaded| loaded.spec.haproxy_cfg);
-    let original = original.unwrap_or_default().lines().count();
-    let added_lines = rendered.lines().count().saturating_sub(original);
-    let first = inspection
+    let original_line_count = original.unwrap_or_default().lines().count();
+    let added_lines = rendered.lines().count().saturating_sub(original_line_count);
+    let first_file = inspection
         .files
         .first()
         .map(|path| path.display().to_string());
@@ -277,7 +278,7 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
         _ => format!(
             "hafleet will\n  back up these files as {}\n  merge them into {}\n",
             join_with_and(&backups),
-            first.unwrap_or_default()
+            first_file.unwrap_or_default()
         ),
     };
     text.push_str(&format!(
@@ -289,6 +290,7 @@ fn format_plan(inspection: &Inspection, rendered: &str) -> String {
 
 fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
     let mut text = "hafleet would back up the configuration, reload HAProxy once, and add these lines:\n  at the top\n".to_owned();
+    // Show hafleet's header, which ends at the first blank line, without its indented comments.
     let header = rendered.lines().take_while(|line| !line.is_empty());
     let header =
         header.filter(|line| !line.trim_start().starts_with("# ") || line.starts_with('#'));
@@ -308,7 +310,7 @@ fn format_dry_run(inspection: &Inspection, rendered: &str) -> String {
 /// the result.
 async fn verify_recovery(inspection: &Inspection) -> String {
     let deadline = tokio::time::Instant::now() + RECOVERY_TIMEOUT;
-    let (mut missing, mut unchanged) = (Vec::new(), None);
+    let (mut missing_ports, mut unchanged) = (Vec::new(), None);
     while tokio::time::Instant::now() < deadline {
         let current = inspection.serving.rediscover();
         let ports = current
@@ -316,7 +318,7 @@ async fn verify_recovery(inspection: &Inspection) -> String {
             .map(HaproxyInstance::ports)
             .unwrap_or_default();
         let previous_ports = inspection.serving.ports();
-        missing = previous_ports
+        missing_ports = previous_ports
             .difference(&ports)
             .map(u16::to_string)
             .collect();
@@ -330,17 +332,17 @@ async fn verify_recovery(inspection: &Inspection) -> String {
         unchanged = before
             .zip(servers)
             .map(|(before, current)| before.count_unchanged(&current));
-        if missing.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
+        if missing_ports.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
             break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let ports = match missing.is_empty() {
+    let ports = match missing_ports.is_empty() {
         true => format!(
             "HAProxy is still running{}",
             format_ports(&inspection.serving)
         ),
-        false => format!("HAProxy no longer listens on {}", join_with_and(&missing)),
+        false => format!("HAProxy no longer listens on {}", join_with_and(&missing_ports)),
     };
     match unchanged {
         Some((unchanged, total)) => {
@@ -350,8 +352,7 @@ async fn verify_recovery(inspection: &Inspection) -> String {
     }
 }
 
-/// Formats a Unix timestamp as a date.
 fn format_date(seconds: i64) -> String {
-    let at = jiff::Timestamp::from_second(seconds).unwrap_or_default();
-    at.strftime("%-d %B %Y").to_string()
+    let timestamp = jiff::Timestamp::from_second(seconds).unwrap_or_default();
+    timestamp.strftime("%-d %B %Y").to_string()
 }

@@ -27,10 +27,10 @@ const TIMESTAMP_TOLERANCE: Duration = Duration::from_millis(50);
 
 /// Determines how to reload HAProxy, and adds a blocker if it cannot be reloaded.
 pub(super) fn detect_process_mode(
-    serving: &HaproxyInstance,
+    instance: &HaproxyInstance,
     blockers: &mut Vec<String>,
 ) -> ProcessMode {
-    match &serving.supervisor {
+    match &instance.supervisor {
         Supervisor::Unit(unit) if systemd::is_booted() => {
             if systemd::property(unit, "NeedDaemonReload") == "yes" {
                 blockers.push(format!(
@@ -41,16 +41,16 @@ pub(super) fn detect_process_mode(
                 return ProcessMode::Systemd { unit: unit.clone() };
             }
         }
-        // An HAProxy with a master process is reloaded by signal instead, however it was started.
+        // Use the init script only if there is no master process. A master process is always reloaded by signal.
         Supervisor::Unit(_) | Supervisor::Unknown
-            if !serving.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
+            if !instance.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
         {
             let script = INIT_SCRIPT.into();
             return ProcessMode::Sysvinit { script };
         }
         _ => {}
     }
-    if !serving.has_master {
+    if !instance.has_master {
         blockers.push(
             "HAProxy has no master process and no reload command, and a restart would drop all \
              connections.\n    Start it with `haproxy -W`"
@@ -61,9 +61,9 @@ pub(super) fn detect_process_mode(
 }
 
 /// Returns whether a reload starts the new process as root, even if the current process has dropped its privileges.
-pub(super) fn starts_as_root(serving: &HaproxyInstance, process: &ProcessMode) -> bool {
-    !serving.has_master
-        && match process {
+pub(super) fn starts_as_root(instance: &HaproxyInstance, process_mode: &ProcessMode) -> bool {
+    !instance.has_master
+        && match process_mode {
             ProcessMode::Systemd { unit } => {
                 ["", "0", "root"].contains(&&*systemd::property(unit, "User"))
             }
@@ -73,8 +73,8 @@ pub(super) fn starts_as_root(serving: &HaproxyInstance, process: &ProcessMode) -
 }
 
 /// Checks that HAProxy can create hafleet's runtime socket in [`HAPROXY_HOME`].
-pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<String>) {
-    let Some(problem) = serving.socket_dir_problem(Path::new(HAPROXY_HOME)) else {
+pub(super) fn check_socket_dir(instance: &HaproxyInstance, blockers: &mut Vec<String>) {
+    let Some(problem) = instance.socket_dir_problem(Path::new(HAPROXY_HOME)) else {
         return;
     };
     let user_name = |uid: u32| {
@@ -82,7 +82,7 @@ pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<Str
         let account = accounts.find(|account| account.uid == uid);
         account.map_or_else(|| uid.to_string(), |account| account.name)
     };
-    let user = user_name(serving.user);
+    let user = user_name(instance.user);
     let (reason, remedy) = match problem {
         SocketDirProblem::Missing => (
             format!("{HAPROXY_HOME} does not exist for HAProxy"),
@@ -97,7 +97,7 @@ pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<Str
         ),
         SocketDirProblem::NotShared => (
             format!("HAProxy sees {HAPROXY_HOME} as read-only, or as a different directory"),
-            match &serving.supervisor {
+            match &instance.supervisor {
                 Supervisor::Unit(unit) => {
                     format!(
                         "Add `ReadWritePaths={HAPROXY_HOME}` to the unit: systemctl edit {unit}"
@@ -107,7 +107,7 @@ pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<Str
             },
         ),
     };
-    let remedy = match serving.container {
+    let remedy = match instance.container {
         Some(_) => {
             format!("Start the container with a directory at that path that {user} can write to")
         }
@@ -120,17 +120,17 @@ pub(super) fn check_socket_dir(serving: &HaproxyInstance, blockers: &mut Vec<Str
 
 /// Checks for configuration changes that HAProxy has not loaded, which the adoption would activate.
 pub(super) fn check_unloaded_changes(
-    serving: &HaproxyInstance,
+    instance: &HaproxyInstance,
     files: &[PathBuf],
-    process: &ProcessMode,
+    process_mode: &ProcessMode,
     blockers: &mut Vec<String>,
 ) {
-    let reload = match process {
+    let reload_command = match process_mode {
         ProcessMode::Systemd { unit } => format!("systemctl reload {unit}"),
         ProcessMode::Sysvinit { script } => format!("{} reload", script.display()),
-        _ => format!("kill -USR2 {}", serving.process.pid),
+        _ => format!("kill -USR2 {}", instance.process.pid),
     };
-    let Some(started_at) = serving
+    let Some(started_at) = instance
         .worker
         .age()
         .and_then(|age| SystemTime::now().checked_sub(age))
@@ -141,7 +141,7 @@ pub(super) fn check_unloaded_changes(
         let modified = fs::metadata(file).and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|modified| modified > started_at + TIMESTAMP_TOLERANCE) {
             blockers.push(format!(
-                "{} was modified after HAProxy last loaded it.\n    To apply the change: {reload}. \
+                "{} was modified after HAProxy last loaded it.\n    To apply the change: {reload_command}. \
                  To discard it, revert the file and reload",
                 file.display()
             ));
@@ -157,14 +157,14 @@ pub(super) fn check_directives(
     remarks: &mut Vec<String>,
 ) {
     let (mut has_hard_stop, mut has_idle_close, mut is_http) = (false, false, false);
-    let mut program = None;
+    let mut program_section = None;
     for (index, line) in text.lines().enumerate() {
         let words = split(line);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
-            ["program", name] => program = Some((index + 1, (*name).to_owned())),
+            ["program", name] => program_section = Some((index + 1, (*name).to_owned())),
             ["command", command, ..] if command.ends_with("dataplaneapi") => {
-                if let Some((line, name)) = &program {
+                if let Some((line, name)) = &program_section {
                     let diagnostic = hafleet_model::spec::Diagnostic::new(
                         "haproxy_cfg",
                         format!(
@@ -180,7 +180,7 @@ pub(super) fn check_directives(
             ["hard-stop-after", ..] => has_hard_stop = true,
             ["option", "idle-close-on-response"] => has_idle_close = true,
             ["mode", "http"] => is_http = true,
-            [first, ..] if is_section_keyword(first) => program = None,
+            [first, ..] if is_section_keyword(first) => program_section = None,
             _ => {}
         }
     }
@@ -198,7 +198,7 @@ pub(super) fn check_directives(
 
 /// Checks for other programs that write the configuration and would conflict with hafleet.
 pub(super) fn check_other_writers(
-    serving: &HaproxyInstance,
+    instance: &HaproxyInstance,
     files: &[PathBuf],
     blockers: &mut Vec<String>,
     remarks: &mut Vec<String>,
@@ -213,7 +213,7 @@ pub(super) fn check_other_writers(
             ));
         }
     }
-    remarks.extend(serving.directories.iter().map(|directory| {
+    remarks.extend(instance.directories.iter().map(|directory| {
         format!(
             "HAProxy loads every *.cfg in {}, but hafleet does not track files that are added there \
              later. Change the fleet's spec instead.",
@@ -221,11 +221,11 @@ pub(super) fn check_other_writers(
         )
     }));
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
-    let mut names: Vec<_> = names.map(|name| name.trim().to_owned()).collect();
-    names.sort();
-    names.dedup();
-    for name in names
+    let process_names = entries.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
+    let mut process_names: Vec<_> = process_names.map(|name| name.trim().to_owned()).collect();
+    process_names.sort();
+    process_names.dedup();
+    for name in process_names
         .iter()
         .filter(|name| CONFIG_DAEMONS.contains(&name.as_str()))
     {
