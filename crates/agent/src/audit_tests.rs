@@ -48,14 +48,14 @@ fn unauthenticated_callers_do_not_evict_other_records() {
     let log = open_log(&file, 1 << 20, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
     let record_unauthenticated = |last_octet: u8| {
-        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
+        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("anonymous"));
     };
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");
     assert_eq!(
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
-        ("stranger", "999")
+        ("anonymous", "999")
     );
     // Requests from many addresses, limited to 30 records in total, do not evict authenticated records either.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
@@ -103,7 +103,7 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
 #[test]
 fn open_fails_if_directory_is_missing() {
     let config = AuditConfig {
-        file: Some("/nowhere/at/all/audit.jsonl".into()),
+        file: Some("/nonexistent/directory/audit.jsonl".into()),
         ..AuditConfig::default()
     };
     assert!(AuditLog::open(NodeId::new("lb1").unwrap(), &config).is_err());

@@ -52,7 +52,7 @@ pub fn local_config(path: &Path) {
     let document = config.document().expect("the document is well-formed");
     assert_eq!(document.revision(), Revision::LOCAL);
     let _ = (config.describe(), config.report(None));
-    let json = serde_json::to_vec(&*config).expect("JSON");
+    let json = serde_json::to_vec(&*config).expect("the configuration serializes");
     let reparsed: LocalConfig = serde_json::from_slice(&json).expect("the JSON parses");
     assert_eq!(reparsed, *config);
 }
@@ -79,7 +79,7 @@ pub fn join_tokens(path: &Path) {
     };
     let now = Timestamp::UNIX_EPOCH;
     for token in tokens.list(now) {
-        let checked = tokens.check(&token.id, "a secret", None, now);
+        let checked = tokens.check(&token.id, "wrong secret", None, now);
         assert!(checked.is_err(), "a wrong secret must be rejected");
         if let Ok(true) = tokens.remove(&token.id, now) {
             let reopened = TokenStore::open(path.to_owned()).expect("the saved file loads");

@@ -64,7 +64,7 @@ impl QueryHandler for QueryApi {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "each expression has a budget, and permits limit concurrency"
+        reason = "each expression has an evaluation budget, and permits limit concurrency"
     )]
     async fn evaluate(
         &self,

@@ -199,14 +199,14 @@ mod tests {
     async fn first_failure_reports_task_name_and_cause() {
         let mut tasks = Tasks::default();
         tasks.spawn("pending", std::future::pending());
-        tasks.spawn("hasty", async {});
+        tasks.spawn("short-lived", async {});
         let failure = tasks.next_failure().await;
-        assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
-        tasks.spawn("clumsy", async { panic!("over the edge") });
+        assert_eq!(failure.to_string(), "the task short-lived exited unexpectedly");
+        tasks.spawn("faulty", async { panic!("test panic") });
         let failure = tasks.next_failure().await;
         assert_eq!(
             failure.to_string(),
-            "the task clumsy panicked: over the edge"
+            "the task faulty panicked: test panic"
         );
     }
 
@@ -237,9 +237,9 @@ mod tests {
     async fn panic_in_named_task_reports_name() {
         let mut panics = PanicWatcher::install();
         let mut tasks = Tasks::default();
-        tasks.spawn("clumsy", async { panic!("over the edge") });
+        tasks.spawn("faulty", async { panic!("test panic") });
         let failure = panics.first().await;
-        assert_eq!(failure.task, "clumsy");
-        assert!(failure.description.contains("over the edge"), "{failure}");
+        assert_eq!(failure.task, "faulty");
+        assert!(failure.description.contains("test panic"), "{failure}");
     }
 }

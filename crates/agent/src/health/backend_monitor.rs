@@ -423,7 +423,7 @@ mod tests {
         };
         assert_eq!(record("site", &["s1"], 5_000), 5_000);
         assert_eq!(record("site", &["s1", "s3"], 9_000), 5_000);
-        assert_eq!(record("site", &["s4"], 9_500), 9_500, "another server");
+        assert_eq!(record("site", &["s4"], 9_500), 9_500, "a different server is a new failure");
         assert_eq!(record("dead", &["s1"], 7_000), 7_000);
         assert_eq!(
             record("dead", &["s2"], 9_000),

@@ -302,7 +302,7 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
     let mut drain = |node: &str, since_ms| {
         let provenance = Provenance {
             author: "oncall".into(),
-            comment: "kernel".into(),
+            comment: "kernel upgrade".into(),
             since_ms,
             until_ms: None,
         };
@@ -330,10 +330,10 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
 fn rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
     let rollback = |at_ms, is_regression| RollbackRecord {
-        spec: Digest::of(b"tried"),
+        spec: Digest::of("candidate"),
         nodes: [NodeId::new("lb3").unwrap()].into(),
         at_ms,
-        reason: "lb3 answers 5xx on web: 20 of 90 requests, there 0 of 210".into(),
+        reason: "lb3 returns 5xx on web: 20 of 90 requests, baseline 0 of 210".into(),
         does_harm: is_regression,
         is_aborted: false,
         provenance: Provenance {
