@@ -39,7 +39,7 @@ const UNAUTHENTICATED_PER_MINUTE: [NonZeroU32; 2] = [
 const TARGET: &str = "hafleet::audit";
 const FILE_MODE: u32 = 0o640;
 
-/// The most recent records, with sequence numbers that order them across both buffers.
+/// The most recent records. Each is paired with a sequence number, which orders the records across both buffers.
 #[derive(Default)]
 struct RecentRecords {
     count: u64,
@@ -61,7 +61,6 @@ impl RecentRecords {
     }
 }
 
-/// The rate limiter for records of unauthenticated callers.
 struct UnauthenticatedLimiter {
     per_address: KeyedRateLimiter<SourceKey>,
     total: KeyedRateLimiter<()>,
@@ -91,7 +90,6 @@ impl UnauthenticatedLimiter {
     }
 }
 
-/// A shared handle to this node's audit log.
 #[derive(Clone)]
 pub(crate) struct AuditLog {
     node: NodeId,
@@ -239,6 +237,7 @@ impl AuditFile {
         self.file.write_all(line.as_bytes())
     }
 
+    /// Renames `FILE.1` to `FILE.2` and so on, which overwrites the oldest file, then `FILE` to `FILE.1`.
     fn rotate(&mut self) -> io::Result<()> {
         for number in (1..self.keep).rev() {
             // Some of the rotated files may not exist yet.

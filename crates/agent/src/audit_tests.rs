@@ -23,8 +23,8 @@ fn open_log(file: &Path, max_bytes: u64, keep: u32) -> AuditLog {
 
 fn subjects(path: &Path) -> Vec<String> {
     let text = std::fs::read_to_string(path).unwrap();
-    let read = |line| serde_json::from_str::<v1::AuditRecord>(line).unwrap();
-    let records: Vec<_> = text.lines().map(read).collect();
+    let parse_record = |line| serde_json::from_str::<v1::AuditRecord>(line).unwrap();
+    let records: Vec<_> = text.lines().map(parse_record).collect();
     assert!(records.iter().all(|record| record.node_id == "lb1"));
     records.into_iter().map(|record| record.subject).collect()
 }
@@ -88,10 +88,10 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         directory.path().join("audit.jsonl"),
         directory.path().join("moved"),
     );
-    let first = open_log(&file, 1 << 20, 2);
-    first.record(record("a"));
+    let log = open_log(&file, 1 << 20, 2);
+    log.record(record("a"));
     std::fs::rename(&file, &moved).unwrap();
-    first.record(record("b"));
+    log.record(record("b"));
     assert_eq!(
         (subjects(&moved), subjects(&file)),
         (vec!["a".into()], vec!["b".into()])

@@ -33,10 +33,10 @@ pub fn agent_config(path: &Path) {
         }
         Err(error) => {
             let message = error.to_string();
-            let first = message.lines().next().unwrap_or_default();
+            let first_line = message.lines().next().unwrap_or_default();
             let source = path.display().to_string();
             assert!(
-                first.starts_with(&source) || first.starts_with("environment"),
+                first_line.starts_with(&source) || first_line.starts_with("environment"),
                 "{message}"
             );
         }
@@ -90,7 +90,8 @@ pub fn join_tokens(path: &Path) {
 
 /// Checks that a node's report of its Docker containers survives a protobuf round trip.
 pub fn container_report(request: v1::PublishFoundRequest) {
-    // `said` is the wire name of the report. Malformed messages and reported errors are skipped.
+    // `said` is the protobuf field with the report. The outer `Err` is a malformed message, the inner one a node's
+    // error.
     let Some(Ok(Ok(report))) = request.said.map(|message| decode_report(message, "lb2")) else {
         return;
     };

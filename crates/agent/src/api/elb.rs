@@ -1,4 +1,5 @@
-//! The agent's side of the ELB gateway ([`hafleet_gateways::elb`]), which serves ELB API calls from the spec.
+//! Connects the ELB gateway ([`hafleet_gateways::elb`]), which emulates the AWS Elastic Load Balancing API, to this
+//! agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,22 +28,21 @@ use crate::ports::Port;
 /// The time to wait for the leader's write to be replicated to this node.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for querying instance states from EC2.
 const EC2_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of earlier specs that are parsed to find a previously registered instance. Specs that do not
 /// mention the instance are cheap to skip and do not count.
 const MAX_EARLIER_SPECS: usize = 100;
 
-/// Serves the ELB listener, if one is configured, until `stop` is cancelled.
+/// Serves the ELB listener until `stop` is cancelled. Without a listener it only waits, as a task must not exit early.
 pub(crate) async fn serve(
-    endpoint: Option<(Settings, Port)>,
+    configured_listener: Option<(Settings, Port)>,
     api: AdminApi,
-    ec2: Ec2Factory,
+    ec2_factory: Ec2Factory,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((config, port)) = endpoint else {
+    let Some((config, port)) = configured_listener else {
         stop.cancelled().await;
         return Ok(());
     };
@@ -51,7 +51,7 @@ pub(crate) async fn serve(
     let incoming = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits.connections(), None);
     let incoming = incoming.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.has_tls(), "listening for ELB API requests");
-    let ec2 = ec2(Ec2Settings {
+    let ec2 = ec2_factory(Ec2Settings {
         lifecycle: false,
         ..Ec2Settings::default()
     });
@@ -127,19 +127,19 @@ impl Elb for ElbAdapter {
             without_tests: true,
             ..v1::EditSpecRequest::default()
         };
-        let (newest, is_written) = match self.api.client().edit_spec(request).await {
+        let (newest_revision, is_written) = match self.api.client().edit_spec(request).await {
             Ok(written) => {
                 let revision = written.into_inner().revision.unwrap_or_default();
                 (revision.revision.parse().ok(), true)
             }
             Err(status) => match hafleet_api::failure::current_revision(&status) {
                 // The spec changed since `base`. The caller can retry once this node has the newer revision.
-                Some(newest) => (Some(newest), false),
+                Some(newest_revision) => (Some(newest_revision), false),
                 None => return Err(Failure::Remote(Box::new(status))),
             },
         };
-        if let Some(newest) = newest {
-            self.wait_for_revision(DocumentKind::Spec, newest).await;
+        if let Some(newest_revision) = newest_revision {
+            self.wait_for_revision(DocumentKind::Spec, newest_revision).await;
         }
         Ok(is_written)
     }
@@ -183,12 +183,12 @@ impl Elb for ElbAdapter {
             })
         };
         block_in_place(|| {
-            let headers = cluster.history(kind).unwrap_or_default().into_iter();
-            let earlier = headers.filter_map(|header| {
+            let history = cluster.history(kind).unwrap_or_default().into_iter();
+            let specs_mentioning_instance = history.filter_map(|header| {
                 let document = cluster.revision(kind, header.stamp.revision).ok()??;
                 Some(document).filter(|document| document.body().contains(instance))
             });
-            let mut specs = earlier.take(MAX_EARLIER_SPECS);
+            let mut specs = specs_mentioning_instance.take(MAX_EARLIER_SPECS);
             specs.any(|document| {
                 load(document.body()).is_ok_and(|loaded| has_instance(&loaded.spec))
             })
@@ -238,12 +238,12 @@ impl ElbAdapter {
 
     /// Waits until this node has `revision` of a document, so that clients can read their own writes here.
     async fn wait_for_revision(&self, kind: DocumentKind, revision: Revision) {
-        let mut newest = self.api.fleet.cluster.document(kind);
-        let replicated = newest.wait_for(|document| {
+        let mut documents = self.api.fleet.cluster.document(kind);
+        let replicated = documents.wait_for(|document| {
             let document = document.as_ref();
             document.is_some_and(|document| document.revision() >= revision)
         });
-        // The response is correct even if replication times out.
+        // A timeout is ignored: the write has succeeded, and this node merely lags behind.
         let _ = tokio::time::timeout(REPLICATION_TIMEOUT, replicated).await;
     }
 }

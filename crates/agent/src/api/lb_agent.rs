@@ -1,4 +1,6 @@
-//! The agent's side of [`hafleet_gateways::lb_agent`]. It applies requests to the fleet or to this node only.
+//! Connects the lb-agent gateway ([`hafleet_gateways::lb_agent`]) to this agent. A client posts a whole haproxy.cfg,
+//! which
+//! becomes the fleet's spec or only this node's local configuration, depending on the configured [`Scope`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,15 +36,16 @@ struct LbAgentAdapter {
     scope: Scope,
 }
 
-/// Serves the lb-agent listener, if one is configured, until `stop` is cancelled.
+/// Serves the lb-agent listener until `stop` is cancelled. Without a listener it only waits, as a task must not exit
+/// early.
 pub(crate) async fn serve(
-    endpoint: Option<(Settings, Port)>,
+    configured_listener: Option<(Settings, Port)>,
     api: AdminApi,
     gate: Gate,
     limits: LimitsConfig,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let Some((config, port)) = endpoint else {
+    let Some((config, port)) = configured_listener else {
         stop.cancelled().await;
         return Ok(());
     };
@@ -146,6 +149,7 @@ impl LbAgentAdapter {
         })
     }
 
+    /// Writes `configuration` as the fleet's spec, retrying on conflicts, and waits until this node has applied it.
     async fn configure_fleet(
         &self,
         configuration: &str,
@@ -219,9 +223,9 @@ impl LbAgentAdapter {
     /// Waits until this node's HAProxy runs `revision` or a later one.
     async fn wait_until_applied(&self, revision: Revision) -> Result<(), Failure> {
         let mut view = self.api.fleet.cluster.view();
-        // Yields `None` while the outcome is pending.
+        // Returns `None` until this node has either applied the revision or failed to apply it.
         let apply_outcome = |view: &View| {
-            let apply = view.local_member().map(|own| own.report.apply.clone())?;
+            let apply = view.local_member().map(|member| member.report.apply.clone())?;
             match apply {
                 apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
                 ApplyState::Failed {

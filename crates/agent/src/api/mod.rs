@@ -74,7 +74,8 @@ impl AdminApi {
     }
 }
 
-/// Implements [`Admin`]. Each row names an RPC, its handler, and the handles that the handler receives before the request.
+/// Implements [`Admin`]. The row `rpc(Request) -> Response: handler(a, b());` defines the method `rpc`, which calls
+/// `handler(&self.a, &self.b(), request)`. `$none` matches the empty argument list of `b()`.
 macro_rules! rpc_table {
     ($($call:ident($request:ident) -> $response:ident: $($handler:ident)::+($($handle:ident $(($($none:tt)*))?),*);)*) => {
         #[tonic::async_trait]

@@ -199,7 +199,7 @@ impl QueryApi {
     async fn local_part(&self, request: &PartRequest) -> Result<Part, String> {
         let view = self.fleet.view();
         let local_member = view.local_member().ok_or("this node is still starting")?;
-        let observed = self.local.observation.borrow().clone();
+        let observation = self.local.observation.borrow().clone();
         let traffic = match request.counters {
             true => {
                 let traffic = self.local.traffic().await;
@@ -212,12 +212,12 @@ impl QueryApi {
             false => None,
         };
         let old_connections = || {
-            let old = observed.old_processes.iter();
+            let old = observation.old_processes.iter();
             old.map(|old| u64::from(old.connections)).sum()
         };
         let baseline =
             (request.baseline).then(|| block_in_place(|| self.monitor.lock().baseline().to_json()));
-        let message = v1::NodePart {
+        let node_part = v1::NodePart {
             baseline: baseline.unwrap_or_default(),
             drained: self
                 .fleet
@@ -225,7 +225,7 @@ impl QueryApi {
                 .unexpired()
                 .nodes
                 .contains_key(&local_member.report.id),
-            old_processes: u32::try_from(observed.old_processes.len()).unwrap_or(u32::MAX),
+            old_processes: u32::try_from(observation.old_processes.len()).unwrap_or(u32::MAX),
             old_connections: traffic
                 .as_ref()
                 .map_or_else(old_connections, NodeTraffic::old_connections),
@@ -242,7 +242,7 @@ impl QueryApi {
             None => Vec::new(),
         };
         Ok(request.extract(&NodeReading {
-            node: message,
+            node: node_part,
             statistics,
             info,
             certificates,
@@ -252,15 +252,16 @@ impl QueryApi {
         }))
     }
 
+    /// Reads the statistics rows and the `show info` fields that `request` needs from HAProxy.
     async fn statistics(&self, request: &PartRequest) -> Result<(Statistics, ProcessInfo), String> {
-        let mask = request
+        let row_kind_mask = request
             .kinds()
             .into_iter()
             .map(hafleet_query::RowKind::mask)
             .sum();
         let needs_info = request.needs_info();
         let parse_error = |error| format!("cannot parse HAProxy's statistics: {error}");
-        if mask == 0 && !needs_info {
+        if row_kind_mask == 0 && !needs_info {
             let page = Statistics::parse(EMPTY_STATS_PAGE).map_err(parse_error)?;
             return Ok((page, ProcessInfo::default()));
         }
@@ -268,11 +269,11 @@ impl QueryApi {
             .local
             .renderer
             .inspector
-            .raw_stats(mask, needs_info)
+            .raw_stats(row_kind_mask, needs_info)
             .await;
         let output = output.map_err(|error| with_causes(&error))?;
         let output = output.ok_or("HAProxy is not running")?;
-        let page = if mask == 0 {
+        let page = if row_kind_mask == 0 {
             EMPTY_STATS_PAGE
         } else {
             &output.stat
@@ -298,8 +299,9 @@ impl QueryApi {
         });
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
-        // The node renews its certificate until the intermediate CA expires, so report the CA's validity. The
-        // certificate's own expiry matters only if renewal is overdue.
+        // The node renews its own certificate until the intermediate CA expires, so the CA's validity period is
+        // reported.
+        // The node certificate's own period is reported only if its renewal is overdue or there is no such CA.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let ca = self
             .status
@@ -339,10 +341,10 @@ fn missing(node: &NodeId, reason: String) -> Missing {
 
 /// Returns a result with the newest revisions and no parts. Seeds not yet contacted are listed as missing.
 fn empty_result(view: &View) -> GatheredParts {
-    let newest = |kind| {
+    let newest_revision_of = |kind| {
         let live = view.live();
-        let held = live.filter_map(|member| member.report.held.get(&kind));
-        let newest = held.map(|revision_id| revision_id.revision).max();
+        let stored = live.filter_map(|member| member.report.held.get(&kind));
+        let newest = stored.map(|revision_id| revision_id.revision).max();
         newest
             .map(|revision| revision.to_string())
             .unwrap_or_default()
@@ -354,8 +356,8 @@ fn empty_result(view: &View) -> GatheredParts {
     GatheredParts {
         parts: Vec::new(),
         missing: unreached.collect(),
-        newest_revision: newest(DocumentKind::Spec),
-        newest_endpoints: newest(DocumentKind::Endpoints),
+        newest_revision: newest_revision_of(DocumentKind::Spec),
+        newest_endpoints: newest_revision_of(DocumentKind::Endpoints),
         at: Timestamp::now(),
     }
 }
@@ -368,8 +370,8 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
             .map(|revision| revision.to_string())
             .unwrap_or_default()
     };
-    let held = report.held.get(&DocumentKind::Spec);
-    // `tries` marks a canary, which reports the candidate spec as its `own_configuration`.
+    let stored_spec = report.held.get(&DocumentKind::Spec);
+    // `tries` is set on a canary, which reports the candidate spec as its `own_configuration` (local configuration).
     let apply_error = match (&report.own_configuration, &report.apply) {
         (Some(local_config), _) if report.tries.is_some() => {
             local_config.error.clone().unwrap_or_default()
@@ -393,7 +395,7 @@ fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
         zone: report.zone.clone().unwrap_or_default(),
         address: report.data_address.to_string(),
         agent_version: report.version.clone(),
-        held_revision: format_revision(held.map(|revision_id| revision_id.revision)),
+        held_revision: format_revision(stored_spec.map(|revision_id| revision_id.revision)),
         applied_revision: format_revision(report.apply.running()),
         apply_error,
         applied_endpoints: format_revision(report.endpoints.applied),

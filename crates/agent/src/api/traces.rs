@@ -1,4 +1,6 @@
-//! The `GetTrace` handler, which combines each node's timings for a revision into one trace.
+//! The `GetTrace` handler. Each node records a *part*, the timed steps in which it processed a revision, and the
+//! handler
+//! combines the parts of all nodes into one trace.
 
 use hafleet_api::call::{RpcResult, optional};
 use hafleet_api::v1;

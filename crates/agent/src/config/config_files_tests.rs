@@ -12,7 +12,7 @@ fn tests_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests")
 }
 
-/// Reads the files in `directory`, replacing `@DIR@` with `base_dir`.
+/// Returns the path and text of each file in `directory`, with `@DIR@` in the text replaced by `base_dir`.
 fn read_fixtures(directory: &Path, base_dir: &Path) -> Vec<(PathBuf, String)> {
     let entries = fs::read_dir(directory).unwrap().flatten();
     let base_dir = base_dir.display().to_string();
@@ -37,27 +37,28 @@ fn released_configs_still_load() {
     let releases = fs::read_dir(tests_dir().join("released"))
         .unwrap()
         .flatten();
-    let folders = releases.map(|release| release.path().join("agent-files"));
-    let mut count = 0;
-    for folder in folders.filter(|folder| folder.is_dir()) {
-        for (path, text) in read_fixtures(&folder, base_dir.path()) {
+    let fixture_dirs = releases.map(|release| release.path().join("agent-files"));
+    let mut loaded_count = 0;
+    for dir in fixture_dirs.filter(|dir| dir.is_dir()) {
+        for (path, text) in read_fixtures(&dir, base_dir.path()) {
             if let Err(error) = load(&text) {
                 panic!("{}: {error}", path.display());
             }
-            count += 1;
+            loaded_count += 1;
         }
     }
-    assert!(count > 0, "no released configurations found");
+    assert!(loaded_count > 0, "no released configurations found");
 }
 
 #[test]
 fn fixtures_cover_every_key() {
+    // Collect the keys that the fixtures set, as `key` or `section.key`.
     let mut covered: BTreeSet<String> = BTreeSet::new();
     for (_, text) in read_fixtures(&tests_dir().join("agent-files"), Path::new("/")) {
         let file: Dict = Figment::from(Toml::string(&text)).extract().unwrap();
         for (key, value) in file {
-            let section = value.as_dict().into_iter().flat_map(Dict::keys);
-            covered.extend(section.map(|name| format!("{key}.{name}")));
+            let section_keys = value.as_dict().into_iter().flat_map(Dict::keys);
+            covered.extend(section_keys.map(|name| format!("{key}.{name}")));
             covered.insert(key);
         }
     }
@@ -68,15 +69,15 @@ fn fixtures_cover_every_key() {
     let sections: BTreeSet<_> = sections.into_iter().map(|(section, _)| section).collect();
     // The keys of `dns_keys` are user-defined.
     let sections = sections.into_iter().filter(|name| *name != "dns_keys");
-    // "" is the top level. The error for an unknown key lists the section's valid keys.
+    // Get each section's valid keys from the error for an unknown key, and compare. "" stands for the top level.
     for section in sections.chain([""]) {
         let (header, prefix) = match section {
             "" => (String::new(), String::new()),
             name => (format!("[{name}]\n"), format!("{name}.")),
         };
         let error = load(&format!("{header}no_such_key = 1")).unwrap_err();
-        let (_, known) = error.split_once("valid keys: ").expect(&error);
-        for key in known.lines().next().unwrap_or_default().split(", ") {
+        let (_, valid_keys) = error.split_once("valid keys: ").expect(&error);
+        for key in valid_keys.lines().next().unwrap_or_default().split(", ") {
             let key = format!("{prefix}{key}");
             assert!(
                 covered.contains(&key),

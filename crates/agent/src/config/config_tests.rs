@@ -121,31 +121,31 @@ fn missing_file_is_reported() {
 
 #[test]
 fn process_mode_determines_valid_keys() {
-    let head = "fleet = \"shop\"\naddress = \"192.0.2.1\"\nnode_id = \"lb1\"\n[haproxy]\n";
-    let load_with = |rest: &str| load(&format!("{head}{rest}"));
-    let file = "config_file = \"/etc/haproxy/haproxy.cfg\"\n";
+    let base_config = "fleet = \"shop\"\naddress = \"192.0.2.1\"\nnode_id = \"lb1\"\n[haproxy]\n";
+    let load_with = |haproxy_keys: &str| load(&format!("{base_config}{haproxy_keys}"));
+    let config_file_key = "config_file = \"/etc/haproxy/haproxy.cfg\"\n";
     let systemd = load_with(&format!(
-        "process = \"systemd\"\nfirewall = \"nft\"\n{file}"
+        "process = \"systemd\"\nfirewall = \"nft\"\n{config_file_key}"
     ))
     .unwrap();
     let unit = "haproxy.service".to_owned();
     assert_eq!(systemd.haproxy.process(), ProcessMode::Systemd { unit });
     assert_eq!(systemd.haproxy.firewall, FirewallChoice::Nft);
-    let keys = "process = \"command\"\nreload_command = [\"/opt/a b\", \"$x\"]\n";
-    let command = load_with(&format!("{keys}{file}")).unwrap();
+    let command_keys = "process = \"command\"\nreload_command = [\"/opt/a b\", \"$x\"]\n";
+    let command = load_with(&format!("{command_keys}{config_file_key}")).unwrap();
     let reload = vec!["/opt/a b".to_owned(), "$x".to_owned()];
     let start = None;
     assert_eq!(
         command.haproxy.process(),
         ProcessMode::Command { reload, start }
     );
-    let assert_rejected = |rest: &str, key: &str| {
-        let error = load_with(rest).unwrap_err();
+    let assert_rejected = |haproxy_keys: &str, key: &str| {
+        let error = load_with(haproxy_keys).unwrap_err();
         assert!(error.contains(key), "{error}");
     };
     assert_rejected("process = \"systemd\"\n", "haproxy.config_file");
     assert_rejected("unit = \"x.service\"\n", "haproxy.unit");
-    let no_command = format!("process = \"command\"\n{file}");
+    let no_command = format!("process = \"command\"\n{config_file_key}");
     assert_rejected(&no_command, "haproxy.reload_command");
 }
 
@@ -153,7 +153,7 @@ fn process_mode_determines_valid_keys() {
 fn published_addresses_default_to_haproxy_address() {
     use NodeAddress::{Ipv6, Private, Public};
     use ValueSource::{Given, Metadata};
-    let default = Given("192.0.2.1".parse().unwrap());
+    let haproxy_address = Given("192.0.2.1".parse().unwrap());
     let config = load(VALID_CONFIG).unwrap();
     assert_eq!(
         config.addresses(),
@@ -164,7 +164,7 @@ fn published_addresses_default_to_haproxy_address() {
     let section = "weight = 0\n[addresses]\npublic = \"imds\"\nipv6 = \"2001:db8::5\"\n[haproxy]";
     let config = load(&VALID_CONFIG.replace("[haproxy]", section)).unwrap();
     let ipv6 = Given("2001:db8::5".parse().unwrap());
-    let expected = [(Public, Metadata), (Private, default), (Ipv6, ipv6)];
+    let expected = [(Public, Metadata), (Private, haproxy_address), (Ipv6, ipv6)];
     assert_eq!(config.addresses(), expected.into());
     assert_eq!(config.weight, 0);
 }
@@ -233,12 +233,12 @@ fn audit_and_issuer_defaults_and_bounds() {
     let audit = audit.audit;
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
-    let custom = load_with(issuer).unwrap();
-    assert_eq!(custom.issuer_address(), "192.0.2.1:7441".parse().unwrap());
-    assert_eq!(custom.issuer.valid_for().as_secs(), 30 * 86_400);
+    let with_local_ca = load_with(issuer).unwrap();
+    assert_eq!(with_local_ca.issuer_address(), "192.0.2.1:7441".parse().unwrap());
+    assert_eq!(with_local_ca.issuer.valid_for().as_secs(), 30 * 86_400);
     let default = load(VALID_CONFIG).unwrap();
     assert_eq!(default.issuer.local_ca_files(), None);
-    assert_eq!(default.issuer_address(), custom.issuer_address());
+    assert_eq!(default.issuer_address(), with_local_ca.issuer_address());
     for (section, expected) in [
         ("[audit]\nkeep = 3", "audit.file: required"),
         ("[audit]\nfile = \"here\"", "here is not an absolute path"),
@@ -274,9 +274,9 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         (node_scope.scope, node_scope.auth_config().local),
         (Scope::ThisNode, LoopbackIdentity::Node)
     );
-    let fleet = load_with("certificate = \"/ada.pem\"").unwrap();
+    let fleet_scope = load_with("certificate = \"/ada.pem\"").unwrap();
     assert_eq!(
-        fleet.auth_config().local,
+        fleet_scope.auth_config().local,
         LoopbackIdentity::User("/ada.pem".into())
     );
     let with_users = load_with("scope = \"node\"\nusers = [\"1001\", \"no-such-user\"]").unwrap();
@@ -311,6 +311,7 @@ fn lb_agent_callers_must_be_authenticated_or_local() {
         let error = load_with(section).unwrap_err();
         assert!(error.contains(expected), "{section}: {error}");
     }
+    // The listener cannot be configured on a witness.
     let witness = "witness = true\nnode_id";
     let text = VALID_CONFIG.replacen("node_id", witness, 1);
     let error = load(&format!(

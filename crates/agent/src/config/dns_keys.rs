@@ -18,8 +18,9 @@ fn default_algorithm() -> String {
     "hmac-sha256".to_owned()
 }
 
-/// Loads the keys by name, which must match the key name on the DNS server. Adds an error for each unreadable or
-/// invalid key.
+/// Reads each key's secret file and returns the keys by name. A name must match the key's name on the DNS server. Adds
+/// a
+/// message to `errors` for each unreadable or invalid key.
 pub(super) fn load(
     sections: &BTreeMap<String, DnsKeySection>,
     errors: &mut Vec<String>,

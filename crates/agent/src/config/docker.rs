@@ -14,17 +14,14 @@ pub struct DockerConfig {
     pub ca: Option<PathBuf>,
     /// The agent's client certificate.
     pub certificate: Option<PathBuf>,
-    /// The private key of the client certificate.
     pub key: Option<PathBuf>,
 }
 
 impl DockerConfig {
-    /// Returns the engine's endpoint, or `None` if no engine is configured.
-    ///
-    /// # Errors
-    /// Fails if the endpoint is invalid, or the TLS keys do not match its scheme.
+    /// Fails if the endpoint is invalid, if an https endpoint lacks a TLS file, or if any other endpoint has TLS files.
     pub fn engine(&self) -> Result<Option<DockerEngine>, String> {
-        let tls_keys = |is_set: bool| {
+        // Lists the TLS settings that are set (`true`) or unset (`false`), for error messages.
+        let list_tls_settings = |is_set: bool| {
             let files = [
                 ("docker.ca", &self.ca),
                 ("docker.certificate", &self.certificate),
@@ -35,11 +32,11 @@ impl DockerConfig {
                 .filter(|(_, file)| file.is_some() == is_set);
             matching.map(|(key, _)| key).collect::<Vec<_>>().join(", ")
         };
-        let configured = tls_keys(true);
+        let configured_tls_settings = list_tls_settings(true);
         let Some(endpoint) = &self.endpoint else {
-            return match configured.is_empty() {
+            return match configured_tls_settings.is_empty() {
                 true => Ok(None),
-                false => Err(format!("{configured}: requires docker.endpoint")),
+                false => Err(format!("{configured_tls_settings}: requires docker.endpoint")),
             };
         };
         let engine = match endpoint.split_once("://") {
@@ -55,7 +52,7 @@ impl DockerConfig {
             Some(("https", address)) => {
                 let files = (&self.ca, &self.certificate, &self.key);
                 let (Some(ca), Some(certificate), Some(key)) = files else {
-                    let missing = tls_keys(false);
+                    let missing = list_tls_settings(false);
                     return Err(format!("{missing}: required for an https endpoint"));
                 };
                 return Ok(Some(DockerEngine::Tls {
@@ -72,8 +69,8 @@ impl DockerConfig {
                 "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !configured.is_empty() => {
-                Err(format!("{configured}: applies only to an https endpoint"))
+            Some(_) if !configured_tls_settings.is_empty() => {
+                Err(format!("{configured_tls_settings}: applies only to an https endpoint"))
             }
             engine => Ok(engine),
         }

@@ -24,19 +24,19 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
     );
     let key = error.path.join(".");
     let problem = match &error.kind {
-        Kind::UnknownField(unknown, known) => {
-            let nearest = known.iter().max_by(|a, b| {
-                strsim::jaro_winkler(unknown, a).total_cmp(&strsim::jaro_winkler(unknown, b))
+        Kind::UnknownField(unknown_key, valid_keys) => {
+            let nearest = valid_keys.iter().max_by(|a, b| {
+                strsim::jaro_winkler(unknown_key, a).total_cmp(&strsim::jaro_winkler(unknown_key, b))
             });
-            let hint = match find_section(unknown) {
+            let hint = match find_section(unknown_key) {
                 Some(section) => format!("move it to {section}; "),
                 None => nearest
                     .map(|nearest| format!("did you mean `{nearest}`? "))
                     .unwrap_or_default(),
             };
             return format!(
-                "{source}: {key}: unknown key `{unknown}`; {hint}valid keys: {}",
-                known.join(", ")
+                "{source}: {key}: unknown key `{unknown_key}`; {hint}valid keys: {}",
+                valid_keys.join(", ")
             );
         }
         Kind::MissingField(field) => return format!("{source}: `{field}` is missing"),

@@ -13,7 +13,8 @@ use serde::Deserialize;
 pub struct HaproxyConfig {
     /// The path of the binary. Defaults to a search of `PATH`.
     pub binary: Option<PathBuf>,
-    /// The address that clients connect to and that a bind on `node` listens on. Defaults to the agent's address.
+    /// The address that clients connect to, and that a bind with the address `node` listens on. Defaults to the
+    /// agent's.
     pub address: IpAddr,
     /// Whether other nodes run on this machine. If so, wildcard binds listen only on `address`.
     #[serde(default)]
@@ -38,7 +39,7 @@ pub struct HaproxyConfig {
     pub config_file: Option<PathBuf>,
     /// The master CLI socket, used to query the result of a reload.
     pub master_socket: Option<PathBuf>,
-    /// The method by which a new process takes over from the old one.
+    /// How listening sockets pass from the old HAProxy process to the new one during a reload.
     #[serde(default)]
     pub handover: HandoverChoice,
     /// The firewall for handover methods that need one.
@@ -47,7 +48,8 @@ pub struct HaproxyConfig {
     /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// How long pending handshakes may take before the old process is stopped, for handover methods that need a delay.
+    /// The time that pending handshakes get before the old process is stopped. Only some handover methods need this
+    /// delay.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }
@@ -56,17 +58,17 @@ fn default_certificate_dir() -> PathBuf {
     PathBuf::from("/etc/hafleet/certificates")
 }
 
-/// Coalesces a burst of writes into one or two reloads, so that old processes do not accumulate.
+/// Two seconds batch a burst of writes into one or two reloads, so that old processes do not accumulate.
 fn default_reload_min_interval() -> TimeSpan {
     TimeSpan::from_secs(2)
 }
 
-/// Exceeds the round-trip time of nearly all clients.
+/// 200 ms exceeds the round-trip time of nearly all clients.
 fn default_settle() -> TimeSpan {
     TimeSpan::from_millis(200)
 }
 
-/// The values of `haproxy.process`.
+/// The values of `haproxy.process`, which select a [`ProcessMode`]. `Own` means that the agent starts HAProxy itself.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum ProcessName {
@@ -106,16 +108,16 @@ impl HaproxyConfig {
     /// Reports keys that do not apply to the process mode, and required keys that are missing.
     pub(super) fn check(&self, errors: &mut Vec<String>) {
         let commands = [&self.reload_command, &self.start_command].map(Option::is_some);
-        for (key, is_set, mode) in [
+        for (key, is_set, required_mode) in [
             ("unit", self.unit.is_some(), ProcessName::Systemd),
             ("script", self.script.is_some(), ProcessName::Sysvinit),
             ("reload_command", commands[0], ProcessName::Command),
             ("start_command", commands[1], ProcessName::Command),
         ] {
-            if is_set && self.process != mode {
-                let mode = format!("{mode:?}").to_lowercase();
+            if is_set && self.process != required_mode {
+                let required_mode = format!("{required_mode:?}").to_lowercase();
                 errors.push(format!(
-                    "haproxy.{key}: applies only to process = \"{mode}\""
+                    "haproxy.{key}: applies only to process = \"{required_mode}\""
                 ));
             }
         }

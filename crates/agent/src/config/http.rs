@@ -14,7 +14,6 @@ pub struct HttpConfig {
     pub tls: bool,
     /// The files with bearer tokens that are accepted instead of a client certificate.
     pub tokens: Vec<PathBuf>,
-    /// Whether the listener serves the dashboard.
     pub dashboard: bool,
 }
 
@@ -35,15 +34,15 @@ impl HttpConfig {
         if listen.port() == 0 {
             errors.push("http.listen: port 0 is not allowed; use a port from 1 to 65535".into());
         }
-        let is_exposed = !listen.ip().is_loopback() && !self.tls;
-        if is_exposed && self.tokens.is_empty() {
+        let is_exposed_without_tls = !listen.ip().is_loopback() && !self.tls;
+        if is_exposed_without_tls && self.tokens.is_empty() {
             errors.push(format!(
                 "http.listen: {listen} is not loopback, so anyone who can reach it could read the \
                  fleet's metrics; set http.tls = true to require a fleet certificate, set \
                  http.tokens, or listen on 127.0.0.1"
             ));
         }
-        if is_exposed && self.dashboard {
+        if is_exposed_without_tls && self.dashboard {
             errors.push(format!(
                 "http.dashboard: without TLS, an eavesdropper on {listen} could hijack dashboard \
                  sessions; set http.tls = true, or listen on 127.0.0.1"

@@ -7,7 +7,7 @@ use serde::Deserialize;
 
 const MAX_VALID_DAYS: u32 = 365;
 
-/// The settings of the intermediate CA and the join listener.
+/// The settings of this node's intermediate CA, and of the join listener, where new nodes request their certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct IssuerConfig {

@@ -7,7 +7,7 @@ use hafleet_identity::ConnectionLimits;
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// With fewer concurrent streams, two agents could not gossip and replicate documents at the same time.
+/// The minimum of `streams_per_connection`. With fewer, two agents could not gossip and replicate at the same time.
 const MIN_STREAMS: u32 = 8;
 
 /// The configured limits. An unset limit uses its default.

@@ -64,18 +64,17 @@ pub struct Config {
     /// The agents to contact at startup, as `HOST:PORT`.
     #[serde(default, deserialize_with = "with_ports::<_, DEFAULT_PORT>")]
     pub seeds: Vec<String>,
-    /// The directory for persistent state.
     pub data_dir: PathBuf,
     /// Whether the node runs without HAProxy. A witness counts toward the quorum and can be the leader, but never
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
-    /// How long a stopping agent may wait for its node to leave DNS. Set where HAProxy stops with the agent.
+    /// How long a stopping agent waits for its node's removal from DNS. Useful where HAProxy stops together with the
+    /// agent.
     pub drain_on_stop: Option<TimeSpan>,
     member_retention: Option<TimeSpan>,
-    /// The node's EC2 instance.
+    /// The ID of the node's EC2 instance.
     pub instance: Option<ValueSource<InstanceName>>,
-    /// The node's availability zone.
     pub zone: Option<String>,
     #[serde(default)]
     addresses: AddressesConfig,
@@ -118,6 +117,7 @@ pub struct Config {
     pub traces: Option<TracesConfig>,
 }
 
+/// The `[tls]` section, which serde deserializes directly into [`IdentityFiles`].
 #[derive(Deserialize)]
 #[serde(remote = "IdentityFiles", deny_unknown_fields, default = "default_tls")]
 struct TlsSection {
@@ -238,13 +238,13 @@ impl Config {
 
     /// Returns all ports that the agent listens on.
     pub fn ports(&self) -> BTreeSet<u16> {
-        let others = [
+        let optional_listeners = [
             self.lb_agent.as_ref().map(|lb_agent| lb_agent.listen),
             self.elb.as_ref().map(|elb| elb.listen),
             self.http.as_ref().map(|http| http.listen),
         ];
-        let others = others.into_iter().flatten().map(|address| address.port());
-        others.chain([self.port, self.issuer.port]).collect()
+        let optional_listeners = optional_listeners.into_iter().flatten().map(|address| address.port());
+        optional_listeners.chain([self.port, self.issuer.port]).collect()
     }
 
     /// Returns the node-specific inputs for rendering HAProxy's configuration.
@@ -333,7 +333,7 @@ fn with_dependent_defaults(figment: Figment) -> Figment {
         .join(Serialized::default("data_dir", data_dir))
 }
 
-/// Deserializes a list of `HOST` or `HOST:PORT` strings, adding the port `DEFAULT` where it is missing.
+/// Deserializes a list of `HOST` or `HOST:PORT` strings, adding the port `DEFAULT` to each string without a port.
 fn with_ports<'de, D: Deserializer<'de>, const DEFAULT: u16>(
     deserializer: D,
 ) -> Result<Vec<String>, D::Error> {
@@ -349,16 +349,16 @@ fn with_ports<'de, D: Deserializer<'de>, const DEFAULT: u16>(
 }
 
 /// Normalizes `address` to `HOST:PORT`. Returns `None` if it is invalid.
-fn with_port(address: &str, default: u16) -> Option<String> {
+fn with_port(address: &str, default_port: u16) -> Option<String> {
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
             (host, port.parse().ok()?)
         }
         Some(_) if address.parse::<std::net::Ipv6Addr>().is_ok() => {
-            return Some(format!("[{address}]:{default}"));
+            return Some(format!("[{address}]:{default_port}"));
         }
         Some(_) => return None,
-        None => (address, default),
+        None => (address, default_port),
     };
     let is_host = !host.is_empty()
         && host

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use hafleet_model::report::InstanceName;
 use serde::Deserialize;
 
-/// The source of a property of the host.
+/// Where a value, such as an address of the node, comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(
     try_from = "String",

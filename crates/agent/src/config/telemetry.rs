@@ -7,7 +7,6 @@ use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
 const MIN_BYTES: u64 = 10_000;
-/// The maximum number of rotated audit files.
 const MAX_KEEP: u32 = 100;
 const STATSD_PORT: u16 = 8125;
 
@@ -92,10 +91,8 @@ pub struct StatsdConfig {
     pub receivers: Vec<String>,
     #[serde(default)]
     pub format: StatsdFormat,
-    /// The interval between pushes.
     #[serde(default = "default_interval")]
     pub interval: TimeSpan,
-    /// The prefix of all metric names.
     #[serde(default = "default_prefix")]
     pub prefix: String,
     /// Additional DogStatsD tags, by name.

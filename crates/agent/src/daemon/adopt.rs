@@ -1,7 +1,7 @@
-//! Adoption of an HAProxy that is already running on a machine without an agent.
+//! Adoption: taking over an HAProxy that is already running on a machine without an agent.
 //!
-//! Its configuration becomes the node's local configuration, and the fleet's spec is not changed. An agent that starts
-//! afterwards finds HAProxy in the state in which a previous agent would have left it.
+//! HAProxy's configuration becomes the node's *local configuration*, which replaces the fleet's spec on this node only.
+//! An agent that starts afterwards finds HAProxy as if a previous agent had managed it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -72,34 +72,33 @@ impl From<CheckError> for AdoptError {
 /// # Errors
 /// Returns HAProxy's diagnostics with their line numbers, or the reason why HAProxy could not be run.
 pub async fn check_adoption(config: &Config, text: &str) -> Result<String, AdoptError> {
-    // The agent's directory may be locked by a running agent, or may not exist yet.
+    // Work in a temporary directory, because the agent's directory may be locked by a running agent or may not exist
+    // yet.
     let temp_dir = tempfile::tempdir().map_err(AgentError::System)?;
     let configured = haproxy_settings(config);
-    let mut settings = configured.clone();
-    settings.config_dir = temp_dir.path().join("haproxy");
-    settings.runtime_dir = temp_dir.path().join("run");
-    let proxy = Proxy::open(settings.clone()).await?;
+    let mut temporary = configured.clone();
+    temporary.config_dir = temp_dir.path().join("haproxy");
+    temporary.runtime_dir = temp_dir.path().join("run");
+    let proxy = Proxy::open(temporary.clone()).await?;
     let (_, rendered) = render_haproxy_cfg(&proxy.inspector(), text)?;
     proxy.check(&rendered).await?;
     // Show the configured directories instead of the temporary ones.
     let display = |path: &std::path::Path| path.display().to_string();
     let preview = proxy.inspector().preview(&rendered);
     let preview = preview.replace(
-        &display(&settings.config_dir),
+        &display(&temporary.config_dir),
         &display(&configured.config_dir),
     );
     Ok(preview.replace(
-        &display(&settings.runtime_dir),
+        &display(&temporary.runtime_dir),
         &display(&configured.runtime_dir),
     ))
 }
 
-/// Reloads the service's HAProxy with the haproxy.cfg `text`, and saves that as the node's local configuration by
-/// `author`. The servers in `out_of_service` keep their state, as do those that HAProxy reports as out of service. No
+/// Reloads the running HAProxy with the haproxy.cfg `text`, and saves `text` as the node's local configuration,
+/// attributed
+/// to `author`. Servers stay disabled or drained if they are in `out_of_service` or if HAProxy reports them as such. No
 /// agent may be running with `config`.
-///
-/// # Errors
-/// If the configuration cannot be applied, HAProxy keeps serving with its previous file.
 pub async fn adopt_haproxy(
     config: &Config,
     text: &str,
@@ -122,7 +121,7 @@ pub async fn adopt_haproxy(
     })
 }
 
-/// Converts a haproxy.cfg to a spec, and renders that spec for this node.
+/// Wraps a haproxy.cfg in a spec. Returns the spec's text and the configuration rendered from it for this node.
 fn render_haproxy_cfg(
     inspector: &Inspector,
     text: &str,
@@ -141,7 +140,7 @@ fn render_haproxy_cfg(
 pub async fn clear_adoption(config: &Config) -> io::Result<()> {
     let store = open_local_config(config).map_err(io::Error::other)?;
     store.remove().await.map_err(io::Error::other)?;
-    // The runtime sockets of draining processes are no longer needed.
+    // Remove the runtime sockets (`haproxy-NUMBER.sock`) of draining processes, which are no longer needed.
     let sockets = std::fs::read_dir(&config.haproxy.runtime_dir)?.flatten();
     for socket in sockets {
         let name = socket.file_name();

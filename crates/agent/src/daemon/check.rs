@@ -16,63 +16,64 @@ use crate::trust::{joins, node_certificate};
 /// Returns a message for each problem that would prevent an agent from starting with `config`.
 pub async fn check(config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
-    let mut report = |problem: Option<String>| problems.extend(problem);
-    report(log::filter(&config.log).err());
+    let mut add_problem = |problem: Option<String>| problems.extend(problem);
+    add_problem(log::filter(&config.log).err());
     let credentials = node_certificate::load(config);
     if let (Ok(credentials), Some(ca_files)) = (&credentials, config.issuer.local_ca_files()) {
-        report(joins::load_node_ca(&config.fleet, ca_files, credentials).err());
+        add_problem(joins::load_node_ca(&config.fleet, ca_files, credentials).err());
     }
     if let (Ok(credentials), Some(lb_agent)) = (&credentials, &config.lb_agent) {
-        let (unreadable, invalid) = lb_agent.check_files(credentials);
-        let all = unreadable.into_iter().chain(invalid);
-        all.for_each(|problem| report(Some(format!("lb_agent: {problem}"))));
+        let (token_errors, certificate_errors) = lb_agent.check_files(credentials);
+        let file_errors = token_errors.into_iter().chain(certificate_errors);
+        file_errors.for_each(|problem| add_problem(Some(format!("lb_agent: {problem}"))));
         for name in lb_agent.local_users().1 {
             let message = format!(
                 "lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user"
             );
-            report(Some(message));
+            add_problem(Some(message));
         }
-        report(bind_error(config, lb_agent.listen));
+        add_problem(bind_error(config, lb_agent.listen));
     }
     if let Some(elb) = &config.elb {
-        report(bind_error(config, elb.listen));
+        add_problem(bind_error(config, elb.listen));
     }
     if let Some(http) = &config.http {
-        let unreadable = http.tokens.iter().filter_map(|file| read_token(file).err());
-        unreadable.for_each(|problem| report(Some(format!("http: {problem}"))));
-        report(bind_error(config, http.listen));
+        let token_errors = http.tokens.iter().filter_map(|file| read_token(file).err());
+        token_errors.for_each(|problem| add_problem(Some(format!("http: {problem}"))));
+        add_problem(bind_error(config, http.listen));
     }
-    report(credentials.err().map(|error| error.to_string()));
-    report(config.etcd.check().err().map(|error| error.to_string()));
+    add_problem(credentials.err().map(|error| error.to_string()));
+    add_problem(config.etcd.check().err().map(|error| error.to_string()));
     let docker = &config.docker;
     for file in [&docker.ca, &docker.certificate, &docker.key]
         .into_iter()
         .flatten()
     {
         let read_error = std::fs::read(file).err();
-        report(read_error.map(|error| format!("docker: {}: {error}", file.display())));
+        add_problem(read_error.map(|error| format!("docker: {}: {error}", file.display())));
     }
-    report(
+    add_problem(
         create_directories(config)
             .err()
             .map(|error| error.to_string()),
     );
     if !config.witness {
         let settings = haproxy_settings(config).validate();
-        report(settings.err().map(|error| with_causes(&error)));
+        add_problem(settings.err().map(|error| with_causes(&error)));
         let haproxy = Binary::find(config.haproxy.binary.as_deref()).await;
-        report(haproxy.err().map(|error| with_causes(&error)));
+        add_problem(haproxy.err().map(|error| with_causes(&error)));
     }
-    report(bind_error(config, config.listen()));
+    add_problem(bind_error(config, config.listen()));
     for seed in &config.seeds {
         let unresolved = tokio::net::lookup_host(seed).await.err();
-        report(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
+        add_problem(unresolved.map(|error| format!("seeds: {seed} cannot be resolved: {error}")));
     }
     problems
 }
 
-/// Returns the error from binding `address`, if any. A port that is in use is accepted while this data directory's
-/// agent is running, because a restart frees it.
+/// Tries to bind `address` and returns the error, if any. "Address in use" is ignored while an agent is running with
+/// the
+/// same data directory, because restarting that agent frees the port.
 fn bind_error(config: &Config, address: SocketAddr) -> Option<String> {
     let error = listen(address).err()?;
     let is_port_in_use = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);

@@ -64,7 +64,6 @@ pub enum AgentError {
         address: SocketAddr,
         source: std::io::Error,
     },
-    /// The cluster layer failed to start.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
     /// An essential task of the cluster layer failed after startup.
@@ -80,8 +79,9 @@ pub enum AgentError {
 }
 
 impl AgentError {
-    /// Returns whether the cause may be fixed while the agent waits in standalone mode. Errors in `agent.toml`, and
-    /// errors that leave no HAProxy to manage, make the agent exit immediately.
+    /// Returns whether the agent should wait in standalone mode, managing only its HAProxy, and retry. It exits instead
+    /// after
+    /// an error in `agent.toml`, or an error that leaves it no HAProxy to manage.
     pub(crate) fn is_retryable(&self) -> bool {
         match self {
             Self::Certificate(error) => matches!(

@@ -29,7 +29,8 @@ use super::tasks::Tasks;
 use crate::api::AdminApi;
 use crate::config::Config;
 
-/// Starts the leader's controllers. Only the rollout controller starts later, with the listeners.
+/// Starts the leader's controllers, except the rollout controller, which starts later. Also starts the loops with which
+/// every node checks its *fitness*, its ability to do the leader's work.
 pub(super) fn spawn_leader_tasks(
     tasks: &mut Tasks,
     config: &Config,
@@ -43,8 +44,8 @@ pub(super) fn spawn_leader_tasks(
         "discovery",
         run_discovery(config, api, ec2, &fitness, stop.clone()),
     );
-    let budget = Budget::new(Publication::default().requests_per_second);
-    let route53 = Route53::new(Route53Settings::default(), budget.clone());
+    let dns_request_budget = Budget::new(Publication::default().requests_per_second);
+    let route53 = Route53::new(Route53Settings::default(), dns_request_budget.clone());
     let zones: Arc<dyn ZoneLookup> = Arc::new(Providers::new(route53, config.dns_keys.clone()));
     let dns_controller = DnsController::new(
         renderer.clone(),
@@ -52,14 +53,14 @@ pub(super) fn spawn_leader_tasks(
         fitness.clone(),
         Arc::clone(&api.credentials),
         Arc::clone(&zones),
-        budget,
+        dns_request_budget,
     );
-    let leases = dns_controller.leases_held();
+    let dns_leases = dns_controller.leases_held();
     tasks.reconcile(
         LeaderLoop::new(fleet, dns_controller),
         dns::controller::SCHEDULE,
     );
-    let elastic_ips = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, leases);
+    let elastic_ips = ElasticIpController::new(renderer.clone(), fitness.clone(), ec2, dns_leases);
     tasks.reconcile(
         LeaderLoop::new(fleet, elastic_ips),
         elastic::controller::SCHEDULE,
@@ -82,15 +83,15 @@ pub(super) fn spawn_leader_tasks(
         data_dir: config.data_dir.clone(),
         credentials: Arc::clone(&api.credentials),
     };
-    let features = FeatureCheck::new(features, fleet.clone());
+    let feature_check = FeatureCheck::new(features, fleet.clone());
     let (cluster, required) = (&fleet.cluster, RequiredResources::new(fleet.clone()));
-    let access = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
-    tasks.reconcile(access, fitness::SCHEDULE);
-    let fitness = FitnessLoop::new(cluster.clone(), &fitness, host_check, features, required);
-    tasks.reconcile(fitness, fitness::SCHEDULE);
+    let access_loop = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
+    tasks.reconcile(access_loop, fitness::SCHEDULE);
+    let fitness_loop = FitnessLoop::new(cluster.clone(), &fitness, host_check, feature_check, required);
+    tasks.reconcile(fitness_loop, fitness::SCHEDULE);
 }
 
-/// Runs the discovery controller, and the reporter of this node's containers if it has a Docker engine.
+/// Runs the discovery controller and, if this node has a Docker engine, the loop that reports the node's containers.
 fn run_discovery(
     config: &Config,
     api: &AdminApi,
@@ -105,17 +106,17 @@ fn run_discovery(
         fleet.secrets.clone(),
     ));
     let writer = api.certificates.clone();
-    let sources = DiscoveryController::new(writer, handle.clone(), fitness.clone(), launcher);
-    let sources = LeaderLoop::new(fleet, sources);
-    let sources = reconcile::run(sources, discovery::controller::SCHEDULE, stop.clone());
+    let controller = DiscoveryController::new(writer, handle.clone(), fitness.clone(), launcher);
+    let controller = LeaderLoop::new(fleet, controller);
+    let controller = reconcile::run(controller, discovery::controller::SCHEDULE, stop.clone());
     let containers = config.docker.engine().ok().flatten().map(|engine| {
         let containers = ContainersLoop::new(fleet, handle.clone(), engine);
         reconcile::run(containers, discovery::containers::SCHEDULE, stop)
     });
     async move {
         match containers {
-            Some(containers) => drop(tokio::join!(sources, containers)),
-            None => sources.await,
+            Some(containers) => drop(tokio::join!(controller, containers)),
+            None => controller.await,
         }
     }
 }

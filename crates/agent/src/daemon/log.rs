@@ -37,7 +37,8 @@ pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     Ok(flush)
 }
 
-/// Extends each directive for the target `hafleet_agent` to the crates that were part of it before 0.4.0.
+/// Copies each `hafleet_agent` directive for the crates split off in 0.4.0, so that older filters still cover their
+/// logs.
 fn with_agent_crates(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim);
     let suffixes = directives.filter_map(|directive| directive.strip_prefix("hafleet_agent"));

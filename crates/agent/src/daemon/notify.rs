@@ -10,7 +10,6 @@ use tokio::sync::watch;
 /// The startup timeout in microseconds. Large configurations and unresolvable host names make HAProxy slow to start.
 const START_TIMEOUT_MICROS: u32 = 600_000_000;
 
-/// Extends the startup timeout before HAProxy is started.
 pub(crate) fn starting() {
     send(&[NotifyState::ExtendTimeoutUsec(START_TIMEOUT_MICROS)]);
 }
@@ -20,7 +19,7 @@ pub(crate) fn ready() {
     send(&[NotifyState::Ready]);
 }
 
-/// Reports readiness after `delay`. The service manager ignores repeated notifications.
+/// Reports readiness after `delay`, in case nothing has reported it by then. Repeated notifications are ignored.
 pub(crate) fn ready_within(delay: Duration) {
     tokio::spawn(async move {
         tokio::time::sleep(delay).await;
@@ -58,13 +57,15 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
             last = current;
         }
         if view.changed().await.is_err() {
+            // The cluster has shut down. Do not return, because the exit of a task counts as a failure.
             std::future::pending::<()>().await;
         }
     }
 }
 
-/// Formats the status text. The CLI's `systemd` module, also in 0.3.0, takes the prefix "in fleet" to mean that the node
-/// has joined, so the text starts differently while there is no leader.
+/// Formats the status text. The CLI's `systemd` module, including that of 0.3.0, treats the prefix "in fleet" as proof
+/// that
+/// the node has joined. The text therefore has another prefix while there is no leader.
 fn status_text(view: &View, fleet: &str) -> String {
     let Some(local) = view.local_member() else {
         return format!("in fleet {fleet}");

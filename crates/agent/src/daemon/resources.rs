@@ -23,7 +23,7 @@ use crate::trust::node_certificate::{self, NodeCertificateError};
 use crate::trust::revocations::RevocationStore;
 use crate::trust::tokens::TokenStore;
 
-/// The open resources of an agent that is ready to start its components.
+/// The open resources of an agent that is ready to start its components. A [`Port`] is not necessarily bound yet.
 pub(crate) struct AgentResources {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) revocations: RevocationStore,
@@ -74,8 +74,8 @@ impl AgentResources {
         let vault = open_vault(config)?;
         let store = open_store(config)?;
 
-        let sources = config.addresses();
-        let addresses = metadata::addresses_at_start(&sources).await;
+        let address_sources = config.addresses();
+        let addresses = metadata::addresses_at_start(&address_sources).await;
         let instance = metadata::instance_at_start(config.instance.as_ref()).await;
         let cluster_config = ClusterConfig {
             addresses: addresses.clone(),
@@ -100,7 +100,7 @@ impl AgentResources {
             vault,
             peers,
             addresses: AddressesLoop {
-                sources,
+                sources: address_sources,
                 known: addresses,
                 cluster: cluster.clone(),
             },
@@ -114,7 +114,8 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate, renewing it with the stored intermediate CA if it expired during downtime.
+/// Loads the node certificate. If it expired while the agent was down, renews it with an intermediate CA stored
+/// locally.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,
@@ -128,16 +129,16 @@ fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError>
         if expired.identity.as_ref() != Some(&identity) {
             return Err("the certificate belongs to another node".to_owned());
         }
-        let mut reason =
+        let mut last_failure =
             "the fleet had no intermediate CA when this node was last connected".to_owned();
         for ca in intermediate_ca::candidates(config, &stored_secrets(config)?) {
             intermediate_ca::renew_node_certificate(config, &ca, &expired)?;
             match node_certificate::load(config) {
                 Ok(credentials) => return Ok(credentials),
-                Err(error) => reason = with_causes(&error),
+                Err(error) => last_failure = with_causes(&error),
             }
         }
-        Err(reason)
+        Err(last_failure)
     };
     match renew() {
         Ok(credentials) => {
@@ -166,7 +167,6 @@ pub(crate) fn open_store(config: &Config) -> Result<Arc<Store>, AgentError> {
     Ok(Store::open(config.data_dir.join("state.redb"))?)
 }
 
-/// Opens the vault that decrypts the fleet's secrets.
 pub(crate) fn open_vault(config: &Config) -> Result<Vault, AgentError> {
     let keyring = config.data_dir.join("fleet-keys.json");
     let (node, fleet) = (config.node_id.clone(), config.fleet.clone());
@@ -207,8 +207,8 @@ fn open_revocations(
     credentials: &Arc<Credentials>,
 ) -> Result<RevocationStore, AgentError> {
     let path = config.data_dir.join("revocations");
-    let identity_lists = config.tls.revocations();
-    let opened = RevocationStore::open(Arc::clone(credentials), path.clone(), &identity_lists);
+    let configured_revocation_lists = config.tls.revocations();
+    let opened = RevocationStore::open(Arc::clone(credentials), path.clone(), &configured_revocation_lists);
     opened.map_err(|source| AgentError::Directory {
         path: path.display().to_string(),
         source,

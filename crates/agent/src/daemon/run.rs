@@ -17,7 +17,7 @@ use super::tasks::PanicWatcher;
 use super::{log, notify};
 use crate::config::Config;
 
-/// The time limit for a graceful shutdown, which is enough to finish a reload.
+/// The time limit for a graceful shutdown. It is long enough for a reload in progress to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long HAProxy may drain its connections when it is stopped together with its node.
 const HAPROXY_GRACE: Duration = Duration::from_secs(30);
@@ -35,40 +35,41 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let mut panics = PanicWatcher::install();
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    // From here on, SIGHUP no longer terminates the process.
+    // Register SIGHUP early, so that it cannot terminate the process. It later triggers a reload of HAProxy.
     let hangups = signal(SignalKind::hangup())?;
     let stop = CancellationToken::new();
 
     notify::spawn_watchdog();
-    // Start HAProxy before contacting the fleet, so that serving traffic never depends on it.
+    // Start HAProxy before contacting the fleet, so that serving traffic never depends on the fleet.
     let mut standalone = Standalone::start(&config).await?;
-    let ready = {
-        let mut ready = std::pin::pin!(standalone.run_until_ready(&config, &stop));
+    let resources = {
+        let mut open_resources = std::pin::pin!(standalone.run_until_ready(&config, &stop));
         loop {
             tokio::select! {
-                ready = &mut ready => break ready?,
+                open_resources = &mut open_resources => break open_resources?,
                 _ = terminate.recv() => stop.cancel(),
                 _ = interrupt.recv() => stop.cancel(),
                 failure = panics.first() => return Err(AgentError::TaskFailed(failure)),
             }
         }
     };
-    let Some(resources) = ready else {
+    let Some(resources) = resources else {
         tracing::info!("agent stopping; HAProxy keeps running");
         return Ok(());
     };
-    let (cluster, leaving, withdrawal, mut tasks) =
+    let (cluster, leave_signal, dns_withdrawal, mut tasks) =
         start(&config, features, standalone, resources, hangups, &stop)?;
     let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", status_updates);
 
-    // `Ok(None)` means a signal, and `Ok(Some(_))` that the node has left the fleet.
+    // Run until there is a reason to stop. `Ok(None)` means a signal, and `Ok(Some(_))` that the node has left the
+    // fleet.
     let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),
-        left = leaving.wait() => Ok(Some(left)),
+        left = leave_signal.wait() => Ok(Some(left)),
         error = cluster.failed() => Err(AgentError::ClusterFailed(error)),
-        // The panic hook reports more detail than the task's `JoinError`.
+        // A panic triggers both of the following branches. The panic hook has more detail than the task's `JoinError`.
         failure = panics.first() => Err(AgentError::TaskFailed(failure)),
         failure = tasks.next_failure() => Err(AgentError::TaskFailed(failure)),
     };
@@ -76,7 +77,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::info!(%limit, "removing this node from DNS before the agent stops");
         // A second signal cuts the wait short.
         tokio::select! {
-            () = withdrawal.run() => {}
+            () = dns_withdrawal.run() => {}
             () = tokio::time::sleep(limit.duration()) => {
                 tracing::warn!(%limit, "timed out; this node may still be in DNS; see `hafleet dns list`");
             }
@@ -105,7 +106,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         tracing::error!("graceful shutdown timed out; aborting the remaining tasks");
     }
     drop(tasks);
-    if result?.is_some_and(|left| left.stops_haproxy) && !config.witness {
+    if result?.is_some_and(|leave_outcome| leave_outcome.stops_haproxy) && !config.witness {
         stop_haproxy(&config, HAPROXY_GRACE).await?;
     }
     Ok(())

@@ -46,7 +46,7 @@ pub(crate) fn listen(address: SocketAddr) -> Result<TcpListener, AgentError> {
 }
 
 pub(crate) fn haproxy_settings(config: &Config) -> Settings {
-    let directory = config.haproxy.files_in(&config.data_dir);
+    let files_dir = config.haproxy.files_in(&config.data_dir);
     Settings {
         binary: config.haproxy.binary.clone(),
         process: config.haproxy.process(),
@@ -59,14 +59,14 @@ pub(crate) fn haproxy_settings(config: &Config) -> Settings {
         hidden: secret_files(config),
         ..Settings::new(
             config.node_context(),
-            directory,
+            files_dir,
             &config.haproxy.runtime_dir,
             Sandbox::current_exe(),
         )
     }
 }
 
-/// Lists the agent's key and secret files, which an HAProxy configuration must not read. Some of them may not exist.
+/// Lists the agent's key and secret files, which are hidden from HAProxy configurations. Some of them may not exist.
 fn secret_files(config: &Config) -> Vec<PathBuf> {
     let mut files = vec![
         config.tls.key.clone(),

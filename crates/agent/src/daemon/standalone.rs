@@ -17,13 +17,13 @@ use super::settings::{create_directories, haproxy_settings};
 use super::standalone_marker::StandaloneMarker;
 use crate::config::Config;
 
-/// How long the readiness notification waits for the agent's port to open after HAProxy has started.
+/// The longest that the readiness notification waits for the agent's port to open, once HAProxy has started.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between checks of the HAProxy process.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum delay between attempts to join the fleet.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// The delay is also at least this multiple of the last attempt's duration, because opening a large store is slow.
+/// The retry delay is at least this multiple of the last attempt's duration, because opening a large store is slow.
 const RETRY_DELAY_FACTOR: u32 = 10;
 
 /// The local HAProxy, before the agent has joined its fleet.
@@ -83,7 +83,7 @@ impl Standalone {
     ) -> Result<Option<AgentResources>, AgentError> {
         let mut marker: Option<StandaloneMarker> = None;
         while !stop.is_cancelled() {
-            let start = Instant::now();
+            let attempt_start = Instant::now();
             let opened = AgentResources::open(config).await;
             // The agent is either listening or about to report why not, so the service manager can stop waiting.
             notify::ready();
@@ -110,7 +110,7 @@ impl Standalone {
                 marker = Some(StandaloneMarker::write(config, error, since_ms));
             }
             let retry_at =
-                Instant::now() + MIN_RETRY_DELAY.max(start.elapsed() * RETRY_DELAY_FACTOR);
+                Instant::now() + MIN_RETRY_DELAY.max(attempt_start.elapsed() * RETRY_DELAY_FACTOR);
             while Instant::now() < retry_at && !stop.is_cancelled() {
                 self.poll_haproxy().await;
                 tokio::select! {
@@ -130,7 +130,8 @@ impl Standalone {
         }
     }
 
-    /// Restarts HAProxy if it is down, or else restores the parts of its configuration that it had to omit.
+    /// Restarts HAProxy if it is down. If HAProxy was started with only part of its configuration, retries the whole of
+    /// it.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;
@@ -144,6 +145,7 @@ impl Standalone {
                 self.last_error = None;
                 log_restart(&restart);
             }
+            // Nothing was restored in this call.
             Ok(None) => {}
             Err(error) => {
                 let error = with_causes(&error);
@@ -159,8 +161,9 @@ impl Standalone {
     }
 }
 
-/// Restores the fleet's certificate files after the in-memory file system that held them was cleared. HAProxy runs
-/// without any certificates that this node cannot decrypt on its own.
+/// Rewrites the fleet's certificate files from the local store, after the in-memory file system that held them was
+/// cleared.
+/// If this node cannot decrypt a certificate without its peers, HAProxy runs without that certificate.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

@@ -74,7 +74,9 @@ use crate::trust::security::SecurityChecker;
 /// The name of the task that owns HAProxy.
 pub(super) const DATA_PLANE: &str = "HAProxy";
 
-/// Starts all components of the agent. They run until `stop` is cancelled.
+/// Starts all components of the agent, which run until `stop` is cancelled. Returns what shutdown needs: the cluster,
+/// the
+/// signal that the node has left the fleet, the handle that removes the node from DNS, and the running tasks.
 pub(super) fn start(
     config: &Config,
     features: Features,
@@ -89,11 +91,11 @@ pub(super) fn start(
     let (cluster, credentials, http) = (resources.cluster, resources.credentials, resources.http);
     tracing::info!(node = %config.node_id, fleet = %config.fleet, address = %config.address(), "agent started");
 
-    // The documents, then the handles that the API holds.
+    // Set up the documents (`Fleet`), then the component handles that make up the API.
     let mut tasks = Tasks::new(stop);
-    let (name, node) = (config.fleet.clone(), config.node_id.clone());
+    let (fleet_name, node) = (config.fleet.clone(), config.node_id.clone());
     let fleet = Fleet::new(
-        name,
+        fleet_name,
         node,
         cluster.clone(),
         resources.vault,
@@ -186,23 +188,23 @@ pub(super) fn start(
         audit: resources.audit,
         traces,
     };
-    // HAProxy's loops start before all others.
+    // Start HAProxy's loops before all others. A witness has no HAProxy.
     if let Some(proxy) = proxy {
         spawn_haproxy(&mut tasks, config, &api, proxy, stop);
     }
-    // Loops that run on every node.
+    // Start the loops that run on every node.
     if let Some((collector, receiver)) = config.traces.clone().zip(trace_receiver) {
         let names = (&config.fleet, &config.node_id);
-        let traces = OtlpLoop::new(collector, names, cluster.clone(), receiver);
-        tasks.reconcile(traces, otlp::SCHEDULE);
+        let trace_exporter = OtlpLoop::new(collector, names, cluster.clone(), receiver);
+        tasks.reconcile(trace_exporter, otlp::SCHEDULE);
     }
     spawn_node(&mut tasks, config, &api, resources.ports);
     tasks.reconcile(resources.addresses, metadata::ADDRESSES_SCHEDULE);
     tasks.reconcile(resources.instance, metadata::INSTANCE_SCHEDULE);
     spawn_trust(&mut tasks, &api.trust);
-    let joins = join_listener::serve(enrollment, config.limits.connections(), stop.clone());
-    tasks.spawn_fallible("issuer", joins);
-    // Loops that are active only on the leader.
+    let join_server = join_listener::serve(enrollment, config.limits.connections(), stop.clone());
+    tasks.spawn_fallible("issuer", join_server);
+    // Start the loops that are active only on the leader.
     spawn_leader_tasks(&mut tasks, config, features, &api, stop);
     let leaving = api.leaving.clone();
     let withdrawal = Withdrawal {
@@ -213,8 +215,8 @@ pub(super) fn start(
         "reloads by signal",
         reload_on_sighup(hangups, api.local.reloads.clone()),
     );
-    // Listeners.
-    let limits = config.limits.requests();
+    // Start the rollout controller and the listeners: lb-agent, ELB with its access logs, HTTP and finally gRPC.
+    let request_limits = config.limits.requests();
     let gate = Gate::new(Arc::clone(&credentials), Arc::new(api.audit.clone()));
     let rollouts = LeaderLoop::new(&fleet, RolloutController::new(api.rollouts.clone()));
     tasks.reconcile(rollouts, rollout::controller::SCHEDULE);
@@ -226,7 +228,7 @@ pub(super) fn start(
         stop.clone(),
     );
     tasks.spawn_fallible("listener for callers of lb-agent", lb_agent_server);
-    let elb = elb::serve(
+    let elb_server = elb::serve(
         resources.elb,
         api.clone(),
         features.ec2_factory(),
@@ -234,7 +236,7 @@ pub(super) fn start(
         config.limits.clone(),
         stop.clone(),
     );
-    tasks.spawn_fallible("ELB listener", elb);
+    tasks.spawn_fallible("ELB listener", elb_server);
     if let Some(directory) = config.elb.as_ref().and_then(|elb| elb.access_logs.clone()) {
         let logs = AccessLogs {
             checkpoint_file: config.data_dir.join("access-logs"),
@@ -244,12 +246,12 @@ pub(super) fn start(
             address: config.address().ip(),
         };
         let (specs, inspector) = (fleet.specs.clone(), api.local.renderer.inspector.clone());
-        let newest = move || specs.newest();
-        let logs = logs.write(inspector, newest, stop.clone());
+        let newest_spec = move || specs.newest();
+        let logs = logs.write(inspector, newest_spec, stop.clone());
         tasks.spawn("access logs", logs);
     }
-    let (health, services) = services(api.clone(), resources.peers)?;
-    let guard = RequestGuard::new(limits.clone());
+    let (health_reporter, services) = services(api.clone(), resources.peers)?;
+    let guard = RequestGuard::new(request_limits.clone());
     let relay = Relay::new(Arc::new(fleet.clone()));
     let dashboard_service = guard.layer(gate.layer(relay.layer(services.clone())));
     let http_handles = HttpHandles {
@@ -274,7 +276,7 @@ pub(super) fn start(
         stop.clone(),
     );
     tasks.spawn_fallible("HTTP listener", http_server);
-    let server = limits.server();
+    let server = request_limits.server();
     let server = server
         .layer(MapResponseLayer::new(clocks::with_date_header))
         .layer(guard)
@@ -284,7 +286,7 @@ pub(super) fn start(
         .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());
     let server = async move {
         for service in ["hafleet.v1.Admin", "hafleet.v1.Query"] {
-            let serving = health.set_service_status(service, ServingStatus::Serving);
+            let serving = health_reporter.set_service_status(service, ServingStatus::Serving);
             serving.await;
         }
         server.await.map_err(|error| with_causes(&error))
@@ -301,6 +303,7 @@ async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
         );
         reloads.request();
     }
+    // Do not return, because the exit of a task counts as a failure.
     std::future::pending::<()>().await;
 }
 
@@ -318,25 +321,25 @@ fn spawn_haproxy(
         DataPlaneLoop::new(proxy, api.local.clone(), reload_limiter, api.traces.clone());
     let data_plane = reconcile::run(data_plane, control_loop::SCHEDULE, stop.clone());
     tasks.spawn(DATA_PLANE, data_plane);
-    if let Some(blocks) = BlocklistController::new(&api.blocklist) {
-        tasks.reconcile(blocks, blocklist::controller::SCHEDULE);
+    if let Some(blocklist_controller) = BlocklistController::new(&api.blocklist) {
+        tasks.reconcile(blocklist_controller, blocklist::controller::SCHEDULE);
     }
     let traffic_file = config.data_dir.join("traffic.json");
     let (specs, monitor) = (api.fleet.specs.clone(), api.queries.monitor.clone());
     let traffic = TrafficTracker::open(cluster.clone(), specs, monitor, traffic_file);
     let (inspector, activity) = (renderer.inspector.clone(), api.status.activity.clone());
-    let health = BackendMonitor::new(
+    let health_monitor = BackendMonitor::new(
         inspector.clone(),
         cluster.clone(),
         activity.clone(),
         traffic,
     );
-    tasks.reconcile(health, backend_monitor::SCHEDULE);
-    let limits = RateLimitController {
+    tasks.reconcile(health_monitor, backend_monitor::SCHEDULE);
+    let rate_limit_controller = RateLimitController {
         renderer: renderer.clone(),
         counts: api.counts.clone(),
     };
-    tasks.reconcile(limits, rate_limits::controller::SCHEDULE);
+    tasks.reconcile(rate_limit_controller, rate_limits::controller::SCHEDULE);
     let routes = RouteMonitor::new(cluster.clone(), renderer.clone());
     tasks.reconcile(routes, route_monitor::SCHEDULE);
     let certificates = CertificateMonitor::new(renderer.clone(), api.served.clone());
@@ -350,8 +353,8 @@ fn spawn_haproxy(
     );
     if let Some(statsd) = &config.statsd {
         let metrics = StatsdLoop::new(statsd.clone(), api.local.clone());
-        let reload_limiter = metrics.schedule();
-        tasks.reconcile(metrics, reload_limiter);
+        let schedule = metrics.schedule();
+        tasks.reconcile(metrics, schedule);
     }
 }
 

@@ -15,7 +15,6 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 tokio::task_local! {
-    /// The name of the current task.
     static NAME: &'static str;
 }
 
@@ -28,7 +27,7 @@ const PANIC_VARIABLE: &str = "HAFLEET_TEST_PANIC";
 pub struct TaskFailure {
     /// The task's name, or the source location of the panic if the task has no name.
     pub task: String,
-    /// A predicate that describes the failure, such as `panicked: …`.
+    /// The rest of the sentence "the task NAME …", such as `panicked: …`.
     pub description: String,
 }
 

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// Ten minutes of samples.
+/// The number of samples in ten minutes.
 const MAX_SAMPLES: usize = 60;
 
 pub(crate) const SCHEDULE: Schedule = Schedule {
@@ -24,7 +24,6 @@ pub(crate) const SCHEDULE: Schedule = Schedule {
     max_backoff: SAMPLE_INTERVAL,
 };
 
-/// A shared handle to the history.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ActivityHistory(Arc<Mutex<HistoryState>>);
 
@@ -32,12 +31,10 @@ pub(crate) struct ActivityHistory(Arc<Mutex<HistoryState>>);
 struct HistoryState {
     samples: VecDeque<v1::Activity>,
     last_counters: Option<(Instant, TrafficTotals)>,
-    /// The latest backend timings, followed by those at the previous sample.
     timings: BackendTimings,
     previous_timings: BackendTimings,
 }
 
-/// The total request count and the recent mean response time, in milliseconds, of each backend.
 type BackendTimings = BTreeMap<String, (u64, u64)>;
 
 impl ActivityHistory {
@@ -50,22 +47,24 @@ impl ActivityHistory {
     pub(crate) fn record_timings(&self, statistics: &Statistics) {
         let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
+            // HAProxy's mean queue, connect and response times. `stot` is the total number of requests.
             let mean = ["qtime", "ctime", "rtime"].map(number).iter().sum();
             (row.proxy().to_owned(), (number("stot"), mean))
         });
         self.0.lock().timings = timings.collect();
     }
 
-    /// Appends a sample, computed from the cumulative counters of all HAProxy processes.
+    /// Appends a sample, computed from the cumulative counters of all HAProxy processes. The first call only stores
+    /// them.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));
         let timings = state.timings.clone();
         let previous_timings = std::mem::replace(&mut state.previous_timings, timings);
-        let Some((last_at, before)) = last else {
+        let Some((previous_time, before)) = last else {
             return;
         };
-        let seconds = (now - last_at).as_secs_f64().max(1.0);
+        let seconds = (now - previous_time).as_secs_f64().max(1.0);
         let rate = |now: u64, before: u64| saturating_f64(now.saturating_sub(before)) / seconds;
         let sample = v1::Activity {
             at: Some(pbjson_types::Timestamp {
@@ -83,17 +82,17 @@ impl ActivityHistory {
     }
 }
 
-/// Returns the mean response time weighted by the requests since `before`, or `None` if there were none.
+/// Returns the mean response time of all backends, each weighted by its requests since `before`, or `None` without any.
 fn response_ms(timings: &BackendTimings, before: &BackendTimings) -> Option<f64> {
-    let (mut requests, mut time) = (0, 0.0);
+    let (mut requests, mut total_time_ms) = (0, 0.0);
     for (name, (total, mean)) in timings {
         let earlier = before.get(name).map_or(0, |(total, _)| *total);
         // A reload resets the counter, so the whole total is new.
-        let new = total.checked_sub(earlier).unwrap_or(*total);
-        requests += new;
-        time += saturating_f64(new) * saturating_f64(*mean);
+        let new_requests = total.checked_sub(earlier).unwrap_or(*total);
+        requests += new_requests;
+        total_time_ms += saturating_f64(new_requests) * saturating_f64(*mean);
     }
-    (requests > 0).then(|| time / saturating_f64(requests))
+    (requests > 0).then(|| total_time_ms / saturating_f64(requests))
 }
 
 pub(crate) struct ActivityLoop {
@@ -151,16 +150,16 @@ mod tests {
             // A reload resets backend counters, but not the node's totals.
             (page(10, 0), counters(310, 23)),
         ];
-        for ((page, totals), at) in polls.into_iter().zip(0..) {
+        for ((page, totals), index) in polls.into_iter().zip(0..) {
             activity.record_timings(&page);
-            activity.record_sample(totals, start + SAMPLE_INTERVAL * at);
+            activity.record_sample(totals, start + SAMPLE_INTERVAL * index);
         }
         let samples = activity.samples();
-        let rates: Vec<_> = samples.iter().map(|at| (at.requests, at.errors)).collect();
+        let rates: Vec<_> = samples.iter().map(|sample| (sample.requests, sample.errors)).collect();
         assert_eq!(rates, [(20.0, 2.0), (0.0, 0.0), (1.0, 0.0)]);
-        let times: Vec<_> = samples.iter().map(|at| at.response_ms).collect();
-        let first = (150.0 * 10.0 + 50.0 * 100.0) / 200.0;
-        assert_eq!(times, [Some(first), None, Some(10.0)]);
+        let times: Vec<_> = samples.iter().map(|sample| sample.response_ms).collect();
+        let weighted_mean = (150.0 * 10.0 + 50.0 * 100.0) / 200.0;
+        assert_eq!(times, [Some(weighted_mean), None, Some(10.0)]);
     }
 
     #[test]
@@ -170,8 +169,8 @@ mod tests {
             let at = start + SAMPLE_INTERVAL * u32::try_from(number).unwrap();
             activity.record_sample(counters(number * number, 0), at);
         }
-        let newest = activity.samples();
+        let samples = activity.samples();
         // The oldest remaining sample is number 10: (10² - 9²) requests in 10 s.
-        assert_eq!((newest.len(), newest[0].requests), (MAX_SAMPLES, 1.9));
+        assert_eq!((samples.len(), samples[0].requests), (MAX_SAMPLES, 1.9));
     }
 }

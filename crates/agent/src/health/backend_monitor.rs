@@ -1,6 +1,7 @@
-//! Polls the local HAProxy for backends with failed servers and gossips them.
+//! Polls the local HAProxy for *degraded* backends, in which some or all servers are down, and gossips them.
 //!
-//! Server rows are fetched only for backends below full capacity, because dumping all servers delays requests.
+//! Each poll reads the backend rows of HAProxy's statistics. It reads server rows only for backends with fewer serving
+//! servers than expected, because dumping all servers delays client requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,10 +26,11 @@ const FAST_POLL_DURATION: Duration = Duration::from_secs(20);
 const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
-/// The polls between all-server queries while counters are unchanged, since equal counts may hide different failures.
+/// With many degraded backends, the servers of unchanged backends are fetched only once in this many polls. They are
+/// still
+/// fetched, because the same server counts can hide a different set of failed servers.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
-/// The cause reported for an empty backend.
 const NO_SERVERS: &str = "The backend has no servers";
 const MAX_CAUSE_CHARS: usize = 160;
 
@@ -54,19 +56,20 @@ struct BackendSnapshot {
     full_count: Option<u64>,
 }
 
-/// The last failure of each backend. Preserves its start time across reloads, which reset HAProxy's counters.
+/// The last failure of each backend, kept to preserve its start time across reloads, which reset HAProxy's counters.
 #[derive(Default)]
 struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
-    /// Records `failure`, and backdates it if it continues the backend's previous failure.
+    /// Records `failure`. It inherits the previous start time if the backend is still down or shares a failed server
+    /// with it.
     fn record(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let mut down = previous.down.iter();
-            let is_same = (previous.is_down && failure.is_down)
+            let is_continuation = (previous.is_down && failure.is_down)
                 || (previous.is_down == failure.is_down
                     && down.any(|name| failure.down.contains(name)));
-            if is_same {
+            if is_continuation {
                 failure.since_ms = failure.since_ms.min(previous.since_ms);
             }
         }
@@ -111,7 +114,6 @@ impl BackendMonitor {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let statistics = self.fetch_stats(mask).await?;
         self.activity.record_timings(&statistics);
-        // `running.0` is the spec revision, and `running.2` the PID.
         self.traffic
             .observe(&statistics, self.running.0, self.running.2);
         self.poll_count = self.poll_count.wrapping_add(1);
@@ -127,7 +129,8 @@ impl BackendMonitor {
             };
             self.backends.insert(row.proxy().to_owned(), snapshot);
         }
-        // Fetch the servers of degraded backends: one query each if there are few, otherwise one for all.
+        // Fetch the servers of degraded backends: one query per backend if there are few, otherwise a single query for
+        // all.
         let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES
             || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
@@ -161,11 +164,12 @@ impl BackendMonitor {
         let existing: std::collections::BTreeSet<_> = backends().map(Row::proxy).collect();
         self.backends
             .retain(|name, _| existing.contains(name.as_str()));
-        // A new process shows servers as UP until it has checked them, so start times are kept during fast polling.
+        // Forget recovered backends, but not during fast polling: a new process shows servers as UP until it has
+        // checked them.
         if Instant::now() >= self.fast_poll_until {
-            let snapshot = &self.backends;
+            let snapshots = &self.backends;
             let is_failing = |name: &str| {
-                snapshot
+                snapshots
                     .get(name)
                     .is_some_and(|snapshot| snapshot.failure.is_some())
             };
@@ -199,6 +203,7 @@ impl BackendMonitor {
         expected == Some(serving_count(backend))
     }
 
+    /// Gossips the worst failures: backends that are entirely down come first, then the oldest failures.
     fn report(&self) {
         let mut worst: Vec<_> = self
             .backends
@@ -217,7 +222,8 @@ impl BackendMonitor {
     }
 }
 
-/// Returns the backend columns that change when a server changes state.
+/// Returns the columns that change with a server's state: status, active and backup server counts, and DOWN
+/// transitions.
 fn backend_fingerprint(backend: Row<'_>) -> [String; 4] {
     ["status", "act", "bck", "chkdown"]
         .map(|name| backend.field(name).unwrap_or_default().to_owned())
@@ -243,10 +249,10 @@ fn group_by_backend(pages: &[Statistics]) -> BTreeMap<&str, Vec<Row<'_>>> {
 
 /// Returns the backend's server count if all of `servers` are serving.
 fn all_serving(backend: Row<'_>, servers: &[Row<'_>]) -> Option<u64> {
-    let is_all = servers
+    let are_all_serving = servers
         .iter()
         .all(|row| is_serving(ServerState::from_row(*row)));
-    is_all.then(|| serving_count(backend))
+    are_all_serving.then(|| serving_count(backend))
 }
 
 fn is_backup(server: Row<'_>) -> bool {
@@ -264,7 +270,7 @@ fn is_down(state: ServerState) -> bool {
     matches!(state, ServerState::Down | ServerState::GoingUp)
 }
 
-/// Returns the failure of `backend`, or `None` if it is healthy.
+/// Returns the failure of `backend`, or `None` if it is healthy. An empty backend fails only if it `needs_servers`.
 fn backend_failure(
     backend: Row<'_>,
     servers: &[Row<'_>],
@@ -293,7 +299,7 @@ fn backend_failure(
             .filter(move |(row, _)| is_backup(*row) == backups);
         tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
-    // `up` counts backup servers only if no active server is up.
+    // `up` counts the active servers that are up or, if there are none, the backup servers that are up.
     let is_active_up = enabled_servers(false).any(|(_, state)| is_serving(*state));
     let up = enabled_servers(!is_active_up).filter(|(_, state)| is_serving(*state));
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
@@ -342,8 +348,8 @@ impl Reconcile for BackendMonitor {
     const NAME: &'static str = "health";
 
     async fn changed(&mut self) {
-        let known = self.running;
-        watch_for(&mut self.view, |view| running_state(view) != known).await;
+        let last_running = self.running;
+        watch_for(&mut self.view, |view| running_state(view) != last_running).await;
         // Limits the poll rate during a burst of changes.
         tokio::time::sleep_until(self.last_poll + FAST_POLL_INTERVAL).await;
     }
@@ -437,8 +443,8 @@ mod tests {
     #[test]
     fn full_count_requires_all_servers_serving() {
         let page = Statistics::parse(PAGE).unwrap();
-        let all = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
-        assert_eq!((all("site"), all("spare"), all("well")), (None, None, None));
+        let capacity_of = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
+        assert_eq!((capacity_of("site"), capacity_of("spare"), capacity_of("well")), (None, None, None));
         let page = PAGE
             .replace("DRAIN", "UP")
             .replace("well,BACKEND,UP,1,1", "well,BACKEND,UP,2,2");

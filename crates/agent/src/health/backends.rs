@@ -43,24 +43,26 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
 }
 
 impl BackendState<'_> {
-    /// Returns a critical problem if any node has no server up, and otherwise a warning about the failed servers.
+    /// Returns a critical problem if the backend has no server up on some node, and otherwise a warning about failed
+    /// servers.
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
-        let down: Vec<_> = self
+        let outages: Vec<_> = self
             .reports
             .iter()
             .filter(|(_, failure)| failure.is_down)
             .collect();
         let name = self.name;
         let is_everywhere = self.reports.len() == self.balancer_count;
-        if !down.is_empty() {
-            let nodes: Vec<_> = down.iter().map(|(member, _)| *member).collect();
-            let (id, location) = match down.len() == self.balancer_count {
+        if !outages.is_empty() {
+            let nodes: Vec<_> = outages.iter().map(|(member, _)| *member).collect();
+            let (problem_id, location) = match outages.len() == self.balancer_count {
                 true => ("backend-down", "any load balancer".to_owned()),
                 false => ("backend-down-on-some", format_names(&node_ids(&nodes))),
             };
             let sentence = format!("{name} has no server up on {location}");
+            // If only one of several nodes is affected, suggest draining that node.
             let next = match (self.balancer_count, nodes.first()) {
-                (2.., Some(node)) if down.len() == 1 => {
+                (2.., Some(node)) if outages.len() == 1 => {
                     format!("hafleet node drain {}", node.report.id)
                 }
                 _ => format!("hafleet server list {name}"),
@@ -68,12 +70,12 @@ impl BackendState<'_> {
             let base = Problem {
                 nodes: node_ids(&nodes),
                 next,
-                ..problem(id, Level::Critical, sentence)
+                ..problem(problem_id, Level::Critical, sentence)
             };
             return self.with_cause(
                 snapshot,
                 base,
-                &down.iter().map(|(_, failure)| *failure).collect::<Vec<_>>(),
+                &outages.iter().map(|(_, failure)| *failure).collect::<Vec<_>>(),
             );
         }
         let nodes: Vec<_> = self.reports.iter().map(|(member, _)| *member).collect();
@@ -83,8 +85,9 @@ impl BackendState<'_> {
             .first()
             .map(|(_, failure)| format_names(&failure.down))
             .unwrap_or_default();
+        // Servers that are down on at most half of the nodes get a separate problem ID.
         let is_minority = self.reports.len() * 2 <= self.balancer_count && self.balancer_count > 1;
-        let (id, location) = match (is_everywhere, is_minority) {
+        let (problem_id, location) = match (is_everywhere, is_minority) {
             (true, _) => ("server-down", "all load balancers".to_owned()),
             (false, true) => (
                 "lb-differs",
@@ -103,7 +106,7 @@ impl BackendState<'_> {
         let base = Problem {
             nodes: node_ids(&nodes),
             next: format!("hafleet server list {name}"),
-            ..problem(id, Level::Warning, sentence)
+            ..problem(problem_id, Level::Warning, sentence)
         };
         self.with_cause(snapshot, base, &failures().collect::<Vec<_>>())
     }
@@ -116,8 +119,8 @@ impl BackendState<'_> {
         failures: &[&DegradedBackend],
     ) -> Problem {
         let since_ms = failures.iter().map(|failure| failure.since_ms).min();
-        let worst = failures.iter().find(|failure| !failure.cause.is_empty());
-        let mut cause = match worst {
+        let first_with_cause = failures.iter().find(|failure| !failure.cause.is_empty());
+        let mut cause = match first_with_cause {
             Some(failure) if failure.down.is_empty() => failure.cause.clone(),
             Some(failure) => format!("{}: {}", format_names(&failure.down), failure.cause),
             None => "All of its servers are in maintenance or draining".to_owned(),
@@ -127,15 +130,15 @@ impl BackendState<'_> {
             let spec = (snapshot.find_change)(self.name, since)?;
             Some((since.saturating_sub(spec.written_at_ms), spec))
         });
-        if let Some((delay_ms, spec)) =
+        if let Some((delay_ms, suspect_spec)) =
             change.filter(|(delay_ms, _)| *delay_ms < ATTRIBUTION_WINDOW_MS)
         {
             cause = format!(
                 "{cause}. Started {} after spec {}",
                 format_duration_ms(delay_ms),
-                spec.stamp.revision
+                suspect_spec.stamp.revision
             );
-            if let Some(parent) = spec.parent.filter(|_| base.level == Level::Critical) {
+            if let Some(parent) = suspect_spec.parent.filter(|_| base.level == Level::Critical) {
                 next = format!("hafleet rollback {} --wait 30s", parent.revision);
             }
         }

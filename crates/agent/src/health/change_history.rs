@@ -54,6 +54,7 @@ impl ChangeHistory {
         change
     }
 
+    /// Walks back through the history from `newest`. A revision that cannot be parsed counts as a change.
     fn find(&self, newest: Arc<Document>, backend: &str, since_ms: i64) -> Option<Header> {
         let mut document = newest;
         for _ in 0..MAX_REVISIONS_SEARCHED {
@@ -66,8 +67,8 @@ impl ChangeHistory {
             let parent = header.parent?.revision;
             let parent = self.cluster.revision(DocumentKind::Spec, parent);
             let parent = Arc::new(parent.ok()??);
-            let is_before = delay_ms >= -MAX_CLOCK_SKEW_MS;
-            if is_before && self.has_changed(backend, &parent, &document) {
+            let precedes_failure = delay_ms >= -MAX_CLOCK_SKEW_MS;
+            if precedes_failure && self.has_changed(backend, &parent, &document) {
                 return Some(header);
             }
             document = parent;
@@ -85,6 +86,7 @@ impl ChangeHistory {
 
 /// Returns whether the specs differ in `backend` or in settings that all backends share.
 fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
+    // A template can affect any backend, so every difference counts.
     if before.template.is_some() || after.template.is_some() {
         return before != after;
     }
@@ -96,12 +98,12 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
         let mut listeners = entry.listeners.iter();
         listeners.any(|listener| entry.backend_name(listener.port) == backend)
     };
-    let balancer = |spec: &Spec| spec.load_balancers.iter().find(owns_backend).cloned();
-    let shared = |spec: &Spec| {
+    let find_load_balancer = |spec: &Spec| spec.load_balancers.iter().find(owns_backend).cloned();
+    let shared_settings = |spec: &Spec| {
         let (global, defaults) = (spec.global.clone(), spec.defaults.clone());
         (global, defaults, spec.discovery.clone())
     };
-    let is_same_text = |before: &Option<String>, after: &Option<String>| {
+    let is_same_for_backend = |before: &Option<String>, after: &Option<String>| {
         let relevant_tokens = |text: &'_ Option<String>| {
             let tokens = text
                 .as_deref()
@@ -111,10 +113,10 @@ fn has_changed(backend: &str, before: &Spec, after: &Spec) -> bool {
         before == after || relevant_tokens(before) == relevant_tokens(after)
     };
     find_backend(before) != find_backend(after)
-        || balancer(before) != balancer(after)
-        || shared(before) != shared(after)
-        || !is_same_text(&before.raw, &after.raw)
-        || !is_same_text(&before.haproxy_cfg, &after.haproxy_cfg)
+        || find_load_balancer(before) != find_load_balancer(after)
+        || shared_settings(before) != shared_settings(after)
+        || !is_same_for_backend(&before.raw, &after.raw)
+        || !is_same_for_backend(&before.haproxy_cfg, &after.haproxy_cfg)
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! Turns the host and controller conditions that nodes report (`troubles` on the wire) into problems.
+//! Turns *conditions*, the faults that nodes report about themselves, into the problems of `hafleet status`.
+//!
+//! A report lists its conditions in `troubles`, each with a detail text. [`NodeCondition`] documents the variants,
+//! whose
+//! released names are terse. In each problem, `sentence` is the symptom and `next` is the remedy.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +93,7 @@ fn spec_condition_problem(condition: NodeCondition, detail: &str) -> Problem {
     }
 }
 
-/// Describes a faulty address list. `detail` is `name: reason`, where an absolute path is a local file on `nodes`.
+/// Describes a faulty address list. `detail` is `file: reason`. An absolute path is a file on `nodes`, not in the spec.
 fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<String>) -> Problem {
     let (file, reason) = detail.split_once(": ").unwrap_or((detail, ""));
     let file = truncate_text(file);
@@ -100,6 +104,7 @@ fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<Strin
             format!("Some lines of {file} need attention"),
             format!("fix {file} on the node"),
         ),
+        // `NodeCondition::Lists`: the list shrank so much that the update was rejected.
         _ => (
             "blocklist-held-back",
             Level::Warning,
@@ -129,11 +134,10 @@ fn address_list_problem(condition: NodeCondition, detail: &str, nodes: Vec<Strin
 /// Returns the problems for the conditions that the `live` nodes report.
 pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> Vec<Problem> {
     let mut problems = Vec::new();
-    // Maps each unreachable peer to the nodes that cannot reach it.
-    let mut unreachable: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    // Maps each unreachable peer, as `NODE at ADDRESS`, to the nodes that cannot reach it.
+    let mut reporters_by_peer: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     let mut lost_address_prefixes = Vec::new();
-    // Maps each address list error to the nodes that report it.
-    let mut lists: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    let mut reporters_by_list_error: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for member in live {
         let id = &member.report.id;
         for (condition, detail) in &member.report.troubles {
@@ -203,12 +207,12 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                 ),
                 NodeCondition::Path => {
                     for peer in detail.split(", ") {
-                        unreachable.entry(peer).or_default().push(id.to_string());
+                        reporters_by_peer.entry(peer).or_default().push(id.to_string());
                     }
                     continue;
                 }
                 NodeCondition::Lists | NodeCondition::Lines => {
-                    let nodes = lists.entry((*condition, detail)).or_default();
+                    let nodes = reporters_by_list_error.entry((*condition, detail)).or_default();
                     nodes.push(id.to_string());
                     continue;
                 }
@@ -229,6 +233,7 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                     });
                     continue;
                 }
+                // A condition of a newer agent version.
                 NodeCondition::Other => continue,
             };
             problems.push(Problem {
@@ -239,11 +244,11 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
             });
         }
     }
-    let lists = lists.into_iter();
+    let reporters_by_list_error = reporters_by_list_error.into_iter();
     problems.extend(
-        lists.map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)),
+        reporters_by_list_error.map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)),
     );
-    for (peer, reporters) in unreachable {
+    for (peer, reporters) in reporters_by_peer {
         // `address-lost` already explains why this peer is unreachable.
         if lost_address_prefixes
             .iter()

@@ -13,7 +13,7 @@ use super::problems::{
 
 /// The age at which an override without an expiry is assumed to be forgotten.
 pub(super) const STALE_OVERRIDE_MS: i64 = 24 * HOUR_MS;
-/// How long before its expiry a drain is reported, if its total duration is at least an hour.
+/// A drain that lasts at least an hour gets an expiry notice this long before it expires.
 const DRAIN_EXPIRY_NOTICE_MS: i64 = 15 * 60_000;
 
 fn format_provenance(provenance: &Provenance) -> String {
@@ -88,8 +88,9 @@ impl HealthSnapshot<'_> {
         })
     }
 
-    /// Reports an automatic rollback for a day, or until the next spec or rollout. `tried` is the wire name of the last
-    /// rollback.
+    /// Reports an automatic rollback for a day, or until the next spec or rollout. In the stored format, `tried` is the
+    /// last
+    /// rollback, and `does_harm` means that a regression caused it.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides

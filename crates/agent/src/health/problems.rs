@@ -20,9 +20,7 @@ use super::backends;
 use super::conditions::condition_problems;
 
 pub(super) const HOUR_MS: i64 = 3_600_000;
-/// The maximum number of nodes or servers listed in a message.
 const MAX_LISTED_NAMES: usize = 4;
-/// The maximum length of a cause, in characters.
 const MAX_CAUSE_CHARS: usize = 160;
 
 /// The fleet state from which problems are derived.
@@ -54,15 +52,16 @@ pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     problems.extend(super::traffic::detect_problems(snapshot));
     problems.extend(snapshot.agent_problems());
     problems.extend(snapshot.override_problems());
-    let age = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
+    let start_time = |problem: &Problem| problem.since.unwrap_or(Timestamp::MAX);
     problems.sort_by(|left, right| {
         let by_level = right.level.cmp(&left.level);
-        by_level.then_with(|| age(left).cmp(&age(right)))
+        by_level.then_with(|| start_time(left).cmp(&start_time(right)))
     });
     problems
 }
 
-/// Creates a problem with only its ID, severity and summary set.
+/// Creates a problem with only its ID, severity and `sentence` (the symptom). Callers add `cause` and `next` (the
+/// remedy).
 pub(super) fn problem(id: &str, level: Level, sentence: String) -> Problem {
     Problem {
         id: id.to_owned(),
@@ -127,12 +126,12 @@ impl<'a> HealthSnapshot<'a> {
             .filter(|member| !member.liveness.is_live())
             .collect();
         let (live, known) = self.view.quorum_counts();
-        let needed = quorum_size(known);
+        let quorum = quorum_size(known);
         let mut missing = node_ids(&dead);
         missing.extend(self.view.unreached_seeds.iter().cloned());
-        if live < needed {
+        if live < quorum {
             let sentence = format!(
-                "No quorum: {live} of {known} known nodes are live, {needed} required; changes are blocked"
+                "No quorum: {live} of {known} known nodes are live, {quorum} required; changes are blocked"
             );
             let (cause, next) = match self.certificate_rejection(&dead) {
                 Some((local_id, rejection)) => (
@@ -225,10 +224,10 @@ impl<'a> HealthSnapshot<'a> {
     /// Reports clock skew, telemetry failures, node conditions, ineligible leaders, version skew and conflicts.
     fn agent_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for (id, ahead_s) in clocks::skews(self.view) {
-            let direction = if ahead_s < 0 { "behind" } else { "ahead of" };
+        for (id, seconds_ahead) in clocks::skews(self.view) {
+            let direction = if seconds_ahead < 0 { "behind" } else { "ahead of" };
             let skew = format_duration_ms(
-                i64::try_from(ahead_s.unsigned_abs())
+                i64::try_from(seconds_ahead.unsigned_abs())
                     .unwrap_or(i64::MAX)
                     .saturating_mul(1_000),
             );
@@ -250,7 +249,7 @@ impl<'a> HealthSnapshot<'a> {
                 ("metrics-not-sent", "metrics", &report.unsent_figures),
                 ("traces-not-sent", "traces", &report.unsent_traces),
             ];
-            for (problem_id, signal, error) in unsent {
+            for (problem_id, telemetry_kind, error) in unsent {
                 let Some(error) = error else { continue };
                 let id = &report.id;
                 problems.push(Problem {
@@ -260,7 +259,7 @@ impl<'a> HealthSnapshot<'a> {
                     ..problem(
                         problem_id,
                         Level::Information,
-                        format!("{id} cannot send its {signal}"),
+                        format!("{id} cannot send its {telemetry_kind}"),
                     )
                 });
             }
@@ -272,7 +271,7 @@ impl<'a> HealthSnapshot<'a> {
         problems
     }
 
-    /// Warns if at most one node can be leader, so that leadership cannot fail over.
+    /// Warns if at most one of three or more live nodes is fit to lead, so that leadership cannot fail over.
     fn leader_eligibility_problem(&self) -> Option<Problem> {
         let live: Vec<_> = self.live().collect();
         let ineligible: Vec<_> = live

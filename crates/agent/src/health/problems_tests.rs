@@ -53,7 +53,7 @@ fn member(number: u8) -> Member {
     }
 }
 
-/// Returns three nodes that run spec 4.32, which was written 150 s ago.
+/// Returns the view of three healthy nodes, lb1 to lb3, and the header of their spec 4.32, which was written 150 s ago.
 fn fleet() -> (View, Header) {
     let leader = NodeId::new("lb1").unwrap();
     let view = View {
@@ -83,7 +83,6 @@ fn fleet() -> (View, Header) {
     (view, spec)
 }
 
-/// Returns the problems and asserts that the manual documents each of them.
 fn detect(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
     detect_in(&HealthSnapshot {
         view,
@@ -98,6 +97,7 @@ fn detect(view: &View, spec: &Header, overrides: &Overrides) -> Vec<Problem> {
     })
 }
 
+/// Returns the problems in `snapshot`, and asserts that the manual documents each of them.
 fn detect_in(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let problems = detect_problems(snapshot);
     let manual = include_str!("../../../../docs/src/problems.md");
@@ -115,6 +115,7 @@ fn ids_and_sentences(view: &View, spec: &Header) -> Vec<(String, String)> {
     pairs.collect()
 }
 
+/// Returns a failure of a backend with two servers: none is up if `is_down`, and otherwise one. `down` names servers.
 fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
     DegradedBackend {
         backend: backend.into(),
@@ -178,8 +179,8 @@ fn outage_after_spec_change_suggests_rollback() {
     assert_eq!(problems[0].next, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
     // An outage that starts long after the change does not suggest a rollback.
-    let old = backend_failure("site", true, &["s1", "s2"], NOW);
-    report_failure(&mut view, &[0, 1, 2], &old);
+    let later_outage = backend_failure("site", true, &["s1", "s2"], NOW);
+    report_failure(&mut view, &[0, 1, 2], &later_outage);
     let problems = detect(&view, &spec, &Overrides::default());
     assert_eq!(problems[0].next, "hafleet server list site");
 }
@@ -188,20 +189,20 @@ fn outage_after_spec_change_suggests_rollback() {
 fn local_and_fleet_wide_server_failures_are_distinguished() {
     let (mut view, spec) = fleet();
     report_failure(&mut view, &[2], &backend_failure("site", false, &["s1"], 0));
-    let alone = (
+    let on_one_node = (
         "lb-differs".into(),
         "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
     );
-    assert_eq!(ids_and_sentences(&view, &spec), [alone]);
+    assert_eq!(ids_and_sentences(&view, &spec), [on_one_node]);
     report_failure(
         &mut view,
         &[0, 1],
         &backend_failure("site", false, &["s1"], 0),
     );
-    let all = "s1 of site is DOWN on all load balancers (1 of 2 up)";
+    let on_all_nodes = "s1 of site is DOWN on all load balancers (1 of 2 up)";
     assert_eq!(
         ids_and_sentences(&view, &spec),
-        [("server-down".into(), all.into())]
+        [("server-down".into(), on_all_nodes.into())]
     );
     report_failure(
         &mut view,
@@ -222,6 +223,7 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
 fn dead_node_and_lost_quorum_are_one_problem_each() {
     let (mut view, spec) = fleet();
     report_failure(&mut view, &[2], &backend_failure("site", true, &["s1"], 0));
+    // The dead node's backend failure is stale, so it is not reported.
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
     };
@@ -343,7 +345,7 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
             until_ms: None,
         },
     };
-    let summary = |spec: &Header, rollback| {
+    let reported_sentence = |spec: &Header, rollback| {
         let overrides = Overrides {
             tried: Some(rollback),
             ..Overrides::default()
@@ -354,27 +356,28 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(
-        summary(&spec, rollback(NOW - 9, true)).as_deref(),
+        reported_sentence(&spec, rollback(NOW - 9, true)).as_deref(),
         Some(expected)
     );
-    assert_eq!(summary(&spec, rollback(NOW - 9, false)), None);
+    assert_eq!(reported_sentence(&spec, rollback(NOW - 9, false)), None);
     assert_eq!(
-        summary(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)),
+        reported_sentence(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)),
         None
     );
     spec.written_at_ms = NOW - 1;
-    assert_eq!(summary(&spec, rollback(NOW - 9, true)), None);
+    assert_eq!(reported_sentence(&spec, rollback(NOW - 9, true)), None);
 }
 
 #[test]
 fn paused_rollout_warns_after_an_hour() {
     let (view, spec) = fleet();
     let first_problem = |paused_ms: i64| {
-        let mut change = rollout::SpecPatch::between("a", "b");
-        change.of = spec.stamp.digest;
+        let mut patch = rollout::SpecPatch::between("a", "b");
+        // `of` is the digest of the patched spec. `makes` and `given` are the digest of the candidate.
+        patch.of = spec.stamp.digest;
         let mut rollout = Rollout {
-            given: change.makes,
-            changes: vec![change],
+            given: patch.makes,
+            changes: vec![patch],
             nodes: [NodeId::new("lb3").unwrap()].into(),
             plan: Some(RolloutPlan {
                 paused: Some("bob paused it".into()),
@@ -387,6 +390,7 @@ fn paused_rollout_warns_after_an_hour() {
                 until_ms: None,
             },
         };
+        // The time of the pause is derived from the last renewal of the deadline.
         rollout.renew(NOW - paused_ms);
         let overrides = Overrides {
             rollout: Some(Arc::new(rollout)),
@@ -519,7 +523,7 @@ fn remedy_matches_haproxy_failure() {
         standstill: Some(stall_reason),
         ..DataPlane::default()
     };
-    let expected = |id: &str, remedies_for: &str| vec![(id.to_owned(), remedies_for.to_owned())];
+    let expected = |id: &str, remedy: &str| vec![(id.to_owned(), remedy.to_owned())];
     let remedies = remedies_for(&mut view, down(StallReason::Stopped));
     assert_eq!(
         remedies,
@@ -541,7 +545,7 @@ fn remedy_matches_haproxy_failure() {
         remedies,
         expected("haproxy-outdated", "hafleet node reload lb2")
     );
-    let exits = CrashLoop {
+    let crash_loop = CrashLoop {
         count: 4,
         since_ms: NOW - HOUR_MS,
         how: "signal: 11 (SIGSEGV)".into(),
@@ -549,7 +553,7 @@ fn remedy_matches_haproxy_failure() {
     let report = Arc::make_mut(&mut view.members[1].report);
     report.data_plane = DataPlane {
         installed: None,
-        ends: Some(exits),
+        ends: Some(crash_loop),
         ..up
     };
     let problems = detect(&view, &spec, &Overrides::default());
@@ -564,14 +568,14 @@ fn remedy_matches_haproxy_failure() {
 fn stale_server_overrides_are_grouped_by_backend() {
     let (view, spec) = fleet();
     let mut overrides = Overrides::default();
-    let mut set_maintenance = |server: &str, hours: i64, until_ms| {
+    let mut set_maintenance = |server: &str, age_hours: i64, until_ms| {
         let server_override = ServerOverride {
             state: Some(AdminState::Maint),
             weight: None,
             provenance: Provenance {
                 author: "ada".into(),
                 comment: String::new(),
-                since_ms: NOW - hours * HOUR_MS,
+                since_ms: NOW - age_hours * HOUR_MS,
                 until_ms,
             },
         };

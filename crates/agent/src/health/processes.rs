@@ -11,10 +11,11 @@ use super::problems::{
 
 /// The time that a node has to apply a new spec before it is reported as lagging.
 const MAX_APPLY_LAG_MS: i64 = 60_000;
-/// The number of old processes that a few slow clients no longer explain.
+/// The number of draining processes, left from earlier reloads, at which a warning is raised. Fewer may be just slow
+/// clients.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
-/// Reports that HAProxy is not serving. A suspended or hung process blocks its replacement, so it needs manual action.
+/// Reports that HAProxy is not serving. The agent cannot replace a suspended or hung process, so an operator must act.
 fn haproxy_down_problem(report: &NodeReport, level: Level) -> Problem {
     let id = &report.id;
     let (pid, stall_reason) = (report.data_plane.pid, report.data_plane.standstill);
@@ -75,15 +76,16 @@ fn repeated_exits_problem(report: &NodeReport, level: Level) -> Option<Problem> 
 pub(crate) fn outdated_haproxy_problem<'a>(
     reports: impl Iterator<Item = &'a NodeReport>,
 ) -> Option<Problem> {
-    let old = reports.filter_map(|report| {
+    // `installed` is set only if it differs from the running version.
+    let outdated = reports.filter_map(|report| {
         let DataPlane {
             version, installed, ..
         } = &report.data_plane;
         Some((report, version.as_ref()?, installed.as_ref()?))
     });
-    let old: Vec<_> = old.collect();
-    let (_, running, installed) = old.first()?;
-    let nodes: Vec<_> = old.iter().map(|(old, ..)| old.id.to_string()).collect();
+    let outdated: Vec<_> = outdated.collect();
+    let (_, running, installed) = outdated.first()?;
+    let nodes: Vec<_> = outdated.iter().map(|(outdated, ..)| outdated.id.to_string()).collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
     let sentence = format!(
         "{} {verb} an older HAProxy than the installed version",
@@ -98,6 +100,7 @@ pub(crate) fn outdated_haproxy_problem<'a>(
 }
 
 impl HealthSnapshot<'_> {
+    /// Reports a fleet with no load balancer in service, then the HAProxy problems of each node.
     pub(super) fn haproxy_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         let balancers: Vec<_> = self.live_balancers().collect();
@@ -162,11 +165,12 @@ impl HealthSnapshot<'_> {
         Problem::merge(problems)
     }
 
-    /// Reports a node that does not run the latest spec or server list.
+    /// Reports a node that does not run the latest spec or server list. Only the first applicable cause is reported.
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
-        // `tries` marks a canary, which reports the candidate spec as its `own_configuration`.
+        // `tries` is set on a canary, which reports the candidate spec as its `own_configuration` (local
+        // configuration).
         let local_config = report.own_configuration.as_ref();
         if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.

@@ -52,7 +52,7 @@ pub(super) fn spawn(output: impl Write + Send + 'static) -> (LogWriter, FlushGua
 }
 
 fn write_lines(mut output: impl Write, receiver: &Receiver<Message>, dropped: &AtomicU64) {
-    let (mut reported, mut is_torn) = (0, false);
+    let (mut reported_drops, mut last_write_failed) = (0, false);
     for message in receiver {
         let line = match message {
             Message::Line(line) => line,
@@ -62,20 +62,20 @@ fn write_lines(mut output: impl Write, receiver: &Receiver<Message>, dropped: &A
                 continue;
             }
         };
-        // A failed write may have left a partial line.
-        let terminated = if is_torn {
+        // A failed write may have left a partial line, so end that line first.
+        let newline_result = if last_write_failed {
             output.write_all(b"\n")
         } else {
             Ok(())
         };
-        is_torn = terminated.and_then(|()| output.write_all(&line)).is_err();
-        if is_torn {
+        last_write_failed = newline_result.and_then(|()| output.write_all(&line)).is_err();
+        if last_write_failed {
             dropped.fetch_add(1, Ordering::Relaxed);
             continue;
         }
         let count = dropped.load(Ordering::Relaxed);
-        if count > reported {
-            reported = count;
+        if count > reported_drops {
+            reported_drops = count;
             tracing::warn!(count, "log lines were dropped since the agent started");
         }
     }
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn blocked_output_does_not_block_logging() {
-        let (_reader, receiver) = mpsc::channel();
+        let (_unblock, receiver) = mpsc::channel();
         let (mut writer, flush) = spawn(BlockedOutput(receiver));
         for _ in 0..2 * MAX_QUEUED_LINES {
             write_entry(&mut writer, "x\n");
