@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(alone.unreached_seeds.len(), 2);
         assert!(
             evaluate_seeds(&[], &[], &[]).seed_shortfall.is_none(),
-            "a single-node fleet"
+            "a single-node fleet needs no seeds"
         );
     }
 }

@@ -25,7 +25,7 @@ fn haproxy_cfg_errors_map_to_their_source_files() {
     let (dir, _) = write_files(&[
         ("10-global.cfg", "# ours\nglobal\n  maxconn 9"),
         ("20-web.cfg", "frontend web\n  bnid :80\n"),
-        ("web.cfg.old", "nonsense"),
+        ("web.cfg.old", "ignored because of its extension"),
     ]);
     let file = SpecFile::read(&[dir.path().to_owned()]).unwrap();
     let spec = file.load().unwrap().spec;

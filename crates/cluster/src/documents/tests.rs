@@ -365,7 +365,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, 10);
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let common = append(&documents, 1, "the same text in both");
+    let common = append(&documents, 1, "a body that both fleets share");
     let local = append(&documents, 1, "ours");
     documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     let higher = child_of(Some(common.revision_id()), 7, "theirs").with_fleet_id(foreign_fleet_id);
@@ -385,7 +385,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     );
     assert!(documents.is_foreign_conflict(KIND, higher.revision_id()));
     assert!(documents.is_foreign_conflict(KIND, without_fleet_id.revision_id()));
-    let next = child_of(Some(local.revision_id()), 9, "by an old agent of ours");
+    let next = child_of(Some(local.revision_id()), 9, "from an old agent of this fleet");
     let adopted = documents.adopt(next, &[local.revision_id(), common.revision_id()], false);
     assert_eq!(adopted.unwrap(), AdoptOutcome::Adopted { lost: 0 });
 }
