@@ -42,7 +42,6 @@ impl Failure {
         }
     }
 
-    /// Creates the error for a usage error or an invalid file.
     pub(crate) fn invalid(message: impl fmt::Display) -> Self {
         Self::new(Exit::Invalid, message)
     }
@@ -89,7 +88,7 @@ impl From<&Status> for Failure {
             );
         }
         for diagnostic in diagnostics(status).iter().map(ToString::to_string) {
-            // With a single diagnostic, the status message may be the same text.
+            // If there is only one diagnostic, the status message may already consist of it. Do not print it twice.
             if diagnostic != message {
                 message = format!("{message}\n{diagnostic}");
             }

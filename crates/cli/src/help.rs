@@ -215,8 +215,8 @@ pub(crate) fn examples(path: &str) -> &'static [&'static str] {
     entry.map_or(&[], |(_, examples)| examples)
 }
 
-/// Builds the clap command with customised help. A global option is listed only by the command that defines it, but all
-/// subcommands accept it.
+/// Builds the clap command with customised help. All subcommands accept a global option, but only the command that
+/// defines it lists it.
 pub(crate) fn command() -> Command {
     // Hide the arguments of `block NETWORK`, the older form of `block add NETWORK`.
     let command = Cli::command().mut_subcommand("block", |block| {
@@ -242,8 +242,9 @@ pub(crate) fn parse_from(mut arguments: Vec<OsString>) -> Result<Cli, clap::Erro
     Ok(cli.resolve_aliases())
 }
 
-/// Adds examples to the help of `command` and its subcommands, and hides inherited global options. `inherited` pairs
-/// the name of an ancestor command with each global option that it defines.
+/// Adds examples to the help of `command` and its subcommands, and hides inherited global options. `path` is the
+/// command's path, such as `["server", "add"]`. Each element of `inherited` is the name of an ancestor command and a
+/// global option that it defines.
 fn customize_help(
     command: Command,
     path: &mut Vec<String>,
@@ -254,35 +255,35 @@ fn customize_help(
             .get_arguments()
             .any(|argument| argument.get_id() == id)
     };
-    let hidden: Vec<_> = inherited
+    let inherited_options: Vec<_> = inherited
         .iter()
         .filter(|(_, option)| !is_redefined(option.get_id()))
         .map(|(_, option)| inherited_option(option.clone(), path))
         .collect();
-    let defined = command
+    let own_globals = command
         .get_arguments()
         .filter(|argument| argument.is_global_set());
-    let name = format!("hafleet {}", path.join(" "));
-    let name = name.trim_end().to_owned();
-    let globals = defined.map(|option| (name.clone(), option.clone()));
+    let command_name = format!("hafleet {}", path.join(" "));
+    let command_name = command_name.trim_end().to_owned();
+    let globals = own_globals.map(|option| (command_name.clone(), option.clone()));
     let globals: Vec<_> = inherited.iter().cloned().chain(globals).collect();
-    let header = *command.get_styles().get_header();
-    let mut sections = Vec::new();
+    let header_style = *command.get_styles().get_header();
+    let mut footer_sections = Vec::new();
     let examples = match path.is_empty() {
         true => TOP_LEVEL_EXAMPLES,
         false => examples(&path.join(" ")),
     };
     if !examples.is_empty() {
         let lines = examples.iter().map(|example| format!("\n  {example}"));
-        sections.push(format!(
-            "{header}Examples:{header:#}{}",
+        footer_sections.push(format!(
+            "{header_style}Examples:{header_style:#}{}",
             lines.collect::<String>()
         ));
     }
-    sections.extend(command.get_after_help().map(ToString::to_string));
+    footer_sections.extend(command.get_after_help().map(ToString::to_string));
     if path.is_empty() {
         // The top-level help ends with its examples.
-        sections.reverse();
+        footer_sections.reverse();
     }
     let mut ancestors: Vec<_> = inherited.iter().map(|(name, _)| name.as_str()).collect();
     ancestors.dedup();
@@ -291,14 +292,14 @@ fn customize_help(
             .iter()
             .map(|name| format!("`{name} --help`"))
             .collect();
-        sections.push(format!(
+        footer_sections.push(format!(
             "For more options, see {}.",
             ancestors.join(" and ")
         ));
     }
     command
-        .args(hidden)
-        .after_help(sections.join("\n\n"))
+        .args(inherited_options)
+        .after_help(footer_sections.join("\n\n"))
         .mut_subcommands(|command| {
             path.push(command.get_name().to_owned());
             let command = customize_help(command, path, &globals);
@@ -322,27 +323,27 @@ fn inherited_option(option: Arg, path: &[String]) -> Arg {
 /// Builds the template of `hafleet --help`, which lists the commands by group.
 fn overview_template(command: &Command) -> String {
     let styles = command.get_styles();
-    let (header, literal) = (*styles.get_header(), *styles.get_literal());
+    let (header_style, literal_style) = (*styles.get_header(), *styles.get_literal());
     let names = GROUPS.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or_default();
     let mut text = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (group, names) in GROUPS {
         // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "\n{header}{group}:{header:#}");
+        let _ = writeln!(text, "\n{header_style}{group}:{header_style:#}");
         for name in names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(text, "  {literal}{name:<width$}{literal:#}  {about}");
+            let _ = writeln!(text, "  {literal_style}{name:<width$}{literal_style:#}  {about}");
         }
     }
     let _ = write!(
         text,
-        "\n{header}Options for all commands:{header:#}\n{{options}}{{after-help}}"
+        "\n{header_style}Options for all commands:{header_style:#}\n{{options}}{{after-help}}"
     );
     text
 }
 
-/// Adds nested commands to an unknown-command error, such as `hafleet node drain` for `hafleet drain`.
+/// Adds suggestions of nested commands to an unknown-command error, such as `hafleet node drain` for `hafleet drain`.
 pub(crate) fn suggest_nested_commands(error: &mut clap::Error) {
     let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else {
         return;
@@ -458,17 +459,17 @@ mod tests {
             .map(|(path, _)| (*path).to_owned())
             .collect();
         let commands = visible_commands();
-        let unknown = examples
+        let unknown_path = examples
             .iter()
             .find(|path| !commands.iter().any(|(known, _)| known == *path));
-        assert_eq!(unknown, None);
-        let missing = commands.iter().filter(|(path, command)| {
+        assert_eq!(unknown_path, None);
+        let without_example = commands.iter().filter(|(path, command)| {
             let options = command.get_opts().filter(|option| !option.is_hide_set());
             let help = command.clone().render_help().to_string();
             options.count() > 2 && !path.starts_with("check ") && !help.contains("Example")
         });
-        let missing: Vec<_> = missing.map(|(path, _)| path).collect();
-        assert!(missing.is_empty(), "{missing:?}");
+        let without_example: Vec<_> = without_example.map(|(path, _)| path).collect();
+        assert!(without_example.is_empty(), "{without_example:?}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The caller's client certificate: renewal by any agent in the last third of its lifetime, and fallbacks for callers
-//! without one.
+//! Renews the user's client certificate, and provides fallbacks and hints for users who have none. Any agent renews a
+//! certificate during the last third of its lifetime.
 
 use std::fs::File;
 use std::path::Path;
@@ -13,8 +13,8 @@ use crate::client::{Client, into_message};
 use crate::failure::Failure;
 use crate::options::{AGENT_CONFIG_PATH, Target};
 
-/// Requests a certificate for a new key and replaces `files` with both, along with the latest revocation lists. Does
-/// nothing if the certificate on disk is not yet due for renewal.
+/// Generates a new key, requests a certificate for it, and saves both in `files`, along with the latest revocation
+/// lists. Does nothing if the certificate on disk is not yet due for renewal.
 pub(crate) async fn renew(client: &mut Client, files: &IdentityFiles) -> Result<(), Failure> {
     let directory = files.certificate.parent().unwrap_or(Path::new("."));
     // Without the lock, concurrent commands could pair the key of one renewal with the certificate of another.
@@ -73,12 +73,12 @@ pub(crate) fn current_user_name() -> String {
     name.unwrap_or_else(|| "root".to_owned())
 }
 
-/// Returns a hint with the command that issues an identity in `directory`. There is a hint only if `directory` held a
-/// user certificate, or the caller is root on a node.
+/// Returns a hint that shows how to issue a client certificate into `directory`. Returns `None` unless `directory`
+/// holds an earlier user certificate, or it holds no certificate and the caller is root on a node.
 pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let pem = std::fs::read_to_string(IdentityFiles::from_directory(directory).certificate);
-    let previous = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());
-    let is_temporary = previous
+    let old_certificate = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());
+    let is_temporary = old_certificate
         .as_ref()
         .is_some_and(|previous| previous.is_temporary);
     let expiry_option = if is_temporary {
@@ -86,8 +86,8 @@ pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     } else {
         ""
     };
-    let previous = previous.and_then(|previous| previous.identity);
-    let (introduction, options) = match previous.map(|previous| previous.principal) {
+    let old_identity = old_certificate.and_then(|old_identity| old_identity.identity);
+    let (introduction, options) = match old_identity.map(|previous| previous.principal) {
         Some(Principal::User { name, role }) => (
             "An administrator, or root on a load balancer, can issue a new certificate",
             format!("--person {name} --role {role}{expiry_option}"),

@@ -43,25 +43,26 @@ pub(crate) fn table(
             });
             columns.collect()
         };
-        // Columns are separated by one or two spaces. The padding after the last column is trimmed.
+        // Each column has up to one space of padding on either side. The last space of a line is trimmed, which frees
+        // one character.
         let available = usize::from(width) + 1;
         let unwrapped_width: usize = column_widths(char_count)
             .iter()
             .map(|column| column + 2)
             .sum();
-        let word_widths =
+        let longest_word_widths =
             column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
-        let min_width: usize = word_widths.iter().sum();
+        let min_width: usize = longest_word_widths.iter().sum();
         // Select the widest (left, right) padding with which each column still fits its longest word.
         let padding = match available {
             available if unwrapped_width <= available => return render_trimmed(&table),
-            available if min_width + 2 * word_widths.len() <= available => (1, 1),
-            available if min_width + word_widths.len() <= available => (0, 1),
+            available if min_width + 2 * longest_word_widths.len() <= available => (1, 1),
+            available if min_width + longest_word_widths.len() <= available => (0, 1),
             _ => return key_value_lists(header, rows, width),
         };
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
-        for (column, word_width) in table.column_iter_mut().zip(word_widths) {
+        for (column, word_width) in table.column_iter_mut().zip(longest_word_widths) {
             let min_width = word_width + usize::from(padding.0 + padding.1);
             let min_width = u16::try_from(min_width).unwrap_or(u16::MAX);
             column.set_padding(padding);

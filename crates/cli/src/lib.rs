@@ -98,8 +98,8 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Prints a clap error and returns its exit status. Monitoring commands exit with UNKNOWN, because the usual status 2
-/// would mean CRITICAL.
+/// Prints a clap error and returns its exit status. The monitoring commands follow the Nagios plugin convention, in
+/// which the usual status 2 would mean CRITICAL, so they exit with UNKNOWN instead.
 fn report_usage_error(mut error: clap::Error) -> ExitCode {
     help::suggest_nested_commands(&mut error);
     let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
@@ -142,7 +142,8 @@ async fn run_with_exit_code(cli: Cli, printer: Printer) -> Result<ExitCode, Fail
 async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
     let target = &cli.target;
     match cli.command {
-        // Unreachable here: `main` runs the agent, aliases are resolved, and `run_with_exit_code` runs the other three.
+        // These cases never occur: `main` runs the agent, parsing resolves aliases, and `run_with_exit_code` runs the
+        // other three.
         Command::Agent(AgentArgs { command: None, .. })
         | Command::Alias(_)
         | Command::Check(_)

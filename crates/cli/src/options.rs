@@ -13,7 +13,7 @@ use crate::prompt::ConfirmArgs;
 
 pub(crate) const AGENT_CONFIG_PATH: &str = "/etc/hafleet/agent.toml";
 
-/// The time limit of a bare `--wait` after a change to the spec. It has to cover a whole rollout.
+/// The time limit of `--wait` without a value, after a change to the spec. It must be long enough for a whole rollout.
 pub(crate) const DEFAULT_WRITE_WAIT: &str = "15m";
 
 /// Connection options: the agents to contact and the identity to use.
@@ -44,8 +44,8 @@ impl Target {
     }
 }
 
-/// The value of `--output`. After `update` it names the output file, for compatibility with the scripts that `update`
-/// replaces. Elsewhere it selects the format.
+/// The value of `--output`. For `compat update` it names the output file, as in the scripts that the command replaces.
+/// For all other commands it selects the format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output {
     Format(Format),
@@ -205,7 +205,6 @@ pub(crate) fn expiry(text: &str) -> Result<Expiry, String> {
     }
 }
 
-/// Parses `--for` of a join token.
 pub(crate) fn token_expiry(text: &str) -> Result<Duration, String> {
     required_expiry(
         text,
@@ -225,22 +224,22 @@ fn required_expiry(text: &str, no_expiry_error: &str) -> Result<Duration, String
     duration.ok_or_else(|| no_expiry_error.to_owned())
 }
 
-/// Moves a bare `--wait` after the positional arguments that follow it, so that `apply --wait shop.yaml` does not parse
-/// the file name as a duration. Arguments after `--` are left alone.
+/// Moves a `--wait` that has no value behind the positional arguments that follow it, so that `apply --wait shop.yaml`
+/// does not parse the file name as a duration. Arguments after `--` are left alone.
 pub(crate) fn move_bare_wait(arguments: &mut [OsString]) {
     let end = arguments.iter().position(|argument| argument == "--");
     let end = end.unwrap_or(arguments.len());
-    let start = arguments.iter().position(|argument| argument == "--wait");
-    let Some(rest) = start.and_then(|start| arguments.get_mut(start..end)) else {
+    let wait_position = arguments.iter().position(|argument| argument == "--wait");
+    let Some(from_wait) = wait_position.and_then(|start| arguments.get_mut(start..end)) else {
         return;
     };
-    if rest.get(1).is_none_or(|next| resembles_duration(next)) {
+    if from_wait.get(1).is_none_or(|next| resembles_duration(next)) {
         return;
     }
     let is_positional =
         |argument: &&OsString| *argument == "-" || !argument.as_encoded_bytes().starts_with(b"-");
-    let positionals = rest.iter().skip(1).take_while(is_positional).count();
-    if let Some(moved) = rest.get_mut(..=positionals) {
+    let positional_count = from_wait.iter().skip(1).take_while(is_positional).count();
+    if let Some(moved) = from_wait.get_mut(..=positional_count) {
         moved.rotate_left(1);
     }
 }

@@ -44,17 +44,17 @@ fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
         Some((start, end, fields.nth(4)?))
     });
     let mappings: Vec<_> = mappings.collect();
-    let Some((start, _, executable)) = mappings.first() else {
+    let Some((load_address, _, executable)) = mappings.first() else {
         return Vec::new();
     };
     let segments = mappings.iter().filter(|(.., path)| path == executable);
     let end = segments.map(|(_, end, _)| *end).max().unwrap_or_default();
-    let frames = frames
+    let frames_in_executable = frames
         .iter()
-        .filter(|address| (*start..end).contains(address));
+        .filter(|address| (*load_address..end).contains(address));
     // Subtract one to point at the call instruction instead of the return address.
-    frames
-        .map(|address| format!("{:#x}", (address - start).saturating_sub(1)))
+    frames_in_executable
+        .map(|address| format!("{:#x}", (address - load_address).saturating_sub(1)))
         .collect()
 }
 

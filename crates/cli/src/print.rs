@@ -17,11 +17,10 @@ use crate::{layout, prompt};
 
 const MAX_LIST_ITEMS: usize = 10;
 
-/// The character that starts a terminal escape sequence.
 const ESCAPE: &str = "\u{1b}";
 
-/// A random placeholder for [`ESCAPE`] in this module's own sequences, which [`sanitize`] restores. Untrusted text
-/// cannot guess it.
+/// A random stand-in for [`ESCAPE`] in the escape sequences that this module generates. [`sanitize`] neutralises every
+/// real escape character, and then turns the stand-in back into one. Untrusted text cannot guess the stand-in.
 static TRUSTED_ESCAPE: LazyLock<String> = LazyLock::new(|| {
     format!(
         "{ESCAPE}{:016x}",
@@ -234,20 +233,20 @@ mod tests {
 
     #[test]
     fn no_other_module_writes_to_the_terminal() {
-        let mut pending = vec![std::path::PathBuf::from(concat!(
+        let mut pending_paths = vec![std::path::PathBuf::from(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/src"
         ))];
         let mut violations = Vec::new();
-        while let Some(path) = pending.pop() {
+        while let Some(path) = pending_paths.pop() {
             if path.is_dir() {
                 let entries = std::fs::read_dir(&path).unwrap();
-                pending.extend(entries.map(|entry| entry.unwrap().path()));
+                pending_paths.extend(entries.map(|entry| entry.unwrap().path()));
             } else if !path.ends_with("print.rs") {
                 let text = std::fs::read_to_string(&path).unwrap();
-                let writes =
+                let writes_to_terminal =
                     |line: &&str| line.contains("io::stdout()") || line.contains("io::stderr()");
-                let lines = text.lines().filter(writes);
+                let lines = text.lines().filter(writes_to_terminal);
                 violations.extend(lines.map(|line| format!("{}: {line}", path.display())));
             }
         }

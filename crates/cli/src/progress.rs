@@ -20,17 +20,18 @@ struct Log {
 }
 
 impl Log {
-    /// Returns whether `line` should be printed, and records it if so.
+    /// Returns whether to print `line`, and records it if so. A line is suppressed if it was printed before, or if it
+    /// differs only in its numbers from a line that was printed within [`UPDATE_INTERVAL`].
     fn admit(&mut self, line: &str, now: Instant) -> bool {
         let words = line.split(' ');
         let words = words.filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()));
-        let key = words.collect::<Vec<_>>().join(" ");
-        let previous = self.printed_at.get(&key);
-        let is_recent = previous.is_some_and(|at| now.duration_since(*at) < UPDATE_INTERVAL);
+        let without_numbers = words.collect::<Vec<_>>().join(" ");
+        let previous = self.printed_at.get(&without_numbers);
+        let is_recent = previous.is_some_and(|printed_at| now.duration_since(*printed_at) < UPDATE_INTERVAL);
         if is_recent || !self.lines.insert(line.to_owned()) {
             return false;
         }
-        self.printed_at.insert(key, now);
+        self.printed_at.insert(without_numbers, now);
         line.clone_into(&mut self.last);
         true
     }
@@ -74,10 +75,11 @@ impl Progress {
         }
     }
 
-    /// Updates a detail of the same wait, such as the remaining nodes. Without a spinner, it is printed only after a period of silence.
+    /// Updates a detail of the message, such as the remaining nodes. Without a spinner, does nothing if any line was
+    /// printed recently.
     pub(crate) fn update(&mut self, detail: String) {
         let mut times = self.log.printed_at.values();
-        if times.all(|at| at.elapsed() >= UPDATE_INTERVAL) {
+        if times.all(|printed_at| printed_at.elapsed() >= UPDATE_INTERVAL) {
             self.set_message(detail);
         }
     }

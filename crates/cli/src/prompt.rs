@@ -1,7 +1,7 @@
 //! Interactive confirmation prompts.
 //!
-//! All commands follow one rule: a change needs confirmation if it affects clients or is irreversible. A change that
-//! the command reverts before clients are affected does not.
+//! All commands follow one rule: a change needs confirmation if it affects clients or is irreversible. A change needs
+//! none if the command reverts it before clients are affected.
 
 use std::io::{self, IsTerminal as _};
 
@@ -19,7 +19,7 @@ pub(crate) struct ConfirmArgs {
 }
 
 impl ConfirmArgs {
-    /// Prints `warning`, if any, and prompts for confirmation unless `--yes` was given.
+    /// If there is a `warning` and `--yes` was not given, prints the warning and prompts for confirmation.
     ///
     /// Non-interactive callers only get the warning, so that existing scripts keep working.
     ///
@@ -52,7 +52,6 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
     }
 }
 
-/// Returns whether stdin and stderr are both terminals.
 pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && print::stderr_is_terminal()
 }

@@ -12,7 +12,7 @@ use crate::progress::Progress;
 
 pub(crate) const AGENT_UNIT: &str = "hafleet.service";
 
-/// The path unit that starts [`VRRP_SERVICE`], which performs VIP failover as the agent's user.
+/// The path unit that starts [`VRRP_SERVICE`]. That service performs VIP failover, by default as the agent's user.
 const VRRP_PATH_UNIT: &str = "hafleet-vrrp.path";
 const VRRP_SERVICE: &str = "hafleet-vrrp.service";
 /// The drop-in file that runs the VRRP service as root.
@@ -98,7 +98,8 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
     Ok(Some(binary_path.to_owned()))
 }
 
-/// Installs the agent and VRRP units, to run as root, unless the agent unit exists. Returns whether it did.
+/// Installs the agent and VRRP units, to run as root, unless the agent unit already exists. Returns whether they were
+/// installed.
 pub(crate) fn install_agent() -> Result<bool, Failure> {
     let Some(binary) = binary_for_new_unit()? else {
         return Ok(false);
@@ -119,7 +120,7 @@ pub(crate) fn install_agent() -> Result<bool, Failure> {
     Ok(true)
 }
 
-/// Runs the VRRP service as root, like the agent, because HAProxy's socket may belong to another user.
+/// Configures the VRRP service to run as root, like the agent, because HAProxy's socket may belong to another user.
 pub(crate) fn run_vrrp_as_root() -> Result<(), Failure> {
     let text = "[Service]\nUser=root\nGroup=root\nCapabilityBoundingSet=CAP_DAC_OVERRIDE\n";
     write_drop_in(VRRP_SERVICE, VRRP_ROOT_DROP_IN, text).map(drop)
@@ -146,9 +147,10 @@ pub(crate) fn agent_user() -> Option<(u32, u32)> {
         .map(|user| (user.uid, user.gid))
 }
 
-/// Gives `directory` and its files to the agent unit's user, so that the agent can read and renew them.
+/// Makes the agent unit's user, unless it is root, the owner of `directory` and its files, so that the agent can read
+/// and renew them.
 pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
-    let Some((user, group)) = agent_user() else {
+    let Some((uid, gid)) = agent_user() else {
         return Ok(());
     };
     let Ok(files) = std::fs::read_dir(directory) else {
@@ -156,7 +158,7 @@ pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
     };
     let files = files.filter_map(Result::ok).map(|file| file.path());
     for path in files.chain([directory.to_owned()]) {
-        let result = file::change_owner(&path, user, Some(group));
+        let result = file::change_owner(&path, uid, Some(gid));
         result.with_context(|| path.display().to_string())?;
     }
     Ok(())

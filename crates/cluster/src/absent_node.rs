@@ -32,12 +32,12 @@ pub(crate) fn format_list(absent: &[AbsentNode]) -> String {
         .take(MAX_LISTED)
         .map(ToString::to_string)
         .collect();
-    if let Some(more) = absent
+    if let Some(unlisted_count) = absent
         .len()
         .checked_sub(MAX_LISTED)
         .filter(|more| *more > 0)
     {
-        names.push(format!("{more} more"));
+        names.push(format!("{unlisted_count} more"));
     }
     if names.is_empty() {
         "none".to_owned()
@@ -60,11 +60,11 @@ fn format_duration(duration: Duration) -> String {
 mod tests {
     use super::*;
 
-    fn absent(number: u64) -> AbsentNode {
+    fn absent(minutes_ago: u64) -> AbsentNode {
         AbsentNode {
-            name: format!("lb{number}"),
+            name: format!("lb{minutes_ago}"),
             reason: "it has left".into(),
-            last_seen_ago: Some(Duration::from_secs(60 * number)),
+            last_seen_ago: Some(Duration::from_secs(60 * minutes_ago)),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Quorum rules for a node that has never been part of a quorum, and therefore knows its fleet only through its seeds.
+//! Quorum rules for a new node, which has never been part of a quorum. Such a node knows its fleet only through its
+//! *seeds*, the peer addresses in `agent.toml`, so it needs a majority of the seeds to be live.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +11,7 @@ use crate::view::{PeerObservation, SeedShortfall};
 
 #[derive(Debug, Default)]
 pub(crate) struct SeedStatus {
-    /// The seeds that have never been reached. Each may be a node, and counts as a dead member.
+    /// The seeds that have never been reached. Each of them may be a node, so each counts as a dead member.
     pub(crate) unreached_seeds: Vec<String>,
     /// Set if too few seeds are live for any quorum.
     pub(crate) seed_shortfall: Option<SeedShortfall>,
@@ -31,17 +32,16 @@ impl SeedStatus {
         let is_local = |address: SocketAddr| inputs.local_addresses.contains(&address);
         let is_reached = |address| is_local(address) || observation_at(address).is_some();
         let is_live = |address| {
-            let is_live = |observation: &PeerObservation| observation.liveness().is_live();
-            is_local(address) || observation_at(address).is_some_and(is_live)
+            let is_peer_live = |observation: &PeerObservation| observation.liveness().is_live();
+            is_local(address) || observation_at(address).is_some_and(is_peer_live)
         };
         let seed_count = inputs.seeds.len();
-        let is_seed = inputs.seeds.unmatched(is_local).len() < seed_count;
+        let is_local_node_a_seed = inputs.seeds.unmatched(is_local).len() < seed_count;
         let unreachable = inputs.seeds.unmatched(is_live);
-        // A node's seeds may list only the other nodes, so this node counts in addition.
-        let total = seed_count + usize::from(!is_seed);
+        // The list of seeds may omit this node, in which case this node is added to the total.
+        let total = seed_count + usize::from(!is_local_node_a_seed);
         Self {
             unreached_seeds: inputs.seeds.unmatched(is_reached),
-            // A quorum needs more than half of the seeds to be live.
             seed_shortfall: (unreachable.len() * 2 >= total)
                 .then_some(SeedShortfall { unreachable, total }),
         }
@@ -104,10 +104,11 @@ mod tests {
         };
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2], &[2])), None);
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2, 3], &[])), Some(2));
-        // Other live nodes do not help, because the other side of a partition may have the remaining seeds.
-        let others = [2, 4, 5, 6, 7];
+        // Live nodes that are not seeds do not count, because the other side of a partition may have the remaining
+        // seeds.
+        let live_nodes = [2, 4, 5, 6, 7];
         assert_eq!(
-            shortfall(evaluate_seeds(&[2, 3, 8], &others, &others)),
+            shortfall(evaluate_seeds(&[2, 3, 8], &live_nodes, &live_nodes)),
             Some(2)
         );
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Time sources. The wall clock is used only for displayed timestamps and for the generation number, and both tolerate
-//! a wrong clock.
+//! Time sources. The wall clock is used only for displayed timestamps and the generation number, which both tolerate a
+//! wrong clock.
 
 use std::fmt;
 use std::sync::Arc;

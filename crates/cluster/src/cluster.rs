@@ -69,14 +69,15 @@ pub enum ClusterError {
     /// The driver task exited or panicked.
     #[error("the cluster task stopped: {reason}")]
     Driver { reason: String },
-    /// Peers know a higher generation of this node, and therefore ignore this run.
+    /// Peers know a higher generation (`found`) of this node than that of the running agent (`own`), and therefore
+    /// ignore the agent.
     #[error(
         "the fleet knows a newer generation of this node ({found}; this run is {own}) and ignores \
          this run: a restart selects a higher generation. If this recurs, two agents share this node \
          ID"
     )]
     NewerGeneration { found: u64, own: u64 },
-    /// Another node forged gossip state for this run.
+    /// Another node forged gossip state in the name of this agent's current generation.
     #[error(
         "another node forged gossip about this node, so the fleet ignores this run until the agent \
          restarts. The preceding warnings name the peer that relayed it; find the node that forged \
@@ -180,7 +181,7 @@ impl Cluster {
 
     /// Updates this node's report and publishes it immediately.
     ///
-    /// Changes to the fields that the cluster manages, such as the ID, address, held revisions and leadership claim,
+    /// Changes to the fields that the cluster manages, such as the ID, address, stored revisions and leadership claim,
     /// are ignored.
     pub fn update_report(&self, change: impl FnOnce(&mut NodeReport)) {
         self.shared.local_report.update(|facts| {
@@ -222,7 +223,7 @@ impl Cluster {
 
     /// Records a term that was found outside the cluster, such as in a DNS ownership record.
     ///
-    /// A leader of a lower term then claims a term above it. An implausibly high term is ignored.
+    /// If this node leads a lower term, it then claims a term above `term`. An implausibly high term is ignored.
     ///
     /// # Errors
     /// Fails if the term cannot be persisted, in which case it has no effect.
@@ -231,7 +232,7 @@ impl Cluster {
         if let Some(raised) = offload(move || documents.learn_term(term)).await {
             raised?;
         }
-        // The empty change wakes the driver.
+        // This update changes nothing, but it wakes the driver (the main loop), which then acts on the new term.
         self.shared.local_report.update(|_| {});
         Ok(())
     }
@@ -277,10 +278,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the replication status of `newest`, and tries to commit it if necessary.
+    /// Returns the replication status of `newest`, and tries to get it *committed*, that is, durably accepted by a
+    /// quorum.
     ///
-    /// If the revision is not known to be committed, the leader writes the same body again as `author`. A committed
-    /// successor in the current term is the only way to commit an earlier leader's revision while a node is down.
+    /// If the revision is not known to be committed, the leader writes the same body again as `author`. While a node is
+    /// down, an earlier leader's revision can only be committed by committing a revision of the current term that
+    /// descends from it.
     pub async fn ensure_committed(
         &self,
         newest: &Document,
@@ -336,7 +339,7 @@ impl Cluster {
         else {
             return Ok(());
         };
-        if let Some(origin) = spec.header().origin {
+        if let Some(fleet_id) = spec.header().origin {
             // The spec already carries a fleet ID (`origin`), which only has to be recorded once the spec is committed.
             let status = self
                 .shared
@@ -344,7 +347,7 @@ impl Cluster {
                 .replication_status(spec.kind(), spec.revision_id());
             let documents = Arc::clone(&self.shared.documents);
             if status.is_committed && documents.fleet_id().is_none() {
-                let persist = offload(move || documents.set_fleet_id(Some(origin)));
+                let persist = offload(move || documents.set_fleet_id(Some(fleet_id)));
                 persist.await.ok_or(WriteError::Stopping)??;
             }
             return Ok(());
@@ -395,8 +398,8 @@ impl Cluster {
         self.shared.documents.attachment(digest)
     }
 
-    /// Requests the encryption key `id`, sealed to `recipient`, from each live member in turn, starting with the
-    /// leader.
+    /// Requests the encryption key `id` from each live member in turn, starting with the leader. The member seals
+    /// (encrypts) the key to the public key `recipient`.
     ///
     /// Returns `true` as soon as `accept` accepts a response.
     pub async fn request_key(
@@ -442,7 +445,8 @@ impl Cluster {
     ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // This check comes first, because the erasure may miss a body that arrives in between.
+            // Check for missing bodies first. Otherwise a body could arrive after the erasure, and be neither erased
+            // nor reported.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(EraseSummary {
@@ -494,7 +498,8 @@ impl Cluster {
         tracing::info!(
             "no successor has taken over yet; the other nodes will elect a leader after this node stops"
         );
-        // The successor may only be late. A write that proceeded in this term would be stored on this node alone.
+        // Step down anyway: a successor may still take over, and a write in the old term would then be stored on this
+        // node alone.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(has_stepped_down).await;
     }
@@ -511,7 +516,8 @@ impl Cluster {
             facts.has_left = true;
             Arc::make_mut(&mut facts.report).claim = None;
         });
-        // The announcement is a single unacknowledged gossip push, so it gets a fixed delay.
+        // The announcement is a single gossip push that peers do not acknowledge, so wait a fixed time for it to
+        // arrive.
         tokio::time::sleep(LEAVE_ANNOUNCEMENT_DELAY).await;
         self.shared.stop.cancel();
         if let Some(driver) = self.shared.driver.lock().await.take() {

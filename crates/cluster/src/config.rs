@@ -12,11 +12,9 @@ use hafleet_model::{Document, FleetName, NodeId};
 
 use crate::limits::MAX_BODY_LEN;
 
-/// The default for [`ClusterConfig::member_retention`].
 pub const MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The default for [`ClusterConfig::history_limit`].
 pub const HISTORY_LIMIT: usize = 1000;
-/// The default for [`ClusterConfig::history_bytes`]: two bodies of the maximum size.
+/// The default for [`ClusterConfig::history_bytes`]: two document bodies of the maximum size.
 pub const HISTORY_BYTES: usize = 2 * MAX_BODY_LEN;
 
 /// A function that extracts the set of removed nodes from the overrides document.
@@ -51,18 +49,18 @@ pub struct ClusterConfig {
     pub instance: Option<InstanceName>,
     pub zone: Option<String>,
     pub version: String,
-    /// The public key to which peers seal secrets for this node.
+    /// The public key with which peers encrypt (*seal*) secrets for this node.
     pub sealing_key: Option<String>,
     /// The source of the keys that peers may request. Without it, this node responds that it has none.
     pub key_provider: Option<Arc<dyn KeyProvider>>,
     /// The `host:port` addresses used to discover the fleet. They are re-resolved periodically.
     pub seeds: Vec<String>,
     pub timing: Timing,
-    /// How long a removed node is remembered. A starting node that has seen none of its members for this long treats
-    /// its roster as outdated.
+    /// How long a removed node is remembered. If a starting node has seen none of the other members for this long, it
+    /// treats its stored list of members as outdated.
     pub member_retention: Duration,
-    /// Extracts the nodes that have left, been forgotten or been terminated. If it returns `None` for an unreadable
-    /// document, the previous set remains in effect.
+    /// Extracts from the overrides the nodes that have left, been forgotten or been terminated. If it returns `None`
+    /// for an unreadable document, the previous set remains in effect.
     pub parse_removed: RemovedNodesParser,
     /// The number of revisions retained per document, at least 1.
     pub history_limit: usize,
@@ -108,21 +106,22 @@ impl ClusterConfig {
 /// The defaults are based on measurements; see the sections on gossip and election in `docs/contributing/design.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// The interval between gossip rounds. Without other evidence, the failure detector needs about five intervals (phi
-    /// 8).
+    /// The interval between gossip rounds. From missing heartbeats alone, the phi accrual failure detector (threshold 8)
+    /// needs about five intervals to declare a node dead.
     pub gossip_interval: Duration,
     /// How long leadership must be vacant before a node claims it, after startup or after the leader went silent. Must
     /// be at least the failure detection time.
     pub election_delay: Duration,
-    /// The election delay, counted from the loss of the connection, if the leader's heartbeats have also stopped and a
-    /// majority is connected. Must be at least the failure detection time.
+    /// The election delay if the connection to the leader is lost, its heartbeats have stopped, and a majority is still
+    /// connected. It counts from the loss of the connection, and must be at least the failure detection time.
     pub unreachable_election_delay: Duration,
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// How long a node defers to each node ahead of it in the election order before it starts a succession attempt.
+    /// The delay, per node ahead in the election order, before this node asks a quorum to replace an unreachable
+    /// leader.
     pub succession_stagger: Duration,
-    /// The longest pause of this node's own loop after which it still trusts its previous observations.
+    /// The longest that this node's main loop may be paused before its earlier observations of peers count as stale.
     pub stall_threshold: Duration,
     /// How long a write waits for each peer to store it.
     pub push_timeout: Duration,

@@ -1,5 +1,9 @@
-//! The cluster's main loop. It collects gossip and connection state, refreshes [`Membership`], and publishes the
-//! resulting view and gossip state.
+//! The cluster's main loop. It collects gossip and connection state, *refreshes* (recomputes) [`Membership`] from them,
+//! and publishes the resulting [`View`] to this agent and this node's [`Facts`] to its peers.
+//!
+//! Chitchat is the gossip library, and a *link* is a persistent connection to a peer. A *large* fleet has more than
+//! [`MAX_FULL_MESH_NODES`] nodes. In such a fleet, only the *hubs* (the leader and its likely successors) have links to
+//! all nodes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -29,10 +33,10 @@ use crate::view::{LinkState, Member, View};
 
 /// Changes within this window are handled by a single refresh.
 const COALESCE_WINDOW: Duration = Duration::from_millis(2);
-/// Extends the window per member, because a refresh costs more in a larger fleet.
+/// The amount that each member adds to [`COALESCE_WINDOW`], because a refresh costs more in a larger fleet.
 const COALESCE_WINDOW_PER_NODE: Duration = Duration::from_micros(100);
-/// The minimum interval per member before a refresh caused by gossip. It batches the updates that all nodes send at the
-/// same time, such as after a write.
+/// Multiplied by the number of members, the minimum time between the last refresh and a refresh caused by gossip. This
+/// batches the updates that all nodes send at the same time, such as after a write.
 const GOSSIP_DEBOUNCE_PER_NODE: Duration = Duration::from_millis(2);
 
 /// How long an unreachable node is advertised as gone, so that every node has time to check it.
@@ -42,7 +46,6 @@ enum Event {
     Tick,
     /// A link, a document or the local report changed.
     Changed,
-    /// Chitchat processed a message.
     GossipProcessed,
     /// The peer at this address opened a gossip stream.
     StreamOpened(SocketAddr),
@@ -154,25 +157,26 @@ impl Driver {
         }
     }
 
-    /// Returns whether a periodic refresh is due. Refreshes are expensive in a large fleet, so they are less frequent
-    /// there while a leader exists.
+    /// Returns whether a periodic refresh is due. In a large fleet that has a leader, refreshes are expensive and
+    /// therefore less frequent.
     fn is_refresh_due(&self) -> bool {
         let view = self.view.borrow();
         view.members.len() <= MAX_FULL_MESH_NODES
             || view.leadership.leader.is_none()
-            // Just over two ticks, so that every third tick refreshes.
+            // A tick is 2/8 of the interval, so every third tick refreshes.
             || self.refreshed_at.elapsed() > self.gossip_interval * 5 / 8
     }
 
-    /// Waits for related changes to arrive, and until `debounce` per member has passed since the last refresh.
-    async fn coalesce(&self, debounce: Duration) {
-        let members = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
-        let debounce = debounce
-            .saturating_mul(members)
+    /// Waits for related changes to arrive, and until `debounce_per_member` times the member count has passed since the
+    /// last refresh.
+    async fn coalesce(&self, debounce_per_member: Duration) {
+        let member_count = u32::try_from(self.view.borrow().members.len()).unwrap_or(u32::MAX);
+        let debounce = debounce_per_member
+            .saturating_mul(member_count)
             .min(self.gossip_interval / 2);
-        let debounce = debounce.saturating_sub(self.refreshed_at.elapsed());
-        let window = COALESCE_WINDOW + COALESCE_WINDOW_PER_NODE.saturating_mul(members);
-        tokio::time::sleep(window.max(debounce)).await;
+        let remaining_debounce = debounce.saturating_sub(self.refreshed_at.elapsed());
+        let window = COALESCE_WINDOW + COALESCE_WINDOW_PER_NODE.saturating_mul(member_count);
+        tokio::time::sleep(window.max(remaining_debounce)).await;
     }
 
     async fn refresh(&mut self) {
@@ -212,7 +216,7 @@ impl Driver {
         };
         let peers = self.reconcile_links(&update);
         update.facts.gone = self.gone_nodes(&update.view, &peers);
-        // Update the view first, so that peers never learn of this node's state before it does.
+        // Update the view before gossiping, so that peers never learn of this node's new state before this agent does.
         self.view.send_if_modified(|current| {
             let has_changed = **current != update.view;
             if has_changed {
@@ -227,7 +231,7 @@ impl Driver {
         self.facts = Some(update.facts);
     }
 
-    /// Starts a succession attempt in the background, because no leader is reachable.
+    /// Asks a quorum, in the background, to replace the unreachable leader with this node (invariant I20).
     fn start_succession(&self) {
         let (runner, stop) = (self.succession_runner.clone(), self.stop.clone());
         let view = Arc::clone(&self.view.borrow());
@@ -285,26 +289,26 @@ impl Driver {
             .map_or(PeerSet::All, |local_node| {
                 PeerSet::select(&local_node, &others, view.leadership.leader.as_ref())
             });
-        // In a large fleet, the directory supplies the addresses of peers that have no permanent link.
+        // In a large fleet, most peers have no permanent link, so `Links` needs their addresses to connect on demand.
         let is_large = others.len() >= MAX_FULL_MESH_NODES;
-        let directory = others
+        let peer_addresses = others
             .iter()
             .filter(|_| is_large)
             .map(|node| (node.id.clone(), node.address));
-        self.links.set_peers(peers.clone(), directory.collect());
+        self.links.set_peers(peers.clone(), peer_addresses.collect());
         let reported_gone = view.others().filter(|member| {
-            let run = (member.report.id.clone(), member.report.generation);
-            is_large && self.gossip_reader.gone().contains(&run)
+            let id_and_generation = (member.report.id.clone(), member.report.generation);
+            is_large && self.gossip_reader.gone().contains(&id_and_generation)
         });
         let reported_gone: HashSet<_> = reported_gone.map(|member| member.report.address).collect();
-        let members: HashSet<_> = others.iter().map(|node| node.address).collect();
+        let member_addresses: HashSet<_> = others.iter().map(|node| node.address).collect();
         let desired: HashSet<_> = update
             .addresses
             .iter()
             .filter(|address| {
                 // An address that belongs to no member is a seed that has not been reached yet.
                 peers.contains(**address)
-                    || !members.contains(*address)
+                    || !member_addresses.contains(*address)
                     || reported_gone.contains(*address)
             })
             .copied()
@@ -316,10 +320,9 @@ impl Driver {
         peers
     }
 
-    /// Returns the nodes to advertise as gone, with their generations.
-    ///
-    /// In a large fleet, most nodes have no link to a failed node. The leader has one and advertises the failure;
-    /// without a leader, the other hubs do.
+    /// Returns the nodes to advertise as gone, with their generations. In a large fleet, most nodes have no link to a
+    /// failed node, so they cannot notice the failure. The leader has a link and advertises the failure; if there is no
+    /// leader, the other hubs do.
     fn gone_nodes(&self, view: &View, peers: &PeerSet) -> BTreeMap<NodeId, u64> {
         let has_other_leader = view.leadership.leader.is_some() && !view.leadership.is_leader();
         if view.members.len() <= MAX_FULL_MESH_NODES || !peers.is_all() || has_other_leader {
@@ -376,7 +379,8 @@ impl Driver {
         }
     }
 
-    /// Gossips with connected peers that chitchat does not consider live, because it has no other way to discover them.
+    /// Gossips with connected peers that chitchat does not consider live, because chitchat has no other way to discover
+    /// them.
     async fn introduce_new_peers(&self) {
         let live = self.chitchat.with_chitchat(|chitchat| {
             let addresses = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);

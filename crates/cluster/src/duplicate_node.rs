@@ -1,8 +1,8 @@
 //! Detects two machines that run as the same node.
 //!
-//! A cloned machine has the original's certificate, data and node ID, so each start of one would end the other's run,
-//! indefinitely. A starting agent therefore first checks whether the node is already running elsewhere, and if so
-//! leaves it running.
+//! A cloned machine has the original's certificate, data and node ID. Each time one of the two agents starts, its newer
+//! generation would force the other to exit and restart, indefinitely. A starting agent therefore first checks whether
+//! the node is already running elsewhere, and if so leaves it running.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -43,17 +43,17 @@ impl DuplicateTracker {
     }
 }
 
-/// Returns the address at which this node is already running, if any, and notifies that instance.
+/// Returns the address at which this node is already running, if any, and notifies the agent there.
 ///
-/// Probes the `seeds` and the node's previous addresses, which `file` stores. If there is no duplicate, records
-/// `local_address` in `file`.
+/// Probes the `seeds` and the node's previous addresses, which `address_file` stores. If there is no duplicate, adds
+/// `local_address` to that file.
 pub async fn find_duplicate_node(
     credentials: &Arc<Credentials>,
     local_address: SocketAddr,
     seeds: &[String],
-    file: &Path,
+    address_file: &Path,
 ) -> Option<SocketAddr> {
-    let contents = std::fs::read_to_string(file).unwrap_or_default();
+    let contents = std::fs::read_to_string(address_file).unwrap_or_default();
     let previous = contents.lines().filter_map(|line| line.parse().ok());
     let previous: Vec<SocketAddr> = previous
         .filter(|address| *address != local_address)
@@ -80,14 +80,15 @@ pub async fn find_duplicate_node(
             .take(MAX_PREVIOUS_ADDRESSES)
             .map(|address| format!("{address}\n"));
         let text = format!("{local_address}\n{}", lines.collect::<String>());
-        if let Err(error) = file::write(file, text.as_bytes(), file::PRIVATE) {
+        if let Err(error) = file::write(address_file, text.as_bytes(), file::PRIVATE) {
             tracing::warn!(%error, "failed to record this node's address");
         }
     }
     duplicate
 }
 
-/// Returns whether a node with this node's identity responds at `address`. If so, sends it `local_address`.
+/// Returns whether an agent with this node's identity responds at `address`. If so, notifies that agent of
+/// `local_address`.
 async fn probe(
     credentials: &Arc<Credentials>,
     local_address: SocketAddr,
@@ -100,7 +101,8 @@ async fn probe(
     if connection.peer != *credentials.identity() {
         return false;
     }
-    // The running instance rejects the stream and records the sender as a duplicate.
+    // The running agent rejects the gossip stream and records the sender as a duplicate, so the result is of no
+    // interest.
     let _ = peer_client(connection.channel)
         .gossip(tokio_stream::iter([wire::opening(local_address)]))
         .await;

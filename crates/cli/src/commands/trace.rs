@@ -10,7 +10,7 @@ use crate::print::{self, Printer, plain};
 
 const MAX_BAR_WIDTH: u64 = 40;
 const MIN_BAR_WIDTH: u64 = 8;
-/// The width reserved for the other columns.
+/// The terminal width that is reserved for all columns except the timeline bar.
 const TEXT_COLUMNS_WIDTH: u16 = 52;
 
 /// Steps that take no longer than this are omitted from the table.
@@ -39,7 +39,7 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
     let total = end.unwrap_or_default().saturating_sub(start);
     let available_width = print::terminal_width()
         .map(|columns| u64::from(columns.saturating_sub(TEXT_COLUMNS_WIDTH)));
-    let width = available_width
+    let bar_width = available_width
         .unwrap_or(MAX_BAR_WIDTH)
         .clamp(MIN_BAR_WIDTH, MAX_BAR_WIDTH);
     let mut rows = Vec::new();
@@ -55,7 +55,7 @@ fn format_trace(trace: &v1::GetTraceResponse) -> String {
         for (index, step) in steps.enumerate() {
             let is_first = index == 0;
             let offset = step_start(step).saturating_sub(start);
-            let bar = timeline_bar(offset, step_duration(step), total, width);
+            let bar = timeline_bar(offset, step_duration(step), total, bar_width);
             rows.push(vec![
                 plain(if is_first { part.node_id.as_str() } else { "" }),
                 plain(if is_first { phase } else { "" }),
@@ -109,9 +109,9 @@ fn timeline_bar(offset: Duration, duration: Duration, total: Duration, width: u6
 
 /// Returns the start of `step` as the time since the Unix epoch.
 fn step_start(step: &v1::TraceStep) -> Duration {
-    let at = step.begun_at.unwrap_or_default();
-    let seconds = u64::try_from(at.seconds).unwrap_or_default();
-    Duration::new(seconds, u32::try_from(at.nanos).unwrap_or_default())
+    let timestamp = step.begun_at.unwrap_or_default();
+    let seconds = u64::try_from(timestamp.seconds).unwrap_or_default();
+    Duration::new(seconds, u32::try_from(timestamp.nanos).unwrap_or_default())
 }
 
 fn step_duration(step: &v1::TraceStep) -> Duration {

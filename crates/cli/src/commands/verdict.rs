@@ -1,4 +1,7 @@
-//! Waits for the verdict of the traffic analysis, and turns it into an exit status.
+//! Waits for the verdict of the traffic analysis of a change, and turns the verdict into an exit status.
+//!
+//! *Legacy* agents (release 0.3.0) produce no verdict. They only report requests that no server responded to, so those
+//! are checked too.
 
 use std::time::Duration;
 
@@ -52,11 +55,13 @@ pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Resul
     Ok(())
 }
 
-/// Waits until the nodes have analysed `revision`, which all of them run, or until `deadline`.
+/// Waits for the verdict on `revision`, which all nodes already run. The result is inconclusive if `deadline` passes
+/// first.
+/// `excluded_proxies` names the frontends and backends to exclude from the analysis (`--accept`).
 pub(super) async fn wait(
     client: &mut Client,
     revision: Revision,
-    accept: &[String],
+    excluded_proxies: &[String],
     deadline: Instant,
 ) -> v1::TrafficAnalysis {
     let _progress = Progress::start("analysing traffic");
@@ -65,7 +70,7 @@ pub(super) async fn wait(
         let request = client.request(v1::GetRolloutRequest {
             brief: true,
             revision: revision.to_string(),
-            accept: accept.to_vec(),
+            accept: excluded_proxies.to_vec(),
         });
         // `None` means that the leader cannot analyse traffic. The default analysis means that there is no verdict yet.
         let analysis = match client.admin.get_rollout(request).await {
@@ -79,8 +84,8 @@ pub(super) async fn wait(
             .is_none_or(|analysis| analysis.verdict() != Verdict::Unspecified);
         match (analysis, is_final) {
             (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
-            // Any other result stands only if the legacy check also finds no failure.
-            (analysis, true) => match legacy_analysis(client, revision, accept).await {
+            // Even if the leader found no failure, a legacy agent may have.
+            (analysis, true) => match legacy_analysis(client, revision, excluded_proxies).await {
                 LegacyAnalysis::Failed(reason) => {
                     let verdict = Verdict::Failed.into();
                     return v1::TrafficAnalysis { verdict, reason };
@@ -106,11 +111,12 @@ enum LegacyAnalysis {
     Done,
 }
 
-/// Checks for unanswered requests that started with `revision`, which is all that agents of release 0.3.0 report.
+/// Checks whether the legacy agents report unanswered requests that started with `revision` and caused a critical
+/// problem.
 async fn legacy_analysis(
     client: &mut Client,
     revision: Revision,
-    accept: &[String],
+    excluded_proxies: &[String],
 ) -> LegacyAnalysis {
     let request = client.request(v1::GetStatusRequest {});
     let Ok(status) = into_message(client.admin.get_status(request).await) else {
@@ -120,24 +126,24 @@ async fn legacy_analysis(
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()
     });
-    let mut answers = nodes.filter_map(|node| node.answers.as_ref());
-    let unanswered = answers.clone().flat_map(|answers| &answers.unanswered);
-    let caused = unanswered.filter(|proxy| proxy.began_with == revision.to_string());
-    let caused: Vec<_> = caused
+    let mut request_outcomes = nodes.filter_map(|node| node.answers.as_ref());
+    let unanswered = request_outcomes.clone().flat_map(|answers| &answers.unanswered);
+    let caused_by_revision = unanswered.filter(|proxy| proxy.began_with == revision.to_string());
+    let failing_proxies: Vec<_> = caused_by_revision
         .map(|proxy| &proxy.name)
-        .filter(|name| !accept.contains(name))
+        .filter(|name| !excluded_proxies.contains(name))
         .collect();
-    let mut critical = status
+    let mut critical_problems = status
         .problems
         .iter()
         .filter(|problem| problem.level() == problem::Level::Critical);
-    if let Some(problem) = critical.find(|problem| caused.contains(&&problem.subject)) {
+    if let Some(problem) = critical_problems.find(|problem| failing_proxies.contains(&&problem.subject)) {
         return LegacyAnalysis::Failed(problem.sentence.clone());
     }
-    let is_done = |answers: &v1::Answers| {
+    let has_analysed_revision = |answers: &v1::Answers| {
         (answers.watched_revision.parse::<Revision>()).is_ok_and(|watched| watched >= revision)
     };
-    match answers.all(is_done) {
+    match request_outcomes.all(has_analysed_revision) {
         true => LegacyAnalysis::Done,
         false => LegacyAnalysis::Pending,
     }

@@ -55,28 +55,28 @@ impl WriteWatcher {
         }))
     }
 
-    /// Waits until every live node has applied the write, then for the health checks of the changed backends, and then
-    /// for the traffic analysis if `write` or the fleet acts on it.
+    /// Waits until every live node has applied the write, and then watches the health checks of the changed backends.
+    /// Finally waits for the traffic analysis, if the leader runs one automatically or an option in `write` needs its
+    /// verdict.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
         response: &v1::WriteSpecResponse,
         write: &WriteArgs,
     ) -> Result<(), Failure> {
-        let info = response.revision.clone().unwrap_or_default();
-        let revision = info.revision.parse().map_err(anyhow::Error::from)?;
+        let revision_info = response.revision.clone().unwrap_or_default();
+        let revision = revision_info.revision.parse().map_err(anyhow::Error::from)?;
         let deadline = Instant::now() + self.timeout;
         wait_for_revision(client, revision, self.timeout).await?;
         if response.unchanged && !write.require_pass {
             return Ok(());
         }
         if !response.unchanged {
-            let changes = fetch_backend_changes(client, &info).await?;
+            let changes = fetch_backend_changes(client, &revision_info).await?;
             self.watch_health_checks(client, &changes, revision, deadline)
                 .await?;
         }
-        // The leader may analyse the write automatically. Otherwise, a verdict is needed only if `write` asks for it.
-        let analysis = match waves::wait_for_guard(client, &info, deadline).await? {
+        let analysis = match waves::wait_for_guard(client, &revision_info, deadline).await? {
             Some(analysis) => analysis,
             None if write.rollback_on_failure || write.require_pass => {
                 verdict::wait(client, revision, &write.accept, deadline).await
@@ -113,7 +113,8 @@ impl WriteWatcher {
                 let was_down = self.down_before.contains(&problem.subject);
                 !was_down && !changes.added.contains(&problem.subject)
             });
-            // Other load balancers usually report the same outage shortly after the first.
+            // Other load balancers usually report the same outage shortly after the first, so wait only for their
+            // reports.
             if new_outage.is_some() && outage.is_none() {
                 watch_end = Instant::now() + REPORT_DELAY;
             }
@@ -154,10 +155,10 @@ struct BackendChanges {
 
 async fn fetch_backend_changes(
     client: &mut Client,
-    info: &v1::RevisionInfo,
+    revision_info: &v1::RevisionInfo,
 ) -> Result<BackendChanges, Failure> {
-    let after = fetch_spec_text(client, &info.revision).await?;
-    let before = match info.parent.as_str() {
+    let after = fetch_spec_text(client, &revision_info.revision).await?;
+    let before = match revision_info.parent.as_str() {
         "" => None,
         parent => fetch_spec_text(client, parent).await.ok(),
     };
@@ -165,7 +166,7 @@ async fn fetch_backend_changes(
     let after = parse(&after);
     Ok(match (after, before.as_deref().and_then(parse)) {
         (Some(after), before) => diff_backends(before.as_ref(), &after),
-        // The agents accepted the spec, so this CLI must be a different version.
+        // The agents accepted a spec that this CLI cannot parse, so the CLI must be a different version.
         (None, _) => BackendChanges {
             watch_time: DEFAULT_WATCH_TIME,
             ..BackendChanges::default()
@@ -242,7 +243,7 @@ struct ApplyProgress {
 impl ApplyProgress {
     /// Classifies the live nodes in `status`. A node that runs a later revision counts as having applied `revision`.
     fn from_status(status: &v1::FleetStatus, revision: Revision) -> Self {
-        let mut nodes = Self {
+        let mut progress = Self {
             applied: 0,
             local_config: Vec::new(),
             canaries: Vec::new(),
@@ -254,12 +255,13 @@ impl ApplyProgress {
             .iter()
             .filter(|node| node.liveness() == node_status::Liveness::Live && !node.witness)
         {
+            // `tries` is the protobuf name for the digest of the candidate spec that a canary runs.
             if !node.tries.is_empty() {
-                nodes.canaries.push(node.id.clone());
+                progress.canaries.push(node.id.clone());
                 continue;
             }
             if node.own_configuration.is_some() {
-                nodes.local_config.push(node.id.clone());
+                progress.local_config.push(node.id.clone());
                 continue;
             }
             let apply = node.apply.clone().unwrap_or_default();
@@ -269,16 +271,16 @@ impl ApplyProgress {
             };
             let is_failed = apply.state() == apply_status::State::Failed;
             if has_reached(&apply.running_revision) {
-                nodes.applied += 1;
+                progress.applied += 1;
             } else if is_failed && has_reached(&apply.revision) {
-                nodes
+                progress
                     .rejections
                     .push(format!("{}: {}", node.id, apply.error));
             } else {
-                nodes.pending.push(node.id.clone());
+                progress.pending.push(node.id.clone());
             }
         }
-        nodes
+        progress
     }
 }
 

@@ -141,8 +141,8 @@ impl AgentProcesses {
 }
 
 fn spawn_agent(binary: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
-    let log = node.dir.join("agent.log");
-    let file = with_path(&log, file::create(&log, file::PUBLIC))?;
+    let log_path = node.dir.join("agent.log");
+    let log_file = with_path(&log_path, file::create(&log_path, file::PUBLIC))?;
     let child = Command::new(binary)
         .arg("agent")
         .arg("--config")
@@ -151,7 +151,7 @@ fn spawn_agent(binary: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
         .env_remove("HAFLEET_IDENTITY")
         .stdin(Stdio::null())
         .stdout(Stdio::null())
-        .stderr(file)
+        .stderr(log_file)
         // A separate process group keeps Ctrl-C from reaching the agent, so that the demo controls the shutdown order.
         .process_group(0)
         .kill_on_drop(true)
@@ -168,7 +168,7 @@ fn spawn_agent(binary: &Path, node: &DemoNode) -> anyhow::Result<Agent> {
     )?;
     Ok(Agent {
         id: node.id.to_string(),
-        log,
+        log: log_path,
         child,
         has_exited: false,
     })

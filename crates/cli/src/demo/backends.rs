@@ -26,12 +26,12 @@ pub(super) async fn serve() -> Result<JoinSet<()>, Failure> {
                 "stop the process that listens there",
             )
         })?;
-        let hello = move |request: Request| async move {
+        let echo_path = move |request: Request| async move {
             format!("{name} answers {}\n", request.uri().path())
         };
         let router = Router::new()
             .route("/healthz", get(|| async { "ok\n" }))
-            .fallback(hello);
+            .fallback(echo_path);
         servers.spawn(async move {
             if let Err(error) = axum::serve(listener, router).await {
                 tracing::error!(name, %error, "demo backend server failed");

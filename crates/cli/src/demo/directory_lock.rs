@@ -11,7 +11,8 @@ use jiff::Timestamp;
 use super::with_path;
 use crate::failure::{Exit, Failure};
 
-/// Marks a directory as reusable by later demos. The running demo locks this file and describes itself in it.
+/// The file that marks a directory as belonging to a demo. The running demo locks it, and records its PID and addresses
+/// in it.
 const MARKER_FILE: &str = ".hafleet-demo";
 
 /// An exclusive lock on a demo directory, released on drop or when the process exits.
@@ -32,22 +33,22 @@ impl DirectoryLock {
     ) -> Result<Self, Failure> {
         with_path(directory, file::create_dir_all(directory))?;
         let directory = with_path(directory, fs::canonicalize(directory))?;
-        let path = directory.join(MARKER_FILE);
+        let marker_path = directory.join(MARKER_FILE);
         let is_empty = with_path(&directory, fs::read_dir(&directory))?
             .next()
             .is_none();
-        if !is_empty && !path.is_file() {
+        if !is_empty && !marker_path.is_file() {
             let message = format!(
                 "{} contains files that do not belong to a demo; pass a new or empty directory to --dir",
                 directory.display()
             );
             return Err(Failure::invalid(message));
         }
-        let mut marker = with_path(&path, file::open_or_create(&path, file::PUBLIC))?;
+        let mut marker = with_path(&marker_path, file::open_or_create(&marker_path, file::PUBLIC))?;
         match marker.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(in_use_error(&directory, &mut marker)),
-            Err(TryLockError::Error(error)) => with_path(&path, Err(error))?,
+            Err(TryLockError::Error(error)) => with_path(&marker_path, Err(error))?,
         }
         let addresses: Vec<_> = addresses.map(|address| address.to_string()).collect();
         let description = format!(
@@ -56,7 +57,7 @@ impl DirectoryLock {
             Timestamp::now(),
             addresses.join(", ")
         );
-        with_path(&path, write_marker(&mut marker, &description))?;
+        with_path(&marker_path, write_marker(&mut marker, &description))?;
         Ok(Self {
             directory,
             _marker: marker,
@@ -89,7 +90,6 @@ fn write_marker(marker: &mut File, description: &str) -> std::io::Result<()> {
     )
 }
 
-/// Creates the error that identifies the demo already running in `directory`.
 fn in_use_error(directory: &Path, marker: &mut File) -> Failure {
     let mut text = String::new();
     // The other demo may still be writing its description, but the lock proves that it is running.

@@ -55,8 +55,8 @@ pub(super) struct Layout {
 
 impl Layout {
     /// Locks `dir`, or creates a temporary directory. Existing files are left untouched.
-    pub(super) fn reserve(count: u8, dir: Option<&Path>) -> Result<Self, Failure> {
-        let addresses = (0..count).map(node_address);
+    pub(super) fn reserve(node_count: u8, dir: Option<&Path>) -> Result<Self, Failure> {
+        let addresses = (0..node_count).map(node_address);
         let (root, temporary, lock) = match dir {
             Some(dir) => {
                 let lock = DirectoryLock::acquire(dir, addresses.clone())?;
@@ -156,20 +156,20 @@ impl Layout {
             name: UserName::new("demo")?,
             role: Role::Admin,
         };
-        let issue = |request: &IssueRequest, dir: &Path| issue(&root_ca, &pki, request, dir);
-        issue(&IssueRequest::new(admin), &self.admin_identity_dir())?;
+        let issue_into = |request: &IssueRequest, dir: &Path| issue(&root_ca, &pki, request, dir);
+        issue_into(&IssueRequest::new(admin), &self.admin_identity_dir())?;
         let seeds: Vec<_> = self
             .nodes
             .iter()
             .map(|node| format!("\"{}:{DEFAULT_PORT}\"", node.address))
             .collect();
         // Give the first node the intermediate CA, with which the fleet issues certificates.
-        let first = self.nodes.first().context("the demo has no nodes")?;
+        let first_node = self.nodes.first().context("the demo has no nodes")?;
         let intermediate_ca = intermediate_ca::create(&root_ca, &pki)?;
-        intermediate_ca::stage(&intermediate_ca, &first.dir.join("data/identity"))?;
+        intermediate_ca::stage(&intermediate_ca, &first_node.dir.join("data/identity"))?;
         for node in &self.nodes {
             let request = IssueRequest::node(node.id.clone(), vec![node.address]);
-            issue(&request, &node.dir.join("identity"))?;
+            issue_into(&request, &node.dir.join("identity"))?;
             let certificates = node.dir.join("certificates");
             with_path(&certificates, file::create_dir_all(&certificates))?;
             with_path(
@@ -187,7 +187,8 @@ impl Layout {
 
 /// Returns the address of the node with the zero-based `index`.
 fn node_address(index: u8) -> IpAddr {
-    // After 127.0.0.20, continue at 127.0.0.35, because the backend servers use 127.0.0.21 to 127.0.0.24.
+    // The backend servers use 127.0.0.21 to 127.0.0.24, so the nodes after the tenth (127.0.0.20) skip 14 addresses, to
+    // 127.0.0.35.
     let last_octet = FIRST_OCTET + index + if index >= 10 { 14 } else { 0 };
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }

@@ -100,20 +100,20 @@ async fn wait_for_leader(
         if let Ok(mut client) = Client::connect(target).await {
             let request = client.request(v1::GetStatusRequest {});
             let status = into_message(client.admin.get_status(request).await)?;
-            let live = status
+            let live_count = status
                 .nodes
                 .iter()
                 .filter(|node| node.liveness() == node_status::Liveness::Live)
                 .count();
             let leader = status.leadership.unwrap_or_default().leader;
-            if live == layout.nodes().len() && !leader.is_empty() {
+            if live_count == layout.nodes().len() && !leader.is_empty() {
                 progress.finish(&format!(
-                    "{live} agents have joined; the leader is {leader}"
+                    "{live_count} agents have joined; the leader is {leader}"
                 ));
                 return Ok(client);
             }
             progress.set_message(format!(
-                "{live} of {} agents have joined",
+                "{live_count} of {} agents have joined",
                 layout.nodes().len()
             ));
         }
@@ -136,11 +136,11 @@ async fn wait_for_revision(
         agents.ensure_running()?;
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
-        let states = status
+        let apply_statuses = status
             .nodes
             .iter()
             .map(|node| node.apply.clone().unwrap_or_default());
-        if let Some(failed) = states
+        if let Some(failed) = apply_statuses
             .clone()
             .find(|apply| apply.state() == apply_status::State::Failed)
         {
@@ -149,7 +149,7 @@ async fn wait_for_revision(
         let is_applied = |apply: v1::ApplyStatus| {
             apply.state() == apply_status::State::Applied && apply.revision == revision
         };
-        if states.clone().all(is_applied) {
+        if apply_statuses.clone().all(is_applied) {
             progress.finish(&format!("every HAProxy runs revision {revision}"));
             return Ok(status);
         }
@@ -174,8 +174,8 @@ fn check_deadline(deadline: Instant, problem: &str, layout: &Layout) -> Result<(
     ))
 }
 
-fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> String {
-    let first = &layout.nodes()[0];
+fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard_url: &str) -> String {
+    let first_node = &layout.nodes()[0];
     let urls: Vec<_> = layout
         .nodes()
         .iter()
@@ -190,7 +190,7 @@ fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> Str
     format!(
         "\n{table}\n\n\
          traffic      {urls}\n\
-         dashboard    {dashboard}\n\
+         dashboard    {dashboard_url}\n\
          ELB API      http://{address}:7442/\n\
          handover     {handover}\n\
          files        {root}\n\n\
@@ -212,7 +212,7 @@ fn ready_text(layout: &Layout, status: &v1::FleetStatus, dashboard: &str) -> Str
         root = layout.root().display(),
         endpoints = layout.target().endpoint.join(","),
         admin = layout.admin_identity_dir().display(),
-        address = first.address,
+        address = first_node.address,
         pid = layout
             .leader_pid(status)
             .map_or_else(|| "PID".to_owned(), |pid| pid.to_string()),

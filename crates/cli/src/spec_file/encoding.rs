@@ -35,7 +35,8 @@ pub(super) fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = match *bytes.as_slice() {
         [0xff, 0xfe, ..] => decode_utf16(&bytes[2..], u16::from_le_bytes)?,
         [0xfe, 0xff, ..] => decode_utf16(&bytes[2..], u16::from_be_bytes)?,
-        // Without a BOM, assume that the first character is ASCII.
+        // Without a byte order mark, recognise UTF-16 by the zero byte in its first character, which is assumed to be
+        // ASCII.
         [1..=0x7f, 0, ..] => decode_utf16(&bytes, u16::from_le_bytes)?,
         [0, 1..=0x7f, ..] => decode_utf16(&bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,
@@ -60,9 +61,10 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
         .split_inclusive(|byte| *byte == b'\n')
         .enumerate()
     {
-        // Latin-1 maps each byte to one character, so character counts equal byte offsets.
-        let latin: String = line.iter().map(|byte| char::from(*byte)).collect();
-        let comment_start = without_comment(&latin).chars().count();
+        // `without_comment` needs a string. Latin-1 maps each byte to one character, so a character count is also a
+        // byte offset.
+        let as_latin1: String = line.iter().map(|byte| char::from(*byte)).collect();
+        let comment_start = without_comment(&as_latin1).chars().count();
         let (content, comment) = line.split_at(comment_start);
         let content = str::from_utf8(content).map_err(|error| DecodeError::NotUtf8 {
             line: index + 1,
@@ -81,9 +83,9 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, DecodeError> {
 }
 
 fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, DecodeError> {
-    let (pairs, rest) = bytes.as_chunks();
+    let (pairs, odd_byte) = bytes.as_chunks();
     let units: Vec<_> = pairs.iter().map(|pair| to_code_unit(*pair)).collect();
-    match (rest.is_empty(), String::from_utf16(&units)) {
+    match (odd_byte.is_empty(), String::from_utf16(&units)) {
         (true, Ok(text)) => Ok(text),
         _ => Err(DecodeError::NotUtf16),
     }

@@ -37,7 +37,7 @@ pub(crate) struct SpecFile {
     pub(crate) text: String,
     /// The display name of the first file.
     pub(crate) name: String,
-    /// The directory against which `from` paths are resolved.
+    /// The directory against which the `from` paths of the spec's `files` entries are resolved.
     directory: PathBuf,
     /// The files of a haproxy.cfg. Empty for a YAML or JSON spec.
     parts: Vec<ConfigPart>,
@@ -94,7 +94,8 @@ impl SpecFile {
         file
     }
 
-    /// Wraps the haproxy.cfg in a spec, and copies the fields that are independent of HAProxy from `current`.
+    /// Sets `text` to a spec that wraps the joined haproxy.cfg files. The settings that are independent of HAProxy come
+    /// from `current`.
     fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for part in &self.parts {
@@ -151,8 +152,8 @@ impl SpecFile {
         referenced_files::read_all(&self.directory, loaded)
     }
 
-    /// Inlines the referenced files into `loaded` and converts its address lists, as an agent would, for use without a
-    /// fleet.
+    /// Inlines the referenced files into `loaded`, and normalises the files that serve as allow or deny lists. An agent
+    /// normally does both, so this is for commands that work without a fleet.
     pub(crate) fn inline_files(&self, loaded: &mut LoadedSpec) -> Result<(), Failure> {
         for (name, content) in self.read_referenced_files(loaded)? {
             let content = spec::SpecFile::Text(content.into());
@@ -231,13 +232,13 @@ impl SpecFile {
 
     /// Maps a line of the joined haproxy.cfg to a file name and a line in that file. Line numbers start at 1.
     fn source_location(&self, line: usize) -> Option<(&str, usize)> {
-        let mut offset = 0;
+        let mut preceding_lines = 0;
         for part in &self.parts {
             let lines = part.text.lines().count();
-            if line <= offset + lines {
-                return Some((&part.name, line.checked_sub(offset)?));
+            if line <= preceding_lines + lines {
+                return Some((&part.name, line.checked_sub(preceding_lines)?));
             }
-            offset += lines;
+            preceding_lines += lines;
         }
         None
     }
@@ -257,8 +258,8 @@ impl ConfigPart {
     }
 }
 
-/// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Other paths
-/// are returned unchanged.
+/// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Returns other
+/// paths as is.
 fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

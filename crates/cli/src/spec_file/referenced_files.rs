@@ -14,8 +14,9 @@ use crate::failure::Failure;
 /// Reads the files that `loaded` references, keyed by entry name. Paths are relative to `directory`, which holds the
 /// spec.
 ///
-/// If an entry has a digest but no `from` file, a file with the entry's name and that digest is used, as written by
-/// `hafleet spec get --into`. Otherwise the entry is skipped, because the fleet may already have the content.
+/// An entry that has a digest (`sha256`) needs no `from` file. Its content is then read from the file that is named
+/// after the entry, which `hafleet spec get --into` writes. If that file is absent or has another digest, the entry is
+/// skipped, because the fleet may already have the content.
 ///
 /// # Errors
 /// Fails if a file is unreadable, is not a regular file, or has content that a spec does not allow.
@@ -32,11 +33,11 @@ pub(super) fn read_all(
         let source = from.as_ref().map(|from| (from, directory.join(from)));
         let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
         let Some((from, path)) = source else {
-            let saved = directory.join(name);
-            let saved = saved.is_file().then(|| read(&saved).ok()).flatten();
+            let exported_path = directory.join(name);
+            let exported_content = exported_path.is_file().then(|| read(&exported_path).ok()).flatten();
             let matches_digest = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
             contents.extend(
-                saved
+                exported_content
                     .filter(matches_digest)
                     .map(|content| (name.clone(), content)),
             );
@@ -135,14 +136,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("lists")).unwrap();
         fs::write(directory.path().join("latin"), b"stra\xdfe x\n").unwrap();
-        for (from, expected) in [
+        for (from, expected_message) in [
             ("lists", "directory"),
             ("latin", "UTF-8"),
             ("none", "directory of the spec file"),
             ("/dev/null", "not a regular file"),
         ] {
             let error = read_entry(directory.path(), &format!("{{from: {from}}}")).unwrap_err();
-            assert!(error.contains(expected) && error.contains(from), "{error}");
+            assert!(error.contains(expected_message) && error.contains(from), "{error}");
             assert!(error.contains("files.a.map"), "{error}");
         }
         // The SHA-256 of an empty file.

@@ -2,9 +2,9 @@
 
 use super::*;
 
-fn write_files(files: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
+fn write_files(names_and_contents: &[(&str, &str)]) -> (tempfile::TempDir, Vec<PathBuf>) {
     let dir = tempfile::tempdir().unwrap();
-    let paths = files.iter().map(|(name, text)| {
+    let paths = names_and_contents.iter().map(|(name, text)| {
         let path = dir.path().join(name);
         fs::write(&path, text).unwrap();
         path

@@ -1,4 +1,7 @@
-//! Adoption of revisions from peers, each of which either enters the history or becomes a conflict.
+//! Adopts revisions from peers. Each revision either enters the local history or becomes a conflict.
+//!
+//! A revision arrives with its *ancestry*: the IDs of its ancestors, newest first. Observed documents (endpoints) keep
+//! no conflicts.
 
 use hafleet_model::{Document, DocumentKind, Header, RevisionId};
 
@@ -21,12 +24,12 @@ fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
 /// Checks that the header's parent matches the first ancestor, if any was sent, and that only the first revision lacks
 /// a parent.
 fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptError> {
-    let first = ancestry.first().copied();
-    let is_root = header.stamp.revision.sequence == 1;
-    if (first.is_some() && header.parent != first) || header.parent.is_none() != is_root {
+    let first_ancestor = ancestry.first().copied();
+    let is_first_revision = header.stamp.revision.sequence == 1;
+    if (first_ancestor.is_some() && header.parent != first_ancestor) || header.parent.is_none() != is_first_revision {
         return Err(AdoptError::ParentMismatch {
             header: header.parent,
-            ancestry: first,
+            ancestry: first_ancestor,
         });
     }
     Ok(())
@@ -64,10 +67,8 @@ impl Documents {
         Ok(GatherOutcome::Stored)
     }
 
-    /// Adopts a revision from a peer.
-    ///
-    /// If `is_final` is set, no longer ancestry is available, and local revisions that are not proven ancestors become
-    /// conflicts.
+    /// Adopts a revision from a peer. `is_final` means that the peer cannot supply a longer ancestry. In that case,
+    /// local revisions that `ancestry` does not prove to be ancestors become conflicts.
     pub fn adopt(
         &self,
         document: Document,
@@ -122,17 +123,17 @@ impl Documents {
         adoption: Adoption,
     ) -> Result<AdoptOutcome, AdoptError> {
         let kind = document.kind();
-        let mut next = history.clone();
-        next.adopt(document.revision_id(), &adoption);
+        let mut new_history = history.clone();
+        new_history.adopt(document.revision_id(), &adoption);
         let lost: Vec<_> = adoption
             .lost
             .into_iter()
-            .map(|revision_id| match next.diverges(revision_id) {
+            .map(|revision_id| match new_history.diverges(revision_id) {
                 true => (revision_id, ConflictReason::Divergent),
                 false => (revision_id, ConflictReason::Fork),
             })
             .collect();
-        let trimmed = next.trim(self.history_limit_for(kind));
+        let trimmed = new_history.trim(self.history_limit_for(kind));
         let conflict_count = match kind.is_observed() {
             true => 0,
             false => lost.len(),
@@ -144,7 +145,7 @@ impl Documents {
             log_divergence(kind, *revision_id);
         }
         let change = StoreChange {
-            evicted_bodies: self.bodies_to_evict(kind, &next, Some(&document)),
+            evicted_bodies: self.bodies_to_evict(kind, &new_history, Some(&document)),
             put: Some(document.clone()),
             between: adoption.between,
             lost,
@@ -152,7 +153,7 @@ impl Documents {
             ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
-        *history = next;
+        *history = new_history;
         self.publish(kind, document);
         Ok(AdoptOutcome::Adopted {
             lost: conflict_count,
@@ -175,6 +176,8 @@ impl Documents {
         Ok(AdoptOutcome::Known)
     }
 
+    /// Stores a losing revision as a conflict, unless it already is one or the document keeps none. Returns `outcome`
+    /// unchanged.
     fn store_conflict(
         &self,
         document: Document,

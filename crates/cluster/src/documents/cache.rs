@@ -22,8 +22,9 @@ pub(super) struct DocumentCache {
     pub(super) conflicts: watch::Sender<ConflictSet>,
     /// The size of each revision whose body is stored.
     pub(super) sizes: Mutex<BTreeMap<RevisionId, RevisionSize>>,
-    /// The revisions of which only the ID is known, or `None` if the store must be queried. Cached because repair needs
-    /// the list on every change, and the history may be long.
+    /// The revisions in the history of which only the ID is known. `None` means that the list must be read from the
+    /// store. It is cached because the repairer, which fetches these revisions, needs it after every change, and the
+    /// history may be long.
     pub(super) missing: Mutex<Option<Vec<RevisionId>>>,
     /// Whether a store write has failed since loading, so that the history on disk may differ.
     pub(super) needs_reload: AtomicBool,
@@ -38,10 +39,11 @@ impl DocumentCache {
             change.filter(|change| change.between.is_empty() && change.lost.is_empty());
         match (simple_change, &mut *missing) {
             (Some(change), Some(missing)) => missing.retain(|revision_id| {
-                let put = change.put.as_ref().map(Document::revision_id);
-                put != Some(*revision_id) && !change.trimmed.contains(revision_id)
+                let stored_id = change.put.as_ref().map(Document::revision_id);
+                stored_id != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
-            // A failed change, a new gap or a fork invalidates the list, which is then read from the store again.
+            // The change failed, added revisions by ID only (`between`) or resolved a fork (`lost`), so the list must
+            // be read again.
             (_, missing) => *missing = None,
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! Every revision from a peer, whether pushed or fetched, goes through [`Documents::adopt`]. Only the leader's own
 //! writes use [`Documents::append`]. Methods may block on an fsync.
+//!
+//! A document's *head* is its newest revision. `stamp` is the stored name for a revision ID. An *observed* document
+//! (the endpoints) can be rediscovered, so its losing revisions are dropped instead of being kept as conflicts.
 
 mod adoption;
 mod cache;
@@ -41,8 +44,7 @@ const OBSERVED_HISTORY_LIMIT: usize = 50;
 pub enum AdoptOutcome {
     /// The revision is now the newest in the history.
     Adopted {
-        /// The number of local revisions that became conflicts. Always 0 for observed documents, whose losing revisions
-        /// are dropped.
+        /// The number of local revisions that became conflicts. Always 0 for observed documents.
         lost: usize,
     },
     /// The revision was already in the history.
@@ -144,7 +146,6 @@ impl Documents {
         self.cache(kind).newest.borrow().clone()
     }
 
-    /// Returns the ID of each document's newest revision, which is called its *head*.
     pub fn heads(&self) -> Vec<(DocumentKind, RevisionId)> {
         let newest = |kind| {
             self.newest(kind)
@@ -283,8 +284,8 @@ impl Documents {
         Ok(missing.insert(revision_ids).clone())
     }
 
-    /// Promises `term` to `leader` and runs `action`. If an earlier promise prevents that, returns the term that
-    /// `leader` must exceed as the inner error.
+    /// Promises to accept writes only from `leader` in `term`, and then runs `action`. If an earlier promise conflicts,
+    /// `action` does not run, and the inner error is the term that `leader` must exceed.
     ///
     /// The promise and the action are atomic. Otherwise a new leader could read this node's heads just before the
     /// previous leader stores a revision here and counts it as committed.
@@ -314,17 +315,17 @@ impl Documents {
     ) -> Result<Arc<Document>, E> {
         let mut history = self.lock_for_update(kind)?;
         let document = build(history.head())?;
-        let mut next = history.clone();
-        next.adopt(document.revision_id(), &Adoption::default());
-        let trimmed = next.trim(self.history_limit_for(kind));
+        let mut new_history = history.clone();
+        new_history.adopt(document.revision_id(), &Adoption::default());
+        let trimmed = new_history.trim(self.history_limit_for(kind));
         let change = StoreChange {
-            evicted_bodies: self.bodies_to_evict(kind, &next, Some(&document)),
+            evicted_bodies: self.bodies_to_evict(kind, &new_history, Some(&document)),
             put: Some(document.clone()),
             trimmed,
             ..self.empty_change(kind)
         };
         self.commit(kind, &change)?;
-        *history = next;
+        *history = new_history;
         Ok(self.publish(kind, document))
     }
 
@@ -355,7 +356,7 @@ impl Documents {
 
     /// Persists `change` and refreshes the cached conflicts.
     fn commit(&self, kind: DocumentKind, change: &StoreChange) -> Result<(), StoreError> {
-        // A large change gets extra time before the disk is considered unresponsive.
+        // Recording a later start time gives a large change extra time before the disk is considered unresponsive.
         let started_at = self.clock.now() + write_allowance(change);
         self.disk_health.write_started(started_at);
         let result = self.store.apply(kind, change);
@@ -433,10 +434,8 @@ impl Documents {
         cache.history.lock()
     }
 
-    /// Locks the history for modification.
-    ///
-    /// A write that reported failure may still have reached the disk. In that case the cache is reloaded first, so that
-    /// it matches the state after a restart.
+    /// Locks the history for modification. If an earlier write failed, first reloads the cache from the store, because
+    /// that write may still have reached the disk, and the cache must match the state after a restart.
     fn lock_for_update(&self, kind: DocumentKind) -> Result<MutexGuard<'_, History>, StoreError> {
         let mut history = self.lock(kind);
         let cache = self.cache(kind);
@@ -485,8 +484,8 @@ const MIN_DISK_BYTES_PER_SECOND: usize = 16 * 1024 * 1024;
 
 /// Returns the extra time allowed for writing the attached files in `change`, which may be many megabytes.
 fn write_allowance(change: &StoreChange) -> Duration {
-    let put = change.put.iter();
-    let bytes: usize = put
+    let documents = change.put.iter();
+    let bytes: usize = documents
         .map(|document| document.attachments().total_bytes())
         .sum();
     Duration::from_secs(u64::try_from(bytes / MIN_DISK_BYTES_PER_SECOND).unwrap_or_default())

@@ -44,8 +44,8 @@ impl Documents {
 
     /// Returns whether a revision belongs to another fleet.
     ///
-    /// A revision that an older agent wrote or relayed has no ID. It is foreign if its ancestry is complete and
-    /// shares nothing with the local history.
+    /// A revision that an older agent wrote or relayed has no fleet ID. Such a revision is foreign if its ancestry
+    /// reaches back to the first revision (sequence number 1) and shares nothing with the local history.
     pub(super) fn is_foreign(
         &self,
         history: &History,

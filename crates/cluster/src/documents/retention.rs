@@ -21,10 +21,10 @@ pub(super) struct RevisionSize {
 
 impl RevisionSize {
     fn of(document: &Document) -> Self {
-        let texts = document.attachments().iter();
+        let attachments = document.attachments().iter();
         Self {
             body: document.body().len(),
-            attachments: texts.map(|(digest, text)| (digest, text.len())).collect(),
+            attachments: attachments.map(|(digest, text)| (digest, text.len())).collect(),
         }
     }
 
@@ -45,7 +45,7 @@ impl RevisionSize {
             )
         };
         let mut sizes: BTreeMap<_, _> = bodies.map(with_size).collect();
-        // `kept` is the stored name for the digests of a revision's attachments.
+        // `kept` is the stored name for the digests of a revision's attachments, and `stamp` for its ID.
         let mut headers = headers.filter(|header| !header.kept.is_empty()).peekable();
         if headers.peek().is_none() {
             return Ok(sizes);
@@ -64,27 +64,27 @@ impl RevisionSize {
 }
 
 /// Returns the revisions that do not fit in `limit` bytes together with all newer ones. `revision_ids` is ordered
-/// oldest first.
+/// oldest first, and `size_of` returns `None` for a revision whose body is not stored.
 ///
 /// The newest revision always fits. A file attached to several revisions counts once, and not at all if the newest
 /// revision needs it.
 fn over_limit<'s>(
     revision_ids: &[RevisionId],
-    size: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
+    size_of: impl Fn(RevisionId) -> Option<&'s RevisionSize>,
     limit: usize,
 ) -> Vec<RevisionId> {
     let mut total_bytes = 0_usize;
-    let mut counted = BTreeSet::new();
+    let mut counted_files = BTreeSet::new();
     let mut evicted = Vec::new();
     for (age, revision_id) in revision_ids.iter().rev().enumerate() {
-        let Some(size) = size(*revision_id) else {
+        let Some(size) = size_of(*revision_id) else {
             continue;
         };
-        let added = size.attachments.iter();
-        let added = added.filter(|(digest, _)| counted.insert(*digest));
-        let added: usize = added.map(|(_, length)| length).sum();
-        let added = if age > 0 { added } else { 0 };
-        total_bytes = total_bytes.saturating_add(size.body).saturating_add(added);
+        let files = size.attachments.iter();
+        let new_files = files.filter(|(digest, _)| counted_files.insert(*digest));
+        let new_file_bytes: usize = new_files.map(|(_, length)| length).sum();
+        let file_bytes = if age > 0 { new_file_bytes } else { 0 };
+        total_bytes = total_bytes.saturating_add(size.body).saturating_add(file_bytes);
         if age > 0 && total_bytes > limit {
             evicted.push(*revision_id);
         }
@@ -135,11 +135,11 @@ impl Documents {
         let sizes = self.cache(kind).sizes.lock();
         let incoming =
             document.map(|document| (document.revision_id(), RevisionSize::of(document)));
-        let size = |revision_id: RevisionId| match &incoming {
-            Some((incoming, size)) if *incoming == revision_id => Some(size),
+        let size_of = |revision_id: RevisionId| match &incoming {
+            Some((incoming_id, size)) if *incoming_id == revision_id => Some(size),
             _ => sizes.get(&revision_id),
         };
-        over_limit(history.revision_ids(), size, self.history_bytes)
+        over_limit(history.revision_ids(), size_of, self.history_bytes)
     }
 
     /// Returns the lowest `conflicts` that exceed the size limit.
@@ -218,11 +218,12 @@ mod tests {
             with_attachment("new"),
         ];
         let revision_ids: Vec<_> = (0..4).map(revision_id).collect();
-        let size = |revision_id: RevisionId| {
+        let size_of = |revision_id: RevisionId| {
             sizes.get(usize::try_from(revision_id.revision.sequence).ok()?)
         };
-        // Four 1-byte bodies and the 100-byte file "old". The newest revision's file does not count.
-        assert_eq!(over_limit(&revision_ids, size, 103), [revision_id(0)]);
-        assert_eq!(over_limit(&revision_ids, size, 104), []);
+        // The total is 104 bytes: four 1-byte bodies and the 100-byte file "old". The newest revision's file does not
+        // count.
+        assert_eq!(over_limit(&revision_ids, size_of, 103), [revision_id(0)]);
+        assert_eq!(over_limit(&revision_ids, size_of, 104), []);
     }
 }

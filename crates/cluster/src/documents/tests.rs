@@ -1,4 +1,5 @@
-//! Tests of appending, adopting and evicting revisions in a real store.
+//! Tests of appending, adopting and evicting revisions in a real store. `header.stamp` is a revision's ID, and `origin`
+//! its fleet ID.
 
 use std::collections::BTreeMap;
 
@@ -183,7 +184,7 @@ fn divergent_bodies_are_both_kept() {
     let documents = open(&directory, 10);
     let local = append(&documents, 1, "ours");
     let remote = child_of(None, 1, "theirs");
-    // With the same revision number, the digests of these two bodies decide, and "ours" has the greater one.
+    // Of two bodies with the same revision number, the greater digest wins. "ours" has a greater digest than "theirs".
     assert!(remote.revision_id() < local.revision_id());
     assert_eq!(
         documents.adopt(remote.clone(), &[], false).unwrap(),
@@ -195,7 +196,7 @@ fn divergent_bodies_are_both_kept() {
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
     assert_eq!(documents.conflicts(KIND).len(), 1);
-    // The next revision's ancestry selects the winner.
+    // A later revision that descends from the losing body makes that body the winner.
     let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
         documents
@@ -273,11 +274,11 @@ fn peer_conflicts_are_adopted_and_bounded() {
             GatherOutcome::Known
         );
     }
-    let digest = documents.conflict_digests();
+    let digests = documents.conflict_digests();
     drop(documents);
 
     let documents = open(&directory, 3);
-    assert_eq!(documents.conflict_digests(), digest);
+    assert_eq!(documents.conflict_digests(), digests);
     let stored: Vec<_> = documents
         .conflicts(KIND)
         .iter()
@@ -290,11 +291,11 @@ fn peer_conflicts_are_adopted_and_bounded() {
         (lost[4].revision_id(), ConflictReason::Divergent),
     ];
     assert_eq!(stored, expected);
-    let body = documents
+    let oldest_retained = documents
         .revision_by_id(KIND, lost[2].revision_id())
         .unwrap()
         .unwrap();
-    assert_eq!(body.body(), "lost 3");
+    assert_eq!(oldest_retained.body(), "lost 3");
     assert!(
         documents
             .revision_by_id(KIND, lost[0].revision_id())
@@ -422,16 +423,16 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     assert_eq!(conflicts[0].header.stamp, standalone.revision_id());
     assert_eq!(conflicts[0].header.origin, Some(old_fleet_id));
     // Other nodes adopt the conflict although it is higher than their head.
-    let other = tempfile::tempdir().unwrap();
-    let other = open(&other, 10);
-    other.adopt(first, &[], true).unwrap();
-    other.set_fleet_id(Some(new_fleet_id)).unwrap();
+    let other_directory = tempfile::tempdir().unwrap();
+    let other_node = open(&other_directory, 10);
+    other_node.adopt(first, &[], true).unwrap();
+    other_node.set_fleet_id(Some(new_fleet_id)).unwrap();
     let standalone = documents
         .revision_by_id(KIND, standalone.revision_id())
         .unwrap()
         .unwrap();
     assert_eq!(
-        other.adopt_conflict(standalone).unwrap(),
+        other_node.adopt_conflict(standalone).unwrap(),
         GatherOutcome::Stored
     );
 }
@@ -479,7 +480,7 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     }));
     drop(documents);
 
-    // An older version did not enforce the size limit.
+    // Simulate an older version, which did not enforce the size limit, and then an upgrade.
     let documents = open(&directory, 10);
     for letter in ["e", "f", "g"] {
         append(&documents, 3, &long_body(letter));

@@ -16,7 +16,6 @@ pub(super) struct Snapshot {
     pub(super) missing: Vec<Missing>,
 }
 
-/// A node that responded.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Node {
     pub(super) id: String,
@@ -25,6 +24,7 @@ pub(super) struct Node {
     pub(super) drained: bool,
     pub(super) applied_revision: String,
     pub(super) version: String,
+    /// The reason why the node cannot apply the latest spec, or empty if there is none.
     pub(super) problem: String,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -55,7 +55,7 @@ pub(super) struct Server {
     pub(super) check: String,
     /// The description of the last health check, such as `Layer4 connection problem: Connection refused`.
     pub(super) detail: String,
-    /// The time since the last state change, in seconds. The maximum over all nodes.
+    /// The time since the last state change, in seconds. If the nodes differ, this is the longest time.
     pub(super) seconds: u64,
     #[serde(flatten)]
     pub(super) traffic: Traffic,
@@ -155,7 +155,7 @@ pub(super) mod tests {
 
     /// Returns a snapshot in which `s2` is down on the second of two nodes, and a third node does not respond.
     pub(in super::super) fn snapshot() -> Snapshot {
-        let lb = |id: &str, s2: &str| NodeView {
+        let node_view = |id: &str, s2_status: &str| NodeView {
             id: id.to_owned(),
             zone: "a".to_owned(),
             leader: id == "n1",
@@ -179,12 +179,12 @@ pub(super) mod tests {
             }],
             servers: vec![
                 server("s1", "UP", [2, 0, 20, 1]),
-                server("s2", s2, [1, 5, 10, 0]),
+                server("s2", s2_status, [1, 5, 10, 0]),
             ],
             ..NodeView::default()
         };
         Snapshot::from(Overview {
-            nodes: vec![lb("n1", "UP"), lb("n2", "DOWN")],
+            nodes: vec![node_view("n1", "UP"), node_view("n2", "DOWN")],
             missing: vec![Missing {
                 node_id: "n3".into(),
                 reason: "it is not live".into(),

@@ -1,4 +1,5 @@
-//! Defines the columns of the three views, and builds their rows from a snapshot. Performs no I/O.
+//! Defines the columns of the node, backend and server views of `hafleet top`, and builds their rows from a snapshot.
+//! Performs no I/O.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -8,7 +9,6 @@ use super::snapshot::{Backend, Node, Server, Snapshot, format_states};
 use crate::print::{Tone, sanitize_line};
 use hafleet_query::overview::Traffic;
 
-/// The table that is on display.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum View {
     Nodes,
@@ -37,7 +37,7 @@ impl fmt::Display for Subject {
 pub(super) struct Column {
     pub(super) title: &'static str,
     pub(super) width: u16,
-    /// The order in which columns are hidden on a narrow terminal, highest rank first. The first column is never
+    /// On a narrow terminal, the columns with the highest rank are hidden first. The column with rank 0 is never
     /// hidden.
     pub(super) rank: u8,
 }
@@ -113,11 +113,11 @@ impl View {
         let mut remaining = width;
         let mut visible = Vec::new();
         for position in ranked {
-            let needed = columns[position].width + u16::from(!visible.is_empty());
-            if needed > remaining && !visible.is_empty() {
+            let width_with_separator = columns[position].width + u16::from(!visible.is_empty());
+            if width_with_separator > remaining && !visible.is_empty() {
                 break;
             }
-            remaining = remaining.saturating_sub(needed);
+            remaining = remaining.saturating_sub(width_with_separator);
             visible.push(position);
         }
         visible.sort_unstable();
@@ -155,7 +155,7 @@ impl Row {
             .any(|cell| cell.text().to_lowercase().contains(filter))
     }
 
-    /// Compares two rows by `column`, and then by name.
+    /// Compares two rows by the column at index `column`, and then by name.
     pub(super) fn compare(&self, other: &Self, column: usize) -> Ordering {
         let order = match (self.cells.get(column), other.cells.get(column)) {
             (Some(Cell::Number(a, _)), Some(Cell::Number(b, _))) => b.total_cmp(a),
@@ -172,7 +172,7 @@ pub(super) fn rows(
     snapshot: &Snapshot,
     error_rates: &BTreeMap<Subject, f64>,
 ) -> Vec<Row> {
-    let rate = |subject: &Subject| error_rates.get(subject).copied();
+    let error_rate_of = |subject: &Subject| error_rates.get(subject).copied();
     match view {
         View::Nodes => {
             let unresponsive = snapshot.missing.iter().map(|missing| Row {
@@ -182,21 +182,21 @@ pub(super) fn rows(
             });
             let nodes = snapshot.nodes.iter().map(|node| {
                 let subject = Subject::Node(node.id.clone());
-                node_row(node, rate(&subject), subject)
+                node_row(node, error_rate_of(&subject), subject)
             });
             nodes.chain(unresponsive).collect()
         }
         View::Backends => {
             let backends = snapshot.backends.iter().map(|backend| {
                 let subject = Subject::Backend(backend.name.clone());
-                backend_row(backend, rate(&subject), subject)
+                backend_row(backend, error_rate_of(&subject), subject)
             });
             backends.collect()
         }
         View::Servers => {
             let servers = snapshot.servers.iter().map(|server| {
                 let subject = server_subject(server);
-                server_row(server, rate(&subject), subject)
+                server_row(server, error_rate_of(&subject), subject)
             });
             servers.collect()
         }

@@ -38,7 +38,7 @@ pub(crate) async fn run(
     let connect_ec2 = crate::FEATURES
         .ec2
         .ok_or_else(|| Failure::invalid(format!("`update` needs EC2, but {EC2_DISABLED}")))?;
-    let update = Updater::new(Settings {
+    let updater = Updater::new(Settings {
         security_groups: args.security_group.clone(),
         regions: args.region.clone(),
         config: output.unwrap_or(Path::new(DEFAULT_OUTPUT)).to_owned(),
@@ -58,32 +58,32 @@ pub(crate) async fn run(
     let seconds = args.sleep.filter(|seconds| *seconds > 0);
     let sleep_interval = seconds.map(|seconds| Duration::from_secs(seconds.into()));
     let Some(interval) = args.interval.or(sleep_interval) else {
-        let outcome = update_once(args, &update).await?;
+        let outcome = update_once(args, &updater).await?;
         return print_outcome(&outcome, printer);
     };
     let mut sigterm = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     loop {
         // Signals are handled only between updates, so that no update is left half done.
-        match update_once(args, &update).await {
+        match update_once(args, &updater).await {
             Ok(outcome) => print_outcome(&outcome, printer)?,
             Err(failure) => printer.print_failure(&failure),
         }
-        let delay = interval.mul_f64(rand::random_range(0.9..=1.1));
+        let jittered_interval = interval.mul_f64(rand::random_range(0.9..=1.1));
         tokio::select! {
-            () = tokio::time::sleep(delay) => {}
+            () = tokio::time::sleep(jittered_interval) => {}
             _ = sigterm.recv() => return Ok(()),
             _ = tokio::signal::ctrl_c() => return Ok(()),
         }
     }
 }
 
-async fn update_once(args: &UpdateArgs, update: &Updater) -> Result<Outcome, Failure> {
+async fn update_once(args: &UpdateArgs, updater: &Updater) -> Result<Outcome, Failure> {
     // Read the template on every run, because it may have been edited.
     let template = match &args.template {
         Some(file) => Template::new(file, read_text(file)?),
         None => Template::built_in(),
     };
-    Ok(update.run_once(&template).await?)
+    Ok(updater.run_once(&template).await?)
 }
 
 /// Returns the access key from the command line, if any, and warns that it is exposed.
