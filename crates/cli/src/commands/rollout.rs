@@ -1,4 +1,8 @@
-//! `hafleet apply --canary` and `hafleet rollout`: starts, shows and controls canaries and staged rollouts.
+//! `hafleet apply --canary` and `hafleet rollout`: starts, shows and controls rollouts.
+//!
+//! A *manual canary* runs a candidate spec on chosen nodes until a user promotes it or it expires. A *staged rollout*
+//! (see [`waves`]) advances automatically. In protobuf and option names, `trial` means a canary, and `taken_back` is
+//! the record of the last rollback.
 
 mod comparison;
 pub(crate) mod waves;
@@ -224,7 +228,8 @@ fn brief_request() -> v1::GetRolloutRequest {
     }
 }
 
-/// Treats an agent that predates rollouts as having none. After any other error, a rollout may be in progress.
+/// Converts the error of an agent that predates rollouts into an empty response. Other errors are returned, because a
+/// rollout may be in progress.
 fn or_no_rollout(
     result: Result<tonic::Response<v1::GetRolloutResponse>, Status>,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -236,6 +241,8 @@ fn or_no_rollout(
     }
 }
 
+/// Returns whether `rollout` is in its last wave, in which the candidate is already the fleet's spec. Waves count from
+/// 1.
 fn is_last_wave(rollout: &v1::Rollout) -> bool {
     rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
 }
@@ -259,7 +266,8 @@ pub(super) async fn wait_for_rollback(
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
-        // Nodes may already run the next rollout's candidate. `tries` is the digest of a node's candidate, if any.
+        // The wait ends if no live node runs a candidate (`tries` is its digest), or if the next rollout has already
+        // started.
         let has_next_rollout = status
             .rollout
             .is_some_and(|next| next.digest != canary.digest);
@@ -283,7 +291,8 @@ pub(super) async fn wait_for_rollback(
     ))
 }
 
-/// Gives the nodes time to roll back, so that clients are served again when the command reports the rollback.
+/// Waits briefly for the nodes to roll back, so that clients are served again by the time that the command reports the
+/// rollback. Only warns if the nodes take longer.
 async fn await_recovery(client: &mut Client, rollout: &v1::Rollout) {
     if let Err(failure) = wait_for_rollback(client, rollout, ROLLBACK_TIMEOUT).await {
         print::note(&format!("{failure} (warning)"));
@@ -300,14 +309,15 @@ async fn follow_canary(
     let mut progress = Progress::start(format!("waiting for {names} to apply the canary spec"));
     let mut deadline = Instant::now() + wait.unwrap_or(DEFAULT_WAIT);
     // `traffic_summary` is `None` until all canaries have been seen running the candidate.
-    let (mut traffic_summary, mut has_alarm) = (None, false);
+    let (mut traffic_summary, mut has_suspected_regression) = (None, false);
     let mut analysis = verdict::inconclusive("--wait expired before the analysis ended");
     while Instant::now() < deadline {
-        // An error may mean that a leader is being elected.
+        // Ignore errors and poll again, because a leader election may be in progress.
         if let Ok(response) = fetch_rollout(client).await {
             let Some(rollout) =
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
+                // The canary is no longer in progress: it was rolled back, promoted or replaced.
                 let since = started
                     .provenance
                     .as_ref()
@@ -342,9 +352,10 @@ async fn follow_canary(
                     break;
                 }
             }
-            // An alarm suspends the canaries until a retry confirms or clears it. Wait for that, even beyond `wait`.
-            has_alarm |= !comparison.suspicion.is_empty();
-            if has_alarm {
+            // After a suspected regression, the leader suspends the canaries until a retry confirms or clears the
+            // suspicion. Keep extending the deadline until that result, even beyond `wait`.
+            has_suspected_regression |= !comparison.suspicion.is_empty();
+            if has_suspected_regression {
                 deadline = deadline.max(Instant::now() + 2 * POLL_INTERVAL);
             }
         }
@@ -361,7 +372,7 @@ async fn follow_canary(
     Ok(())
 }
 
-/// Compares two times. `None` is earlier than any time.
+/// Returns whether `time` is earlier than `other`. `None` is earlier than any time.
 fn is_before(time: Option<Timestamp>, other: Option<Timestamp>) -> bool {
     let key = |time: Option<Timestamp>| time.map(|time| (time.seconds, time.nanos));
     key(time) < key(other)
@@ -435,18 +446,19 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
         return format!("{headline}\n{summary}\n\nto roll back: hafleet rollout abort");
     }
     if !rollout.waves.is_empty() {
-        let next = match (rollout.paused, &rollout.next) {
+        let next_step = match (rollout.paused, &rollout.next) {
             (true, _) => "\nto continue: hafleet rollout resume".to_owned(),
-            (false, Some(next)) => format!("\nnext wave at {}", format_timestamp(Some(next))),
+            (false, Some(next_step)) => format!("\nnext wave at {}", format_timestamp(Some(next_step))),
             (false, None) => String::new(),
         };
         return format!(
-            "{headline}\n{}{next}\n\n{table}\n{comparison}\n{}\n\
+            "{headline}\n{}{next_step}\n\n{table}\n{comparison}\n{}\n\
              to advance now: hafleet rollout promote\nto roll back: hafleet rollout abort",
             waves::summary(rollout, None),
             response.diff
         );
     }
+    // A rollout without waves is a manual canary.
     format!(
         "{headline}\nexpires at {}\n\n{table}\n{comparison}\n{}\n\
          to promote: hafleet rollout promote\nto roll back: hafleet rollout abort",
@@ -538,6 +550,7 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected:?} is not in\n{text}");
         }
+        // In the last wave, the only remaining action is a rollback.
         if let Some(rollout) = &mut response.rollout {
             (rollout.waves, rollout.wave) = (vec!["1".into(), "100%".into()], 2);
         }

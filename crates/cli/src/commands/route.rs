@@ -49,7 +49,6 @@ fn parse_header(text: &str) -> Result<(String, String), String> {
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// Traces the request with the local HAProxy or through an agent, and prints the route.
 pub(crate) async fn run(
     args: &RouteArgs,
     target: &Target,
@@ -65,11 +64,11 @@ pub(crate) async fn run(
         }
         file => trace_via_agent(args, file.as_ref(), target).await?,
     };
-    let locate = |rule: &v1::Finding| match &file {
+    let describe_rule = |rule: &v1::Finding| match &file {
         Some(file) => file.format_diagnostic(&rule.clone().into()),
         None => format_rule(rule),
     };
-    printer.print(&route, |route| format_route(&args.url, route, locate))
+    printer.print(&route, |route| format_route(&args.url, route, describe_rule))
 }
 
 async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteResponse, Failure> {
@@ -131,9 +130,9 @@ async fn trace_via_agent(
 fn format_route(
     url: &str,
     route: &v1::GetRouteResponse,
-    locate: impl Fn(&v1::Finding) -> String,
+    describe_rule: impl Fn(&v1::Finding) -> String,
 ) -> String {
-    let locate = |rule| sanitize_line(locate(rule).trim_end_matches(": "));
+    let describe_rule = |rule| sanitize_line(describe_rule(rule).trim_end_matches(": "));
     let backend = sanitize_line(&route.backend);
     let location = route.headers.get("location");
     // `served` means that a backend server would respond. Status 0 means that there is no response.
@@ -154,10 +153,11 @@ fn format_route(
         text.push_str(&format!("  backend {backend}\n"));
     }
     for rule in &route.rules {
-        text.push_str(&format!("  matched {}\n", locate(rule)));
+        text.push_str(&format!("  matched {}\n", describe_rule(rule)));
     }
+    // `differences` lists the rules that the trace could not evaluate as the running HAProxy would.
     for rule in &route.differences {
-        text.push_str(&format!("  skipped: {}\n", locate(rule)));
+        text.push_str(&format!("  skipped: {}\n", describe_rule(rule)));
     }
     text
 }

@@ -1,4 +1,5 @@
-//! `hafleet server`: dispatches spec edits, and sets fleet-wide state and weight overrides.
+//! `hafleet server`: edits the servers in the spec, or overrides their state and weight on all nodes. In options and
+//! requests, `lasting` is the time until an override expires.
 
 use std::time::Duration;
 
@@ -144,7 +145,7 @@ async fn report_and_wait(
     (write, wait): (&BasicWriteArgs, &WaitArgs),
     printer: Printer,
 ) -> Result<(), Failure> {
-    // Even a write without a quorum is applied, so wait before returning its error.
+    // The nodes apply even a write that has no quorum, so wait for them before returning the quorum error.
     let result = report_override_write(response, summary, write, printer);
     if let (Some(timeout), Some(revision)) = (wait.wait, &response.revision) {
         let revision = revision.revision.parse().map_err(anyhow::Error::from)?;

@@ -64,13 +64,13 @@ pub(crate) async fn run(
     });
     let mut reports: Vec<_> = reports.collect();
     if let Some(backend) = &args.backend {
-        let known: Vec<_> = reports
+        let known_backends: Vec<_> = reports
             .iter()
             .map(|report| report.backend.clone())
             .collect();
         reports.retain(|report| report.backend == *backend);
         if reports.is_empty() {
-            return Err(unknown_backend_error(backend, known));
+            return Err(unknown_backend_error(backend, known_backends));
         }
     }
     printer.print(&reports, |reports| format_servers(reports))
@@ -87,10 +87,10 @@ fn server_report(load_balancer: &str, view: ServerView) -> ServerReport {
     }
 }
 
-fn unknown_backend_error(backend: &str, mut known: Vec<String>) -> Failure {
-    known.sort_unstable();
-    known.dedup();
-    let nearest = known.iter().max_by(|a, b| {
+fn unknown_backend_error(backend: &str, mut known_backends: Vec<String>) -> Failure {
+    known_backends.sort_unstable();
+    known_backends.dedup();
+    let nearest = known_backends.iter().max_by(|a, b| {
         let similarity = |name: &str| strsim::jaro_winkler(name, backend);
         similarity(a).total_cmp(&similarity(b))
     });
@@ -102,7 +102,7 @@ fn unknown_backend_error(backend: &str, mut known: Vec<String>) -> Failure {
     ))
 }
 
-/// Formats one row per server, or one row per state if the load balancers disagree.
+/// Formats one row per server. If the load balancers disagree about a server's state, each state gets its own row.
 fn format_servers(reports: &[ServerReport]) -> String {
     let server_key = |report: &ServerReport| (report.backend.clone(), report.server.clone());
     let mut reports_per_server: BTreeMap<_, usize> = BTreeMap::new();
@@ -115,11 +115,11 @@ fn format_servers(reports: &[ServerReport]) -> String {
             .push(report);
     }
     let rows = groups.into_iter().map(|((server, status), group)| {
-        let longest = group
+        let longest_seconds = group
             .iter()
             .filter_map(|report| report.seconds.parse().ok())
             .max();
-        let duration = longest.map_or("-".to_owned(), display::format_seconds);
+        let duration = longest_seconds.map_or("-".to_owned(), display::format_seconds);
         let seen_by: Vec<_> = group
             .iter()
             .map(|report| report.load_balancer.as_str())

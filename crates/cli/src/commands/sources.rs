@@ -1,5 +1,8 @@
 //! `hafleet source list` and `hafleet source approve`: shows the state of service discovery, and approves pending
 //! server removals.
+//!
+//! If a source suddenly reports far fewer servers, their removal stays *pending* until enough polls confirm it or a
+//! user approves it. In the protobuf messages, `held` is the pending removal, and `going` lists its servers.
 
 use hafleet_api::v1;
 use jiff::Timestamp;
@@ -53,7 +56,6 @@ async fn pending_removal(
         .into_iter()
         .find(|entry| entry.backend == backend);
     let status = status.unwrap_or_default();
-    // `held` is the pending removal, and `going` lists its servers.
     let (pending, total) = (status.held.unwrap_or_default().going, status.servers);
     Ok((!pending.is_empty()).then(|| {
         let (names, count) = (print::truncated_list(&pending), pending.len());
@@ -113,13 +115,13 @@ fn format_sources(list: &v1::ListSourcesResponse, now: Timestamp) -> String {
 
 fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
     let last_response = match (&source.answered_at, source.error.is_empty()) {
-        (Some(at), true) => (format_age(at, now), Tone::Good),
-        (Some(at), false) => (format!("{}, now failing", format_age(at, now)), Tone::Bad),
+        (Some(time), true) => (format_age(time, now), Tone::Good),
+        (Some(time), false) => (format!("{}, now failing", format_age(time, now)), Tone::Bad),
         (None, true) => ("pending".to_owned(), Tone::Warning),
         (None, false) => ("never, failing".to_owned(), Tone::Bad),
     };
     let change = source.change.as_ref().map_or_else(String::new, |change| {
-        let at = change.at.as_ref().map(|at| format_age(at, now));
+        let age = change.at.as_ref().map(|age| format_age(age, now));
         let counts = [
             ("+", change.added),
             ("-", change.removed),
@@ -129,7 +131,7 @@ fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
         let counts: Vec<_> = counts
             .map(|(sign, count)| format!("{sign}{count}"))
             .collect();
-        format!("{} {}", counts.join(" "), at.unwrap_or_default())
+        format!("{} {}", counts.join(" "), age.unwrap_or_default())
     });
     vec![
         plain(&source.query),
@@ -188,8 +190,8 @@ fn format_pending_removal(backend: &v1::BackendStatus) -> Option<String> {
     ))
 }
 
-fn format_age(at: &pbjson_types::Timestamp, now: Timestamp) -> String {
-    match now.as_second().saturating_sub(at.seconds) {
+fn format_age(time: &pbjson_types::Timestamp, now: Timestamp) -> String {
+    match now.as_second().saturating_sub(time.seconds) {
         ..=0 => "now".to_owned(),
         seconds @ 1..=119 => format!("{seconds} s ago"),
         seconds @ 120..=7_199 => format!("{} min ago", seconds / 60),

@@ -83,7 +83,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Writes a spec and its non-inline files to `directory`.
+/// Writes a spec and its attachments (the files that it does not contain inline) to `directory`.
 async fn save(
     client: &mut Client,
     response: &v1::GetSpecResponse,
@@ -91,15 +91,15 @@ async fn save(
     printer: Printer,
 ) -> Result<(), Failure> {
     let loaded = spec::load(&response.spec).map_err(Failure::invalid)?;
-    let write = |name: &str, content: &str| {
+    let write_file = |name: &str, content: &str| {
         let path = directory.join(name);
         let result = file::write(&path, content.as_bytes(), file::PUBLIC);
         result.with_context(|| path.display().to_string())
     };
     file::create_dir_all(directory).with_context(|| directory.display().to_string())?;
     let files = loaded.spec.files.iter();
-    let external = files.filter(|(_, file)| file.attachment_digest().is_some());
-    let names: Vec<_> = external.map(|(name, _)| name.clone()).collect();
+    let attachments = files.filter(|(_, file)| file.attachment_digest().is_some());
+    let names: Vec<_> = attachments.map(|(name, _)| name.clone()).collect();
     for name in &names {
         let request = client.request(v1::GetSpecFilesRequest {
             revision: response.revision.clone().unwrap_or_default().revision,
@@ -107,9 +107,9 @@ async fn save(
         });
         let file = into_message(client.admin.get_spec_files(request).await)?.files;
         let file = file.into_iter().next().unwrap_or_default();
-        write(name, &file.content)?;
+        write_file(name, &file.content)?;
     }
-    write("spec.yaml", &response.spec)?;
+    write_file("spec.yaml", &response.spec)?;
     printer.print(response, |_| {
         let count = names.len();
         format!(
@@ -226,7 +226,7 @@ fn format_written_at(info: &v1::RevisionInfo) -> String {
 }
 
 /// Formats a timestamp in UTC, or `-` if it is absent.
-pub(crate) fn format_timestamp(at: Option<&pbjson_types::Timestamp>) -> String {
-    let at = at.and_then(|at| jiff::Timestamp::from_second(at.seconds).ok());
-    at.map_or_else(|| "-".to_owned(), |at| at.to_string())
+pub(crate) fn format_timestamp(timestamp: Option<&pbjson_types::Timestamp>) -> String {
+    let timestamp = timestamp.and_then(|timestamp| jiff::Timestamp::from_second(timestamp.seconds).ok());
+    timestamp.map_or_else(|| "-".to_owned(), |timestamp| timestamp.to_string())
 }

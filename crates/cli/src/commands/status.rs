@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::options::{AGENT_CONFIG_PATH, Target};
 use crate::print::{self, Printer, Tone, plain};
 
-/// The width of the label column in the summary of the fleet.
+/// The width of the labels, such as `leader`, that start the lines of the fleet summary.
 const LABEL_WIDTH: usize = 8;
 const SECONDS_PER_HOUR: i64 = 3_600;
 const SECONDS_PER_DAY: i64 = 86_400;
@@ -60,8 +60,8 @@ pub(crate) async fn status(
     }
 }
 
-/// Adds a diagnosis to a connection error if the local agent is managing HAProxy without the fleet. Only that agent
-/// knows the cause.
+/// Adds the cause to a connection error if the local agent is managing HAProxy without the fleet. That agent cannot be
+/// queried, so the cause is read from the marker file that it writes.
 fn add_local_diagnosis(failure: Failure, agent_config_path: &Path) -> Failure {
     let config = hafleet_agent::Config::load(agent_config_path).ok();
     let standalone = config.and_then(|config| hafleet_agent::StandaloneMarker::read(&config));
@@ -84,7 +84,6 @@ pub(crate) async fn list_nodes(target: &Target, printer: Printer) -> Result<(), 
     printer.print(&status.nodes, |nodes| node_table(nodes))
 }
 
-/// Formats the health summary, the fleet's state and the node table.
 pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     let leadership = status.leadership.clone().unwrap_or_default();
     let leader = match (leadership.leader.as_str(), leadership.reason.as_str()) {
@@ -168,8 +167,8 @@ fn format_floating_ip(status: &v1::AddressStatus) -> String {
 
 const MAX_LISTED_CONFLICTS: usize = 5;
 
-/// Formats the revisions lost in conflicts, newest first: one line for this fleet's, and one for those that a node
-/// brought from another fleet.
+/// Formats the revisions lost in conflicts, newest first. One line lists the revisions written in this fleet, and
+/// another lists those that a joining node brought from a different fleet.
 fn format_conflicts(status: &v1::FleetStatus) -> Vec<String> {
     let (from_other_fleets, from_this_fleet): (Vec<_>, Vec<_>) = status
         .conflicts
@@ -288,7 +287,8 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
-        // A canary (non-empty `tries`) has no local configuration to report, even if the field is set.
+        // For a canary (`tries` is the digest of its candidate), `own_configuration` is not a user's local
+        // configuration.
         let config = config.filter(|_| node.tries.is_empty())?;
         let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
@@ -334,6 +334,7 @@ fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
+    // A removed node that has rejoined does not count toward the quorum yet. A witness votes, but runs no HAProxy.
     let state = match (node.witness, node.removed) {
         (_, true) => (format!("{}, not in quorum yet", state.0), Tone::Warning),
         (true, false) => (format!("{}, witness", state.0), state.1),
@@ -448,8 +449,8 @@ fn node_problem(node: &v1::NodeStatus) -> Option<String> {
             reason => format!("{}: dead: {reason}", node.id),
         });
     }
-    let failed = |apply: &&v1::ApplyStatus| apply.state() == apply_status::State::Failed;
-    let Some(apply) = node.apply.as_ref().filter(failed) else {
+    let has_failed = |apply: &&v1::ApplyStatus| apply.state() == apply_status::State::Failed;
+    let Some(apply) = node.apply.as_ref().filter(has_failed) else {
         let endpoints = node.endpoints.as_ref();
         let endpoints = endpoints.filter(|endpoints| !endpoints.error.is_empty())?;
         return Some(format!(

@@ -7,7 +7,6 @@ use tokio::sync::watch;
 use crate::failure::Failure;
 use crate::print::note;
 
-/// The stop requests received through signals.
 #[derive(Debug, Clone)]
 pub(super) struct Interrupt {
     stop: watch::Receiver<bool>,
@@ -15,7 +14,6 @@ pub(super) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Installs handlers for SIGINT and SIGTERM.
     pub(super) fn listen() -> Result<Self, Failure> {
         let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
         let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
@@ -27,6 +25,7 @@ impl Interrupt {
                     _ = interrupted.recv() => {}
                     _ = terminated.recv() => {}
                 }
+                // `send_replace` returns the previous value, which is true from the second signal on.
                 if stop_sender.send_replace(true) {
                     note("terminating the running commands; their servers stay out of service");
                     kill_sender.send_replace(true);

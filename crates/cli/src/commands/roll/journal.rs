@@ -14,7 +14,6 @@ use super::plan::Plan;
 use crate::client::home_dir;
 use crate::failure::{Exit, Failure};
 
-/// The version of the file format.
 const VERSION: u32 = 1;
 
 /// The contents of the journal file.
@@ -24,8 +23,8 @@ pub(super) struct Record {
     /// The start time of the roll.
     pub(super) begun: String,
     pub(super) plan: Plan,
-    /// The servers to roll, fixed at the start. Empty in the journals of earlier versions. Servers added during the
-    /// roll are excluded, because a command may replace its server.
+    /// The servers to roll. The list is fixed at the start, so that a replacement server that the command creates is
+    /// not rolled too. Empty in the journals of earlier versions.
     #[serde(default)]
     pub(super) servers: Vec<String>,
     /// The servers that have been rolled.
@@ -45,33 +44,31 @@ pub(super) struct Journal {
 /// The action to take if an incomplete roll exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResumeMode {
-    /// Fail if an incomplete roll exists.
     New,
-    /// Continue the incomplete roll.
     Resume,
     /// Start over, keeping only the list of servers that are still out of service.
     Restart,
 }
 
 impl Journal {
-    /// Opens and locks the journal. `plan` builds the plan, and receives the previous plan when a roll is resumed.
+    /// Opens and locks the journal. `build_plan` receives the previous plan if a roll is resumed, and otherwise `None`.
     pub(super) fn open(
         (fleet, backend): (&str, &str),
         mode: ResumeMode,
-        plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
+        build_plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
         let directory = state_home()?
             .join("rolls")
             .join(encode_path_component(fleet))
             .join(encode_path_component(backend));
-        Self::open_in(directory, backend, mode, plan)
+        Self::open_in(directory, backend, mode, build_plan)
     }
 
     fn open_in(
         directory: PathBuf,
         backend: &str,
         mode: ResumeMode,
-        plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
+        build_plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {
         let result = file::create_private_dir(&directory);
         result.map_err(io_failure(&directory))?;
@@ -92,13 +89,13 @@ impl Journal {
                 return Err(Failure::invalid(message));
             }
             (Some(previous), ResumeMode::Resume) => Record {
-                plan: plan(Some(&previous.plan))?,
+                plan: build_plan(Some(&previous.plan))?,
                 ..previous
             },
             (previous, ResumeMode::New | ResumeMode::Restart) => Record {
                 version: VERSION,
                 begun: format!("{:.0}", Timestamp::now()),
-                plan: plan(None)?,
+                plan: build_plan(None)?,
                 servers: Vec::new(),
                 done: Vec::new(),
                 // These servers are still out of service, and only this roll will restore them.
@@ -205,6 +202,7 @@ mod tests {
             .unwrap_err()
             .to_string();
         assert!(message.contains("no roll of app to resume"), "{message}");
+        // An open journal is locked.
         let mut journal = open(home.path(), ResumeMode::New).unwrap();
         journal
             .update(|record| record.done.push("s1".into()))
@@ -217,6 +215,7 @@ mod tests {
             .to_string();
         assert!(message.contains("another roll of app"), "{message}");
         drop(journal);
+        // After the journal is closed, the incomplete roll can only be restarted or resumed.
         let message = open(home.path(), ResumeMode::New).unwrap_err().to_string();
         assert!(
             message.contains("1 done; it left s2 out of service"),
@@ -226,6 +225,7 @@ mod tests {
         assert!(restarted.record.done.is_empty());
         assert_eq!(restarted.record.out, ["s2"]);
         drop(restarted);
+        // The restart wrote nothing, so the earlier progress is still on disk.
         let journal = open(home.path(), ResumeMode::Resume).unwrap();
         assert_eq!(journal.record.done, ["s1"]);
         journal.remove().unwrap();

@@ -1,7 +1,7 @@
-//! `hafleet backend roll`: runs a command for each server of a backend, in batches, while those servers receive no
-//! traffic.
+//! `hafleet backend roll`: a *roll* runs a command, such as a deployment, for each server of a backend while that
+//! server receives no traffic. It is unrelated to a rollout, which changes the spec.
 //!
-//! For each batch, the roll checks that the backend can spare the servers, drains them, puts them into maintenance,
+//! For each batch of servers, the roll checks that the backend can spare them, drains them, puts them into maintenance,
 //! runs their commands, waits for their health checks to pass, and returns them to service on all load balancers.
 //!
 //! [`journal`] persists the progress, so that a roll can be resumed after any interruption. [`fleet_client`]
@@ -47,8 +47,8 @@ pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> R
         (false, false) => ResumeMode::New,
     };
     let mut client = FleetClient::new(&args.backend, args.allow_missing, target)?;
-    let fleet = client.fleet_name().await?;
-    let journal = Journal::open((&fleet, &args.backend), mode, |previous| {
+    let fleet_name = client.fleet_name().await?;
+    let journal = Journal::open((&fleet_name, &args.backend), mode, |previous| {
         Plan::from_args(args, previous)
     })?;
     client.set_comment(format!("roll: {}", journal.record.plan.command.join(" ")));
@@ -66,7 +66,8 @@ impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
         let snapshot = self.fleet.snapshot().await?;
         if snapshot.names().is_empty() {
-            // If the backend does not exist, the check fails with an error that lists the existing backends.
+            // Tell an unknown backend from an empty one: for an unknown backend, the check fails and lists the existing
+            // backends.
             self.check_safety(1, &snapshot).await?;
             return Err(Failure::invalid(format!(
                 "backend {} has no servers",
@@ -75,8 +76,9 @@ impl Roll<'_> {
         }
         self.select_servers(args, &snapshot)?;
         let skipped = self.servers_to_skip(&snapshot).await?;
-        let out = self.journal.record.out.clone();
-        self.complete_replaced(&out).await?;
+        // The command of an earlier run may have replaced the servers that it left out of service.
+        let out_of_service = self.journal.record.out.clone();
+        self.complete_replaced(&out_of_service).await?;
         let remaining = self.remaining_servers(&snapshot, &skipped);
         self.events.emit(&Event::Begun {
             backend: self.backend,
@@ -112,7 +114,6 @@ impl Roll<'_> {
         self.journal.remove()
     }
 
-    /// Runs one batch, unless the roll was interrupted or the safety check fails.
     async fn run_batch_if_safe(
         &mut self,
         batch: &[String],
@@ -121,11 +122,12 @@ impl Roll<'_> {
         if self.interrupt.is_stop_requested() {
             return Err(StopReason::Interrupted);
         }
-        let serving = batch
+        let serving_count = batch
             .iter()
             .filter(|server| !snapshot.is_out_of_rotation(server))
             .count();
-        if let Ok(count @ 1..) = u32::try_from(serving) {
+        // A batch of servers that receive no traffic needs no safety check.
+        if let Ok(count @ 1..) = u32::try_from(serving_count) {
             let summary = self
                 .check_safety(count, snapshot)
                 .await

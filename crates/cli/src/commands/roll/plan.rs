@@ -14,9 +14,8 @@ use crate::failure::Failure;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum BatchSize {
-    /// A fixed number of servers.
     Count(u32),
-    /// A percentage of the active servers, rounded down to no less than one server.
+    /// A fraction of the active servers. The resulting count is rounded down, but is at least one.
     Share { millionths: u32 },
 }
 
@@ -116,11 +115,12 @@ impl Plan {
                 "no command specified; put it after --, as in `hafleet backend roll app -- ssh {server} deploy.sh`",
             ));
         }
+        // Reject an out-of-range percentage now. The number of servers is irrelevant.
         plan.min_up(1)?;
         Ok(plan)
     }
 
-    /// Returns the batch size for `active` servers. The default is a fifth of them, between one and two.
+    /// Returns the batch size for `active` servers. The default is 2, or 1 with fewer than 10 servers.
     pub(super) fn batch_size(&self, active: u32) -> u32 {
         let default = BatchSize::Count((active / 5).min(2));
         self.at_a_time.unwrap_or(default).resolve(active)
@@ -133,8 +133,8 @@ impl Plan {
             2..5 => (active - 1) * 100 / active * 10_000,
             _ => 800_000,
         };
-        let share = self.min_up_millionths.unwrap_or(default);
-        Percentage::from_millionths(share).map_err(Failure::invalid)
+        let millionths = self.min_up_millionths.unwrap_or(default);
+        Percentage::from_millionths(millionths).map_err(Failure::invalid)
     }
 }
 
@@ -145,7 +145,7 @@ mod tests {
     #[test]
     fn defaults_allow_rolling_small_backends() {
         let plan = Plan::default();
-        for (active, at_a_time, min_up) in [
+        for (active, expected_batch_size, expected_min_up) in [
             (1, 1, 1),
             (2, 1, 1),
             (3, 1, 2),
@@ -157,7 +157,7 @@ mod tests {
             let needed = plan.min_up(active).unwrap().of(active);
             assert_eq!(
                 (plan.batch_size(active), needed),
-                (at_a_time, min_up),
+                (expected_batch_size, expected_min_up),
                 "with {active} active servers"
             );
         }

@@ -23,6 +23,7 @@ pub(super) struct BackendSnapshot {
 /// The state of a server on one load balancer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 struct ObservedServer {
+    /// The `state` column of the query, such as "up" or "draining".
     state: String,
     /// The number of current and queued sessions.
     sessions: u64,
@@ -46,6 +47,7 @@ struct ServerRow {
 }
 
 impl ObservedServer {
+    /// A server that is `going_down` has failed some checks but is still used. An `unchecked` server has no checks.
     fn takes_traffic(&self) -> bool {
         matches!(self.state.as_str(), "up" | "going_down" | "unchecked")
     }
@@ -58,6 +60,7 @@ impl ObservedServer {
 /// Builds the expression whose result [`BackendSnapshot::from_value`] parses.
 pub(super) fn snapshot_query(backend: &str) -> Result<Expression, Failure> {
     let name = Value::from(backend).to_string();
+    // HAProxy's health counter peaks at `rise + fall - 1`, so a lower value means that a recent check has failed.
     let is_failing = "has(s.check_health) && has(s.check_rise) && has(s.check_fall) \
         && s.check_health < s.check_rise + s.check_fall - 1";
     let text = format!(
@@ -104,7 +107,6 @@ impl BackendSnapshot {
         u32::try_from(self.active_count).unwrap_or(u32::MAX)
     }
 
-    /// Returns whether any load balancer has `server`.
     pub(super) fn contains(&self, server: &str) -> bool {
         self.servers.contains_key(server)
     }
@@ -174,7 +176,6 @@ impl BackendSnapshot {
         failing.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers on which `server` is up.
     pub(super) fn up_on(&self, server: &str) -> Vec<&str> {
         let up = self
             .observations(server)
@@ -201,6 +202,7 @@ mod tests {
 
     use super::*;
 
+    /// Builds a row of the query result. The server "b1" is a backup.
     fn row(name: &str, state: &str, sessions: u64, is_failing: bool) -> Value {
         json!({
             "name": name,

@@ -1,28 +1,29 @@
-//! Formats the traffic of the canaries and of the baseline nodes.
+//! Formats the traffic of the canaries (`nodes`) and of the baseline nodes (`others`). In the protobuf messages,
+//! `errors` counts 5xx responses, `refused` counts 4xx responses, and `suspicion` describes an unconfirmed regression.
 
 use hafleet_api::v1::{RolloutComparison, RolloutTraffic};
 
 use crate::print::{self, plain};
 
-/// Summarises the traffic of the canaries `names` in one line.
-pub(super) fn line(names: &str, comparison: &RolloutComparison) -> String {
+/// Summarises the traffic of the canaries in one line.
+pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
-        let alarm = print::sanitize_line(&comparison.suspicion);
-        return format!("{alarm}; rolled back temporarily, pending a retry");
+        let suspicion = print::sanitize_line(&comparison.suspicion);
+        return format!("{suspicion}; rolled back temporarily, pending a retry");
     }
     let traffic = comparison.nodes.unwrap_or_default();
     let seconds = comparison.lasted.map_or(0, |lasted| lasted.seconds);
-    let (errors, rejected) = (traffic.errors, traffic.refused);
+    let (responses_5xx, responses_4xx) = (traffic.errors, traffic.refused);
     let summary = match (traffic.requests, traffic.connections) {
         (0, 0) => "no traffic".to_owned(),
         (0, total) => format!("{total} connections, {} failed", traffic.failed_connections),
-        (total, _) => format!("{total} requests, {errors} with 5xx, {rejected} with 4xx"),
+        (total, _) => format!("{total} requests, {responses_5xx} with 5xx, {responses_4xx} with 4xx"),
     };
-    format!("{names}, for {seconds} s: {summary}")
+    format!("{canary_names}, for {seconds} s: {summary}")
 }
 
 /// Returns a table of both groups, and a line with the state of the analysis.
-pub(super) fn table(names: &str, comparison: &RolloutComparison) -> String {
+pub(super) fn table(canary_names: &str, comparison: &RolloutComparison) -> String {
     let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
     let row = |name: &str, value: fn(&RolloutTraffic) -> u64| {
         let values = groups.iter().map(|group| plain(value(group).to_string()));
@@ -35,6 +36,6 @@ pub(super) fn table(names: &str, comparison: &RolloutComparison) -> String {
         row("connections", |traffic| traffic.connections),
         row("failed connections", |traffic| traffic.failed_connections),
     ];
-    let table = print::table(&["traffic", names, "baseline"], rows);
-    format!("\n{table}\n{}\n", line(names, comparison))
+    let table = print::table(&["traffic", canary_names, "baseline"], rows);
+    format!("\n{table}\n{}\n", line(canary_names, comparison))
 }

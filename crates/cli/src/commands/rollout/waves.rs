@@ -51,8 +51,10 @@ impl WavesArgs {
     }
 }
 
-/// Sends `request`, and queues for up to `wait` behind other rollouts. After queuing, it must not undo a revision later
-/// than `base_revision`.
+/// Sends `request`. If another rollout is in progress, waits up to `wait` for it to end, and then sends the request
+/// again.
+///
+/// The repeated request carries `base_revision`, so that the leader rejects it if it would undo a later revision.
 pub(crate) async fn apply_queued(
     client: &mut Client,
     mut request: v1::ApplySpecRequest,
@@ -60,26 +62,27 @@ pub(crate) async fn apply_queued(
     wait: Option<Duration>,
 ) -> Result<v1::WriteSpecResponse, Status> {
     let deadline = Instant::now() + wait.unwrap_or_default();
-    let mut may_retry = false;
+    let mut may_retry_on_conflict = false;
     loop {
         let attempt = client.request(request.clone());
         let rejection = match client.admin.apply_spec(attempt).await {
             Err(status) if is_rollout_in_progress(&status) && wait.is_some() => status,
-            // Another queued change got in first.
+            // Another queued change was written first. Retry, unless the request expects a specific revision.
             Err(status)
-                if status.code() == Code::Aborted && may_retry && Instant::now() < deadline =>
+                if status.code() == Code::Aborted && may_retry_on_conflict && Instant::now() < deadline =>
             {
                 continue;
             }
             result => return result.map(tonic::Response::into_inner),
         };
-        let reason = rejection.message().split(". ").next().unwrap_or_default();
-        let _progress = Progress::start(format!("{reason}; waiting for it to end"));
+        let first_sentence = rejection.message().split(". ").next().unwrap_or_default();
+        let _progress = Progress::start(format!("{first_sentence}; waiting for it to end"));
         base_revision
             .unwrap_or_default()
             .clone_into(&mut request.seen_revision);
-        may_retry = request.expected_revision.is_empty();
-        // Every rejected write enters the audit log, so only reads are repeated.
+        may_retry_on_conflict = request.expected_revision.is_empty();
+        // Wait until no staged rollout is in progress. Poll with reads, because every rejected write enters the audit
+        // log.
         loop {
             if Instant::now() >= deadline {
                 return Err(rejection);
@@ -116,6 +119,7 @@ pub(crate) async fn finish(
     Ok(())
 }
 
+/// Shows the progress of the `started` rollout until it ends, or without `--wait`, until a canary runs the candidate.
 async fn follow(
     client: &mut Client,
     started: &v1::Rollout,
@@ -131,13 +135,14 @@ async fn follow(
         .as_ref()
         .and_then(|provenance| provenance.since);
     let mut line = "the rollout has started".to_owned();
-    let mut last = None;
+    let mut last_state = None;
     while Instant::now() < deadline {
-        // An error may mean that a leader is being elected.
+        // Ignore errors and poll again, because a leader election may be in progress.
         if let Ok(response) = fetch_rollout(client).await {
             let Some(rollout) =
                 (response.rollout.as_ref()).filter(|rollout| rollout.digest == started.digest)
             else {
+                // The rollout has ended. `Exit::Failed` means that it was rolled back.
                 drop(progress);
                 let analysis = wait_for_outcome(client, &started.digest, since).await;
                 if analysis
@@ -163,9 +168,10 @@ async fn follow(
                 return Ok(());
             }
             let analysis = response.analysis.unwrap_or_default();
+            // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
             if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
                 line = summary(rollout, None);
-                last = Some((rollout.wave, true, [false; 2]));
+                last_state = Some((rollout.wave, true, [false; 2]));
                 break;
             }
             let new_line = summary(rollout, response.comparison.as_ref());
@@ -177,17 +183,19 @@ async fn follow(
                 rollout.paused,
                 [is_suspended, rollout.waits.is_empty()],
             ));
-            if last.is_some_and(|(wave, ..)| wave != rollout.wave) {
+            // Start a new line for each wave. Without a terminal, print only changes of state, not every new counter
+            // value.
+            if last_state.is_some_and(|(wave, ..)| wave != rollout.wave) {
                 progress.finish(&line);
                 progress = Progress::start(new_line.clone());
-            } else if write.wait.is_some() && (print::stderr_is_terminal() || last != state) {
+            } else if write.wait.is_some() && (print::stderr_is_terminal() || last_state != state) {
                 progress.set_message(new_line.clone());
             }
-            (last, line) = (state, new_line);
+            (last_state, line) = (state, new_line);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let advice = match last.is_some_and(|(_, is_paused, _)| is_paused) {
+    let advice = match last_state.is_some_and(|(_, is_paused, _)| is_paused) {
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
     };
@@ -211,17 +219,18 @@ async fn wait_for_outcome(
 ) -> Result<v1::TrafficAnalysis, Failure> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     while Instant::now() < deadline {
-        // The leader records the end before it stops showing the rollout, unless another spec has replaced it.
+        // The leader records the outcome before it stops showing the rollout, unless another spec has replaced the
+        // rollout. Without a record, the rollout still counts as promoted if its candidate is the current spec.
         let request = client.request(v1::GetSpecRequest::default());
         let latest = into_message(client.admin.get_spec(request).await).ok();
-        let is_latest = latest
+        let is_current_spec = latest
             .and_then(|spec| spec.revision)
             .is_some_and(|info| info.digest == digest);
         if let Ok(response) = fetch_rollout(client).await {
             if let Some(result) = recorded_outcome(&response, digest, since) {
                 return result;
             }
-            if is_latest
+            if is_current_spec
                 && response
                     .rollout
                     .is_none_or(|rollout| rollout.digest != digest)
@@ -249,8 +258,9 @@ fn recorded_outcome(
     promotion.map(|promotion| Ok(promotion.analysis.clone().unwrap_or_default()))
 }
 
-/// Waits for the verdict if the leader analyses `revision` automatically, as it does for a single load balancer with
-/// `rollout`.
+/// Waits for the verdict on `revision` if the leader *guards* it, that is, analyses its traffic without a canary and
+/// rolls it back on failure. The leader does so in a single-node fleet whose spec has `rollout`. Returns `None` if no
+/// verdict is known or expected.
 ///
 /// # Errors
 /// Fails if the revision is rolled back or replaced.
@@ -260,7 +270,7 @@ pub(crate) async fn wait_for_guard(
     deadline: Instant,
 ) -> Result<Option<v1::TrafficAnalysis>, Failure> {
     let (digest, since) = (revision.digest.as_str(), revision.written_at);
-    let is_guard = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
+    let guards_revision = |rollout: &v1::Rollout| rollout.digest == digest && is_last_wave(rollout);
     let retry_deadline = deadline.min(Instant::now() + OUTCOME_TIMEOUT);
     let response = loop {
         match fetch_rollout_if_supported(client).await {
@@ -277,7 +287,7 @@ pub(crate) async fn wait_for_guard(
             }
         }
     };
-    if !response.rollout.as_ref().is_some_and(is_guard) {
+    if !response.rollout.as_ref().is_some_and(guards_revision) {
         return recorded_outcome(&response, digest, since).transpose();
     }
     let _progress = (Instant::now() < deadline).then(|| Progress::start("analysing traffic"));
@@ -285,7 +295,7 @@ pub(crate) async fn wait_for_guard(
         tokio::time::sleep(POLL_INTERVAL).await;
         if fetch_rollout(client)
             .await
-            .is_ok_and(|response| !response.rollout.as_ref().is_some_and(is_guard))
+            .is_ok_and(|response| !response.rollout.as_ref().is_some_and(guards_revision))
         {
             return wait_for_outcome(client, digest, since).await.map(Some);
         }
@@ -314,6 +324,7 @@ pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutCompari
 pub(crate) fn suggest_rollouts(has_waves: bool, response: &v1::WriteSpecResponse) {
     let revision = response.revision.clone().unwrap_or_default().revision;
     let sequence = revision.rsplit_once('.').map(|(_, sequence)| sequence);
+    // A revision is `TERM.SEQUENCE`. Show the hint only for the second and third revisions, so that it does not nag.
     let is_new_fleet = sequence.is_some_and(|sequence| matches!(sequence, "2" | "3"));
     if !has_waves && response.known_nodes >= 3 && is_new_fleet && print::stderr_is_terminal() {
         print::note(

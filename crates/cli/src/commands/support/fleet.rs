@@ -92,6 +92,7 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
         // Earlier revisions are scanned too, because the log may quote their secrets.
         let spec = spec.map_err(|failure| failure.to_string());
         let spec = spec.and_then(|response| redactor.redact_spec(&response.spec));
+        // The history is sorted newest first.
         if index == 0 {
             bundle.add("spec.yaml", "the current spec", spec);
         }

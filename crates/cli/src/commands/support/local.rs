@@ -18,10 +18,10 @@ const LOG_SINCE: &str = "-6 hours";
 const MAX_LOG_LINES: &str = "20000";
 const RUNTIME_API_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Adds version information, the agent's log and configuration, and haproxy.cfg. `config` is the parsed file at `path`,
-/// if it is valid.
+/// Adds version information, the agent's log and configuration, and haproxy.cfg. `config` is the agent configuration
+/// parsed from `config_path`, or `None` if that file is missing or invalid.
 pub(super) async fn collect(
-    path: &Path,
+    config_path: &Path,
     config: Option<&Config>,
     redactor: &mut Redactor,
     bundle: &mut Bundle,
@@ -31,15 +31,15 @@ pub(super) async fn collect(
         "versions of hafleet, HAProxy, the kernel and the distribution",
         Ok::<_, String>(versions(config).await),
     );
-    if !path.exists() {
+    if !config_path.exists() {
         let reason = format!(
             "{} does not exist; run this command on a load balancer to include its log and files",
-            path.display()
+            config_path.display()
         );
         return bundle.add_missing("the local agent", reason);
     }
-    let file = read(path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
-    bundle.add("agent.toml", "the agent configuration", file);
+    let agent_config = read(config_path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
+    bundle.add("agent.toml", "the agent configuration", agent_config);
     bundle.add(
         "log.txt",
         "the agent's log for the last 6 hours",
@@ -52,13 +52,13 @@ pub(super) async fn collect(
                 .files_in(&config.data_dir)
                 .join("haproxy.cfg")
         };
-        let running = config
+        let haproxy_config_path = config
             .haproxy
             .config_file
             .clone()
             .unwrap_or_else(default_path);
-        let running = read(&running).map(|text| redactor.redact_haproxy_config(&text));
-        bundle.add("haproxy.cfg", "the local HAProxy configuration", running);
+        let haproxy_config = read(&haproxy_config_path).map(|text| redactor.redact_haproxy_config(&text));
+        bundle.add("haproxy.cfg", "the local HAProxy configuration", haproxy_config);
     }
 }
 
@@ -120,14 +120,14 @@ fn read_journal() -> Result<String, String> {
 
 /// Adds the state of the agent's service and HAProxy's statistics. Used if the agent does not respond.
 pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) {
-    let unit = [
+    let property_names = [
         "ActiveState",
         "SubState",
         "Result",
         "NRestarts",
         "StatusText",
     ];
-    let unit = unit.map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
+    let properties = property_names.map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
     let standalone = StandaloneMarker::read(config);
     let standalone = standalone.map(|standalone| {
         format!(
@@ -135,11 +135,11 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
             standalone.reason
         )
     });
-    let agent = format!("{}{}", unit.join("\n"), standalone.unwrap_or_default());
+    let service_state = format!("{}{}", properties.join("\n"), standalone.unwrap_or_default());
     bundle.add(
         "agent.txt",
         "the state of the agent's service",
-        Ok::<_, String>(agent),
+        Ok::<_, String>(service_state),
     );
     if config.witness {
         return;
@@ -167,18 +167,19 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
 /// Runs a Runtime API command on the newest HAProxy that responds on a socket in `directory`.
 async fn query_haproxy(directory: &Path, tokens: &[&str]) -> Result<String, String> {
     let command = runtime::Command::new(tokens).map_err(|error| error.to_string())?;
-    let mut reason = format!("no HAProxy socket in {}", directory.display());
+    let mut last_error = format!("no HAProxy socket in {}", directory.display());
     for path in sockets(directory) {
         let socket = RuntimeSocket::new(&path).with_timeout(RUNTIME_API_TIMEOUT);
         match socket.query(&command).await {
             Ok(response) => return Ok(response),
-            Err(error) => reason = format!("{}: {error}", path.display()),
+            Err(error) => last_error = format!("{}: {error}", path.display()),
         }
     }
-    Err(reason)
+    Err(last_error)
 }
 
-/// Returns the Runtime API sockets in `directory`, named `haproxy-N.sock`, in descending order of N.
+/// Returns the Runtime API sockets in `directory`, newest first. Each is named `haproxy-N.sock`, and a higher N is
+/// newer.
 fn sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut sockets: Vec<_> = entries

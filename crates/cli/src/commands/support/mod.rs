@@ -30,7 +30,8 @@ use crate::progress::Progress;
 const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were redacted. Names, addresses and comments were \
      not: review the bundle before you share it.";
 
-/// The files that are already redacted. All other files may quote secrets, and are scrubbed.
+/// The files that are redacted when they are collected. All other files may quote secrets, so they are *scrubbed*: the
+/// secrets found during redaction are removed from them.
 const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
 /// The collected files, and the items that could not be collected.
@@ -43,6 +44,7 @@ struct Bundle {
 #[derive(Debug, Serialize)]
 struct Entry {
     name: &'static str,
+    /// A description of the file. `what` is a released JSON key.
     what: &'static str,
     /// The file's text, or a value that is written as JSON.
     #[serde(skip)]
@@ -83,7 +85,6 @@ impl Bundle {
         });
     }
 
-    /// Formats the list of files.
     fn table(&self) -> String {
         let rows = self.entries.iter();
         let rows = rows.map(|entry| vec![plain(entry.name), plain(entry.what)]);
@@ -91,7 +92,6 @@ impl Bundle {
     }
 }
 
-/// Collects the diagnostics and writes the archive.
 pub(crate) async fn run(
     args: &SupportArgs,
     target: &Target,
@@ -104,11 +104,11 @@ pub(crate) async fn run(
     }
     let (mut bundle, mut redactor) = (Bundle::default(), Redactor::default());
     let progress = Progress::start("collecting diagnostics");
-    let fleet = match identity::connect_as_admin(&target).await {
+    let fleet_result = match identity::connect_as_admin(&target).await {
         Ok(mut client) => fleet::collect(&mut client, &mut redactor, &mut bundle).await,
         Err(failure) => Err(failure),
     };
-    let name = match (fleet, &config) {
+    let fleet_name = match (fleet_result, &config) {
         (Ok(name), _) => name.parse::<FleetName>().ok(),
         // The fleet is unreachable and this machine is not a node, so there is nothing to collect.
         (Err(failure), None) if !args.config.exists() => return Err(failure),
@@ -128,12 +128,12 @@ pub(crate) async fn run(
         missing.reason = scrubber.scrub_text(&missing.reason);
     }
     let now = Timestamp::now();
-    let name = name.map_or_else(String::new, |name| format!("-{name}"));
-    let name = format!("hafleet-support{name}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
+    let fleet_suffix = fleet_name.map_or_else(String::new, |fleet_suffix| format!("-{fleet_suffix}"));
+    let bundle_name = format!("hafleet-support{fleet_suffix}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
     let path = args.out.clone();
-    let path = path.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
+    let path = path.unwrap_or_else(|| PathBuf::from(format!("{bundle_name}.tar.gz")));
     let archive =
-        build_archive(&bundle, &scrubber, &name, now).context("cannot create the archive")?;
+        build_archive(&bundle, &scrubber, &bundle_name, now).context("cannot create the archive")?;
     let result = file::write_new(&path, &archive, file::PRIVATE);
     result.with_context(|| path.display().to_string())?;
 
@@ -154,11 +154,11 @@ pub(crate) async fn run(
     })
 }
 
-/// Builds a gzipped tar archive with all files in the directory `name`.
+/// Builds a gzipped tar archive with all files in the top-level `directory`.
 fn build_archive(
     bundle: &Bundle,
     scrubber: &Scrubber,
-    name: &str,
+    directory: &str,
     now: Timestamp,
 ) -> std::io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
@@ -167,7 +167,7 @@ fn build_archive(
         header.set_mode(file::PRIVATE);
         header.set_size(u64::try_from(text.len()).unwrap_or(u64::MAX));
         header.set_mtime(u64::try_from(now.as_second()).unwrap_or_default());
-        archive.append_data(&mut header, format!("{name}/{file}"), text.as_bytes())
+        archive.append_data(&mut header, format!("{directory}/{file}"), text.as_bytes())
     };
     let missing = bundle.missing.iter();
     let missing =

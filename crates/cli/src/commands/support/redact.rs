@@ -1,8 +1,8 @@
 //! Redacts secrets from specs, HAProxy configuration and the agent configuration for the support bundle.
 //!
-//! Redaction uses an allowlist: an unknown HAProxy directive keeps only its first token. Values from positions that are
-//! meant for secrets are also removed from all other files, because HAProxy quotes rejected tokens in its error
-//! messages.
+//! [`Redactor`] uses an allowlist: an unknown HAProxy directive keeps only its first token. It also records the values
+//! that it finds where secrets belong, such as after `password`. [`Scrubber`] then removes those values from all other
+//! files, because HAProxy quotes rejected tokens in its error messages.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,6 @@ use hafleet_model::spec;
 use serde_json::Value;
 use toml_edit::{DocumentMut, Item, TableLike};
 
-/// The placeholder for a redacted value.
 const REDACTED: &str = "(redacted)";
 
 /// The maps of a spec whose values are free-form and may be secret, such as passwords, headers and variables.
@@ -94,7 +93,7 @@ const TWO_TOKEN_DIRECTIVES: [&str; 21] = [
     "user",
 ];
 
-/// The directives whose server name and address are kept.
+/// The directives whose first three tokens (keyword, server name and address) are kept.
 const SERVER_DIRECTIVES: [&str; 2] = ["server", "server-template"];
 
 /// The HAProxy keywords that are followed by secrets.
@@ -115,8 +114,8 @@ const SECRET_KEYWORDS: [&str; 14] = [
     "str",
 ];
 
-/// The phrases after which HAProxy quotes rejected input, which may not be in any stored spec. The rest of the line is
-/// redacted.
+/// The phrases after which HAProxy's error messages quote rejected input. A rejected spec is never stored, so its
+/// secrets are unknown, and the whole rest of the line is redacted.
 const QUOTED_INPUT_MARKERS: [&str; 9] = [
     "unmatched quote",
     "(in the line `",
@@ -199,8 +198,8 @@ impl Redactor {
     fn redact_url(&mut self, text: &str) -> String {
         let (base, query) = text.split_once('?').unwrap_or((text, ""));
         let (scheme, rest) = base.split_once("://").unwrap_or(("", base));
-        let host = rest.split('/').next().unwrap_or_default();
-        let userinfo = host.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
+        let authority = rest.split('/').next().unwrap_or_default();
+        let userinfo = authority.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
         self.record_secret(query);
         self.record_secret(userinfo);
         let mut redacted = base.to_owned();
@@ -319,10 +318,10 @@ impl Redactor {
     /// Records `secret` and its components, such as the password in `USER:PASSWORD`.
     fn record_secret(&mut self, secret: &str) {
         let parts = secret.split([' ', ':', '&', '=']);
-        let long = parts
+        let long_enough = parts
             .chain([secret])
             .filter(|part| part.len() >= MIN_SECRET_LEN);
-        self.0.extend(long.map(str::to_owned));
+        self.0.extend(long_enough.map(str::to_owned));
     }
 
     /// Builds a scrubber that removes the recorded secrets from other text.
@@ -343,6 +342,7 @@ impl Redactor {
 #[derive(Debug)]
 pub(super) struct Scrubber {
     search: AhoCorasick,
+    /// One placeholder per secret, as `replace_all` requires.
     replacements: Vec<&'static str>,
 }
 
@@ -350,9 +350,9 @@ impl Scrubber {
     /// Returns `text` with known secrets and quoted HAProxy input redacted.
     pub(super) fn scrub_text(&self, text: &str) -> String {
         let lines = text.split('\n').map(|line| {
-            let ends = QUOTED_INPUT_MARKERS.iter();
-            let ends = ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
-            match ends.min().and_then(|end| line.get(..end)) {
+            let marker_ends = QUOTED_INPUT_MARKERS.iter();
+            let marker_ends = marker_ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
+            match marker_ends.min().and_then(|end| line.get(..end)) {
                 Some(kept) if kept.len() < line.len() => format!("{kept}{REDACTED}"),
                 _ => line.to_owned(),
             }

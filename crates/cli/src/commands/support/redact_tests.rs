@@ -1,10 +1,12 @@
+//! Tests that no secret reaches the support bundle. Every test secret contains the marker `geheim` (German for
+//! "secret") or is the number 4711.
 use std::collections::BTreeSet;
 
 use hafleet_model::Spec;
 
 use super::*;
 
-/// A spec with every kind of secret. Each secret contains the marker `geheim`.
+/// A spec with every kind of secret.
 const SPEC: &str = r##"
 version: 1 # geheim-comment
 global:
@@ -120,8 +122,10 @@ fn template_secrets_are_redacted() {
 /// The free-form maps of a spec that hold no secrets.
 const NON_SECRET_MAPS: [&str; 3] = ["tags", "filters", "additional"];
 
+/// Fails if the spec gains a map with user-defined keys that is in neither `SECRET_MAPS` nor `NON_SECRET_MAPS`.
 #[test]
 fn every_free_form_map_is_classified() {
+    /// Adds to `maps` the name of each field or type under `schema` that accepts arbitrary keys.
     fn walk(name: &str, schema: &Value, maps: &mut BTreeSet<String>) {
         match schema {
             Value::Object(fields) => {
@@ -146,15 +150,15 @@ fn every_free_form_map_is_classified() {
     let mut maps = BTreeSet::new();
     walk("", &Spec::json_schema(), &mut maps);
     // The schema lists the type of `error_pages` separately from the field.
-    let known = |name: &String| {
+    let is_classified = |name: &String| {
         let name = name.as_str();
         SECRET_MAPS.contains(&name) || NON_SECRET_MAPS.contains(&name) || name == "ErrorPages"
     };
-    let unknown: Vec<_> = maps.iter().filter(|name| !known(name)).collect();
+    let unclassified: Vec<_> = maps.iter().filter(|name| !is_classified(name)).collect();
     assert!(maps.len() > 5, "{maps:?}");
     assert!(
-        unknown.is_empty(),
-        "classify {unknown:?} as secret or non-secret"
+        unclassified.is_empty(),
+        "classify {unclassified:?} as secret or non-secret"
     );
 }
 

@@ -96,7 +96,7 @@ impl<'a> Poller<'a> {
         let mut evaluation = querier.evaluate(&self.query).await;
         let is_rejected = |failure: &Failure| failure.exit == Exit::Invalid;
         if evaluation.as_ref().is_err_and(is_rejected) {
-            // Older agents reject the newer columns, so fall back to the basic query.
+            // Older agents reject the columns for counters that survive a reload, so fall back to the basic query.
             self.query = Overview::query().map_err(|error| error.to_string())?;
             evaluation = querier.evaluate(&self.query).await;
         }
@@ -141,12 +141,13 @@ async fn run_ui(
 ) -> Result<(), Failure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
     let mut hang_up = signal(SignalKind::hangup()).map_err(anyhow::Error::from)?;
-    let mut keys = spawn_event_reader();
+    let mut terminal_events = spawn_event_reader();
     let (outcome_sender, mut outcomes) = mpsc::channel::<String>(16);
     let mut model = Model::default();
     let mut ticks = interval(args.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut last_refresh, mut refreshes) = (Instant::now(), 0);
+    // The refresh future outlives each iteration, so that a key press does not cancel a refresh in progress.
     let mut refresh = Box::pin(refresh_after_tick(&mut poller, &mut ticks));
     loop {
         terminal
@@ -165,7 +166,7 @@ async fn run_ui(
                 }
                 refresh = Box::pin(refresh_after_tick(poller, ticks));
             }
-            pressed = keys.recv() => match pressed {
+            pressed = terminal_events.recv() => match pressed {
                 None => return Ok(()),
                 Some(Event::Key(key)) if key.kind == KeyEventKind::Press => {
                     model.message.clear();
@@ -178,13 +179,15 @@ async fn run_ui(
                         }
                     }
                 }
+                // Any other event, such as a resize, only causes a redraw.
                 Some(_) => {}
             },
         }
     }
 }
 
-/// Refreshes after the next tick. Returns the borrows, so that the caller can start the next refresh.
+/// Waits for the next tick and refreshes. Also returns both arguments, which the future borrows mutably, so that the
+/// caller can pass them to the next refresh.
 async fn refresh_after_tick<'a, 'b>(
     poller: &'a mut Poller<'b>,
     ticks: &'a mut tokio::time::Interval,

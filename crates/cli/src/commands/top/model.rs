@@ -47,7 +47,6 @@ pub(super) enum Mode {
     Confirm(Action),
 }
 
-/// The state of the UI.
 #[derive(Debug)]
 pub(super) struct Model {
     pub(super) view: View,
@@ -56,7 +55,8 @@ pub(super) struct Model {
     pub(super) filter: String,
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The selected row, tracked by subject so that the selection survives reordering.
+    /// The selected row. It is identified by its subject (a node, backend or server), so that the selection survives
+    /// reordering.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
     /// Errors per second since the previous snapshot.
@@ -119,7 +119,6 @@ impl Model {
         rows
     }
 
-    /// Returns the sort column of the current view.
     pub(super) fn sort_column(&self) -> usize {
         self.sort_columns
             .get(&self.view)
@@ -131,7 +130,8 @@ impl Model {
         self.is_reversed
     }
 
-    /// Returns the index of the selected row in `rows`, or of the first row if the selected row no longer exists.
+    /// Returns the index of the selected row in `rows`. Falls back to the first row if nothing is selected or the
+    /// selected row no longer exists.
     pub(super) fn selected_index(&self, rows: &[Row]) -> Option<usize> {
         let selected = rows
             .iter()
@@ -140,8 +140,8 @@ impl Model {
     }
 
     pub(super) fn handle_key(&mut self, key: KeyEvent) -> Effect {
-        // Ctrl with a letter is a distinct key. Terminals send Ctrl+J for a pasted newline, and some send Ctrl+H for
-        // Backspace.
+        // A letter with Ctrl must not act as the plain letter. Terminals send Ctrl+J for a pasted newline, and some
+        // send Ctrl+H for Backspace.
         let code = match key.code {
             code if !key.modifiers.contains(KeyModifiers::CONTROL) => code,
             KeyCode::Char('c') => return Effect::Quit,
@@ -244,12 +244,12 @@ impl Model {
                         "" => "no health check",
                         detail => detail,
                     };
-                    let (states, since) = (
+                    let (states, duration) = (
                         format_states(&server.states),
                         display::format_seconds(server.seconds),
                     );
                     format!(
-                        "{}/{}: {states} for {since}: {check}",
+                        "{}/{}: {states} for {duration}: {check}",
                         server.backend, server.name
                     )
                 });
@@ -300,9 +300,9 @@ fn error_rates(before: &Snapshot, now: &Snapshot, seconds: f64) -> BTreeMap<Subj
     let before: BTreeMap<_, _> = table::error_counts(before).into_iter().collect();
     let rate = |(subject, errors): (Subject, u64)| {
         let earlier = before.get(&subject)?;
-        // HAProxy's counters reset on reload.
-        let new = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
-        Some((subject, f64::from(new) / seconds.max(0.001)))
+        // A counter that has decreased, as after a reload, counts as no new errors.
+        let new_errors = u32::try_from(errors.saturating_sub(*earlier)).unwrap_or(u32::MAX);
+        Some((subject, f64::from(new_errors) / seconds.max(0.001)))
     };
     table::error_counts(now)
         .into_iter()

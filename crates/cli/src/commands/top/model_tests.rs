@@ -1,3 +1,7 @@
+//! Drives the UI of `top` with key presses: `1` to `3` select the nodes, backends or servers, `s` sorts by the next
+//! column, `o` reverses the order, `/` starts a filter, `d` drains, `r` returns to service, and `y` confirms.
+//!
+//! The fixture `snapshot()` has the servers app/s1 and app/s2, and the nodes n1 to n3, of which n3 does not respond.
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
@@ -12,6 +16,7 @@ fn loaded_model() -> Model {
     model
 }
 
+/// Presses each character of `keys`, and returns the effect of the last one.
 fn press(model: &mut Model, keys: &str) -> Effect {
     let mut effect = Effect::None;
     for key in keys.chars() {
@@ -78,6 +83,7 @@ fn rows_can_be_sorted_and_filtered() {
     press(&mut model, "osss");
     assert_eq!(model.view.columns()[model.sort_column()].title, "queue");
     assert_eq!(names(&model), ["app/s2", "app/s1"]);
+    // Type a filter, correcting a typo with Backspace. Matching ignores case.
     press(&mut model, "/DOXX\x08\x08wn\n");
     assert_eq!(
         (names(&model), &*model.filter),
@@ -107,6 +113,7 @@ fn actions_require_confirmation() {
     assert_eq!(press(&mut model, "ry"), action(false, server));
     let node = Subject::Node("n1".into());
     assert_eq!(press(&mut model, "1dy"), action(true, node));
+    // A backend cannot be drained, but Enter shows its servers.
     assert_eq!(press(&mut model, "2d"), Effect::None);
     assert_shows(&model, &["cannot be drained"]);
     assert_eq!(press(&mut model, "\n"), Effect::None);
@@ -178,9 +185,9 @@ fn renders_at_any_terminal_size() {
 fn q_and_ctrl_c_quit() {
     let mut model = loaded_model();
     assert_eq!(press(&mut model, "q"), Effect::Quit);
-    let control = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
+    let ctrl_c = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
     press(&mut model, "/");
-    assert_eq!(model.handle_key(control), Effect::Quit);
+    assert_eq!(model.handle_key(ctrl_c), Effect::Quit);
 }
 
 #[test]

@@ -13,15 +13,15 @@ use crate::print::{Tone, has_colour, sanitize_line};
 const HELP: &str = "q quit  Tab view  s sort  o order  / filter  d drain  r ready";
 
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
-    let [head, body, foot] = Layout::vertical([
+    let [header, body, footer] = Layout::vertical([
         Constraint::Length(2),
         Constraint::Min(0),
         Constraint::Length(1),
     ])
     .areas(frame.area());
-    frame.render_widget(Paragraph::new(header_lines(model)), head);
+    frame.render_widget(Paragraph::new(header_lines(model)), header);
     draw_table(frame, model, body);
-    frame.render_widget(Paragraph::new(footer_line(model)), foot);
+    frame.render_widget(Paragraph::new(footer_line(model)), footer);
 }
 
 fn colour(tone: Tone) -> Style {
