@@ -100,7 +100,7 @@ async fn slow_request_body_times_out() {
         }
     };
     assert_eq!(end, Some(Err(Code::DeadlineExceeded)));
-    assert!((7..=9).contains(&chunks), "{chunks} in 30 s");
+    assert!((7..=9).contains(&chunks), "{chunks} chunks arrived before the 30 s deadline");
 }
 
 #[tokio::test]

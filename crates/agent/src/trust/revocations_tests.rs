@@ -24,7 +24,7 @@ fn credentials(root_ca: &RootCa) -> Arc<Credentials> {
 }
 
 fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore {
-    let missing_bundle = directory.join("nowhere.pem");
+    let missing_bundle = directory.join("missing.pem");
     RevocationStore::open(
         Arc::clone(credentials),
         directory.to_owned(),

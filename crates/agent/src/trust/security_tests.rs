@@ -27,7 +27,7 @@ fn documented_id(problem: Option<Problem>) -> Option<String> {
 fn world_readable_key_is_reported() {
     let (dir, checker) = checker_with("");
     let key = dir.path().join("key.pem");
-    fs::write(&key, "made for this test").unwrap();
+    fs::write(&key, "placeholder").unwrap();
     for (mode, is_reported) in [(0o600, false), (0o640, false), (0o644, true)] {
         fs::set_permissions(&key, Permissions::from_mode(mode)).unwrap();
         assert_eq!(
@@ -45,7 +45,7 @@ fn root_ca_key_on_a_node_is_reported() {
     assert_eq!(documented_id(checker.check_root_ca_key()), None);
     for file in ["made-by-init", "ca-key.pem"] {
         let path = dir.path().join(file);
-        fs::write(&path, "made for this test").unwrap();
+        fs::write(&path, "placeholder").unwrap();
         let problem = checker.check_root_ca_key().unwrap();
         assert_eq!(problem.id, "authority-key-here");
         assert!(problem.cause.contains(file), "{problem:?}");
@@ -77,7 +77,7 @@ fn world_readable_access_logs_are_reported() {
     fs::create_dir_all(&bucket).unwrap();
     checker.access_logs = Some(logs.clone());
     let file = bucket.join("shop.log");
-    fs::write(&file, "made for this test").unwrap();
+    fs::write(&file, "placeholder").unwrap();
     let set_mode =
         |path: &Path, mode| fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
     for (logs_mode, bucket_mode, file_mode, is_reported) in [
