@@ -1,4 +1,5 @@
-//! Exports traces to an OpenTelemetry collector, using OTLP over gRPC.
+//! Exports traces to an OpenTelemetry collector, using OTLP over gRPC. A trace follows one revision of the spec: the
+//! leader's write is the root span, and each node adds a child span when it applies the revision.
 
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -28,7 +29,6 @@ const MAX_UNSENT: usize = 1_000;
 /// The loop is driven by new traces, and retries failed exports with backoff.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
-/// The control loop that exports this agent's traces.
 pub(crate) struct OtlpLoop {
     config: TracesConfig,
     resource: Resource,

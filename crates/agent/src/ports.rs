@@ -65,12 +65,10 @@ impl Port {
         }
     }
 
-    /// Stops reporting this port's bind error.
     pub(crate) fn clear_error(&self) {
         self.errors.0.lock().remove(self.key);
     }
 
-    /// Returns this port's bind error, if any.
     pub(crate) fn bind_error(&self) -> Option<String> {
         self.errors.0.lock().get(self.key).cloned()
     }
@@ -97,8 +95,8 @@ mod tests {
 
     #[tokio::test]
     async fn port_is_bound_once_free() {
-        let other = bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let address = other.local_addr().unwrap();
+        let occupying_listener = bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = occupying_listener.local_addr().unwrap();
         let ports = Ports::default();
         let port = ports.port("http.listen", address);
         let listening = tokio::spawn(async move { port.listen().await });
@@ -107,7 +105,7 @@ mod tests {
         }
         let expected = format!("http.listen {address} is already in use");
         assert_eq!(ports.bind_errors(), Some(expected));
-        drop(other);
+        drop(occupying_listener);
         assert_eq!(listening.await.unwrap().local_addr().unwrap(), address);
         assert_eq!(ports.bind_errors(), None);
     }

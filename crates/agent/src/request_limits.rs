@@ -24,7 +24,7 @@ use tonic::transport::Server;
 
 use crate::config::RequestLimits;
 
-/// The streaming RPCs, whose request bodies never end.
+/// The gossip RPCs. Their request streams never end, so they are exempt from the deadline and the byte limit.
 const GOSSIP_PATHS: [&str; 2] = ["/hafleet.v1.Peer/Gossip", "/hafleet.v1.Peer/GossipBothWays"];
 /// The multiplier for a node's rate limit, which is higher because a node relays the requests of all its users.
 const NODE_FACTOR: NonZeroU32 = const { NonZeroU32::new(20).unwrap() };
@@ -124,7 +124,6 @@ impl<S> tower::Layer<S> for RequestGuard {
     }
 }
 
-/// A service wrapped by [`RequestGuard`].
 #[derive(Clone)]
 pub(crate) struct GuardedService<S> {
     shared: Arc<Shared>,

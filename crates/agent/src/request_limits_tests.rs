@@ -29,22 +29,21 @@ fn rate_limit_is_per_caller() {
         requests_per_second: NonZeroU32::new(5).unwrap(),
         ..RequestLimits::default()
     });
-    let admitted = |caller: &Identity| {
+    let admitted_of_150 = |caller: &Identity| {
         (0..150)
             .filter(|_| guard.shared.admit(caller).is_ok())
             .count()
     };
-    let ada = admitted(&user("ada"));
-    // The burst is twice the rate; a slow test run may earn a few more.
-    assert!((10..50).contains(&ada), "{ada}");
+    let admitted_for_ada = admitted_of_150(&user("ada"));
+    // The burst allowance is twice the rate, or 10. The limiter refills during a slow test run and may admit more.
+    assert!((10..50).contains(&admitted_for_ada), "{admitted_for_ada}");
     let status = guard.shared.admit(&user("ada")).unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     assert!(status.message().contains("limits.requests_per_second"));
     assert!(guard.shared.admit(&user("bob")).is_ok());
-    assert_eq!(admitted(&node()), 150);
+    assert_eq!(admitted_of_150(&node()), 150);
 }
 
-/// A request body whose chunks come from a channel.
 struct ChannelBody(mpsc::Receiver<Bytes>);
 
 impl http_body::Body for ChannelBody {
@@ -109,10 +108,10 @@ async fn in_flight_bytes_are_limited_per_caller() {
         message_bytes: 100,
         ..RequestLimits::default()
     });
-    let (first, mut first_body) = body(&guard, &user("ada"));
-    let (second, mut second_body) = body(&guard, &user("ada"));
-    let (other, mut other_body) = body(&guard, &user("bob"));
-    for sender in [&first, &second, &other] {
+    let (first_sender, mut first_body) = body(&guard, &user("ada"));
+    let (second_sender, mut second_body) = body(&guard, &user("ada"));
+    let (bob_sender, mut bob_body) = body(&guard, &user("bob"));
+    for sender in [&first_sender, &second_sender, &bob_sender] {
         sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     }
     assert_eq!(next_frame_len(&mut first_body).await, Some(Ok(60)));
@@ -120,10 +119,10 @@ async fn in_flight_bytes_are_limited_per_caller() {
         next_frame_len(&mut second_body).await,
         Some(Err(Code::ResourceExhausted))
     );
-    assert_eq!(next_frame_len(&mut other_body).await, Some(Ok(60)));
+    assert_eq!(next_frame_len(&mut bob_body).await, Some(Ok(60)));
     drop((first_body, second_body));
-    let (retry, mut retry_body) = body(&guard, &user("ada"));
-    retry.send(Bytes::from_static(&[0; 60])).await.unwrap();
+    let (retry_sender, mut retry_body) = body(&guard, &user("ada"));
+    retry_sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
     assert_eq!(next_frame_len(&mut retry_body).await, Some(Ok(60)));
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct RouteMonitor {
     renderer: Renderer,
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
-    /// Whether this node was responsible for the tests in the last round.
+    /// Whether this node was the test runner in the last round.
     is_responsible: bool,
     tested_spec: Option<RevisionId>,
     last_run: Instant,
@@ -57,11 +57,11 @@ impl RouteMonitor {
         });
     }
 
-    /// Returns the first failing test as `URL: reason`, or `None` if all tests pass.
+    /// Returns the first failing test as `URL: reason`, `None` if all pass, or an error if the tests could not run.
     async fn first_failure(&self, document: &Document) -> Result<Option<String>, String> {
-        let candidate = self.renderer.read(document.body(), SpecOrigin::Stored);
-        let candidate = candidate.map_err(|error| error.to_string())?;
-        let (diagnostics, _) = candidate
+        let spec = self.renderer.read(document.body(), SpecOrigin::Stored);
+        let spec = spec.map_err(|error| error.to_string())?;
+        let (diagnostics, _) = spec
             .run_tests(&self.renderer.inspector)
             .await
             .map_err(|error| error.to_string())?;
@@ -75,18 +75,18 @@ impl RouteMonitor {
 /// Returns whether this node has the lowest ID of all live load balancers.
 fn is_test_runner(view: &View) -> bool {
     let balancers = view.live().filter(|member| !member.report.is_witness);
-    let first = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
-    first.is_some_and(|member| member.is_self)
+    let lowest = balancers.min_by(|left, right| left.report.id.cmp(&right.report.id));
+    lowest.is_some_and(|member| member.is_self)
 }
 
 impl Reconcile for RouteMonitor {
     const NAME: &'static str = "tests of routes";
 
     async fn changed(&mut self) {
-        let was_responsible = self.is_responsible;
+        let was_test_runner = self.is_responsible;
         tokio::select! {
             Ok(()) = self.spec.changed() => {}
-            () = watch_for(&mut self.view, |view| is_test_runner(view) != was_responsible) => {}
+            () = watch_for(&mut self.view, |view| is_test_runner(view) != was_test_runner) => {}
         }
         tokio::time::sleep_until(self.last_run + MIN_RUN_INTERVAL).await;
     }

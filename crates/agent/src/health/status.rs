@@ -1,4 +1,7 @@
 //! The status RPCs, which describe the fleet from this node's point of view.
+//!
+//! Some released fields use older terms: `tries` is a canary's candidate spec, `held` the revisions that a node stores,
+//! `origin` the fleet ID, `issuer` the intermediate CA, and `judged` means that this agent fills in `problems`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -87,7 +90,8 @@ pub(crate) async fn node(
     }))
 }
 
-/// Lists the old processes with their connection counts, oldest first, including those replaced since `observed`.
+/// Lists the HAProxy processes that reloads have replaced, oldest first, with their connection counts. A process that
+/// appears only in `counters` was replaced after the data plane's last observation, so its age is given as zero.
 fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec<v1::OldProcess> {
     let current_connections = |pid: u32| {
         counters
@@ -99,14 +103,14 @@ fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec
         age: Some(duration(age)),
         connections: u32::try_from(connections).unwrap_or(u32::MAX),
     };
-    let known = observed.iter().map(|old| {
+    let observed_processes = observed.iter().map(|old| {
         let connections = current_connections(old.pid).unwrap_or(old.connections.into());
         to_message(old.pid, old.age, connections)
     });
-    let new = counters.iter().flat_map(|counters| &counters.old);
-    let new = new.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
-    let new = new.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
-    known.chain(new).collect()
+    let just_replaced = counters.iter().flat_map(|counters| &counters.old);
+    let just_replaced = just_replaced.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
+    let just_replaced = just_replaced.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
+    observed_processes.chain(just_replaced).collect()
 }
 
 /// Assembles the status of the fleet, for RPCs, metrics and rollouts.
@@ -124,7 +128,7 @@ impl CriticalProblems for StatusSource {
         let problems = self.problems(&view, None).into_iter();
         let critical = problems.filter(|problem| problem.level == Level::Critical);
         let keys = critical.map(|problem| format!("{} {}", problem.id, problem.subject));
-        keys.map(|name| name.trim_end().to_owned()).collect()
+        keys.map(|key| key.trim_end().to_owned()).collect()
     }
 }
 
@@ -165,7 +169,6 @@ impl StatusSource {
         intermediate_ca::certificate_details(secrets.intermediate_ca()?).ok()
     }
 
-    /// Returns the fleet status without caller-specific problems.
     pub(crate) fn status(&self, view: &View) -> v1::FleetStatus {
         self.status_for(view, None)
     }
@@ -176,9 +179,9 @@ impl StatusSource {
         let problems = self.problems(view, caller);
         let clock_skews = clocks::skews(view);
         let leader = view.leadership.leader.as_ref();
-        let spec = self.fleet.specs.document();
-        let spec = spec.map(|spec| spec.revision_id().digest);
-        let rollout = spec.and_then(|spec| overrides.rollout_for(spec).cloned());
+        let document = self.fleet.specs.document();
+        let spec_digest = document.map(|spec_digest| spec_digest.revision_id().digest);
+        let rollout = spec_digest.and_then(|digest| overrides.rollout_for(digest).cloned());
         let nodes = view.members.iter().map(|member| {
             let id = &member.report.id;
             let drain = overrides.nodes.get(id);
@@ -187,7 +190,8 @@ impl StatusSource {
                 .is_some_and(|rollout| rollout.nodes.contains(id));
             let mut status = node_status(member);
             if member.report.tries.is_some() && !is_canary {
-                // The node is about to revert to the fleet's spec, so waits for convergence must include it.
+                // The node is no longer a canary and is about to revert. Hide its candidate, so that clients wait for
+                // it.
                 status.own_configuration = None;
                 status.tries.clear();
             }
@@ -201,7 +205,7 @@ impl StatusSource {
                 ..status
             }
         });
-        let newest = |kind| {
+        let newest_header = |kind| {
             let document = self.fleet.cluster.document(kind).borrow().clone();
             document.map(|document| document.header().clone().into())
         };
@@ -210,17 +214,17 @@ impl StatusSource {
         let quorum = quorum_size(view.known_count());
         let ca_serial = self
             .intermediate_ca()
-            .map(|ca_serial| ca_serial.serial.to_string());
+            .map(|ca| ca.serial.to_string());
         v1::FleetStatus {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),
             leadership: Some(leadership(view)),
             nodes: nodes.collect(),
-            spec: newest(DocumentKind::Spec),
+            spec: newest_header(DocumentKind::Spec),
             conflicts: conflicts.map(Into::into).collect(),
             majority: u32::try_from(quorum).unwrap_or(u32::MAX),
             at: Some(timestamp(jiff::Timestamp::now().as_millisecond())),
-            endpoints: newest(DocumentKind::Endpoints),
+            endpoints: newest_header(DocumentKind::Endpoints),
             unmet_seeds: view.unreached_seeds.clone(),
             removed: overrides.removed.into_iter().map(removed_node).collect(),
             problems: problems.into_iter().map(Into::into).collect(),
@@ -254,11 +258,10 @@ fn leadership(view: &View) -> v1::Leadership {
     }
 }
 
-/// Converts a member's report and liveness to the API message.
 fn node_status(member: &Member) -> v1::NodeStatus {
     use v1::node_status::Liveness as ApiLiveness;
     let report = member.report.as_ref().clone();
-    let held = |kind| {
+    let stored_revision = |kind| {
         string_or_empty(
             report
                 .held
@@ -272,9 +275,9 @@ fn node_status(member: &Member) -> v1::NodeStatus {
         Liveness::Dead { reason } => (ApiLiveness::Dead, reason.as_str()),
     };
     v1::NodeStatus {
-        held_revision: held(DocumentKind::Spec),
+        held_revision: stored_revision(DocumentKind::Spec),
         endpoints: Some(v1::EndpointsStatus {
-            held_revision: held(DocumentKind::Endpoints),
+            held_revision: stored_revision(DocumentKind::Endpoints),
             applied_revision: string_or_empty(report.endpoints.applied),
             error: report.endpoints.error.unwrap_or_default(),
         }),

@@ -1,6 +1,7 @@
-//! Feeds HAProxy's counters to the node's traffic [`Monitor`], and gossips what it finds.
+//! Feeds HAProxy's counters to the node's traffic [`Monitor`], and gossips the monitor's results.
 //!
-//! [`problems`] turns the reports of all nodes into problems.
+//! The monitor detects *incidents*, which are periods of elevated failures at a frontend or backend, and analyses each
+//! new spec revision for regressions. [`problems`] turns the reports of all nodes into problems.
 
 mod problems;
 
@@ -28,10 +29,10 @@ pub(super) use problems::detect_problems;
 /// A report in which only numbers have changed is gossiped at most this often.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The node's monitor. The API reads its baseline.
+/// The node's traffic monitor, shared with the API, which reads the traffic history from before a change.
 pub(crate) type SharedMonitor = Arc<Mutex<Monitor>>;
 
-/// The traffic fields of the node's report, whose wire names are `answers`, `paces` and `analysis`.
+/// The traffic fields of the node's report. In gossip, `failures` is named `answers` and `performance` is `paces`.
 #[derive(PartialEq)]
 struct Report {
     failures: TrafficFailures,
@@ -45,9 +46,10 @@ pub(crate) struct TrafficTracker {
     specs: SpecCache,
     monitor: SharedMonitor,
     started: Instant,
-    /// Where open incidents survive a restart of the agent.
+    /// The file that preserves open incidents across restarts of the agent.
     file: PathBuf,
     saved: Vec<SavedIncident>,
+    /// The revision that HAProxy runs, and its spec if that is readable.
     running: Option<(Revision, Option<Arc<LoadedSpec>>)>,
     /// The digest of the canary spec that HAProxy ran at the previous sample.
     canary: Option<Digest>,
@@ -84,12 +86,12 @@ impl TrafficTracker {
         (monitor.change_report()).is_some_and(|report| report.conclusion.is_none())
     }
 
-    /// Records a sample of the statistics. `revision` and the PID `process` are those at the time of the request.
+    /// Records a sample. `revision` and `pid` are what HAProxy was running when the statistics were requested.
     pub(crate) fn observe(
         &mut self,
         statistics: &Statistics,
         revision: Option<Revision>,
-        process: Option<u32>,
+        pid: Option<u32>,
     ) {
         let view = self.cluster.view().borrow().clone();
         let Some(local) = view.local_member() else {
@@ -98,25 +100,26 @@ impl TrafficTracker {
         let report = &local.report;
         // During a change it is unknown which spec the counters belong to.
         let is_changing = matches!(report.apply, ApplyState::Applying { .. });
-        if is_changing || (report.apply.running(), report.data_plane.pid) != (revision, process) {
+        if is_changing || (report.apply.running(), report.data_plane.pid) != (revision, pid) {
             return;
         }
         if let Some(revision) = revision {
             self.track_revision(revision, report);
         }
         let sample =
-            block_in_place(|| Sample::parse(statistics, process.unwrap_or_default().into()));
+            block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save();
         self.publish_report(&view);
     }
 
-    /// Starts the analysis if HAProxy now runs another revision. A promoted canary spec gets no scope, as it already
-    /// ran here.
+    /// Notifies the monitor if HAProxy now runs another revision. The monitor analyses the revision's *scope*, the
+    /// proxies that the revision changes. A promoted candidate gets no scope, because this node already ran it as a
+    /// canary.
     fn track_revision(&mut self, revision: Revision, report: &NodeReport) {
-        if let Some(rollout) = report.tries.filter(|rollout| rollout.runs) {
-            self.canary = Some(rollout.spec);
+        if let Some(candidate) = report.tries.filter(|candidate| candidate.runs) {
+            self.canary = Some(candidate.spec);
         }
         let canary = match report.tries {
             Some(_) => self.canary,
@@ -140,8 +143,8 @@ impl TrafficTracker {
             let specs = before.zip(spec.as_ref());
             specs.map_or_else(Scope::global, |(before, after)| scope(&before, after))
         });
-        let rules = spec.as_ref().and_then(|spec| spec.spec.rollout.as_ref());
-        let stop_at = rules.map(|rules| rules.stop_at).unwrap_or_default();
+        let settings = spec.as_ref().and_then(|spec| spec.spec.rollout.as_ref());
+        let stop_at = settings.map(|settings| settings.stop_at).unwrap_or_default();
         (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, stop_at);
     }
 
@@ -164,11 +167,11 @@ impl TrafficTracker {
     fn publish_report(&mut self, view: &View) {
         let peer_stats = view.live_peers().flat_map(|member| &member.report.paces);
         let degraded = peer_stats.filter(|stats| stats.is_degraded());
-        let requested = degraded.map(|stats| stats.backend.as_str()).collect();
+        let degraded_on_peers = degraded.map(|stats| stats.backend.as_str()).collect();
         let monitor = self.monitor.lock();
         let new = Report {
             failures: monitor.report(),
-            performance: monitor.reports(&requested),
+            performance: monitor.reports(&degraded_on_peers),
             analysis: monitor.change_report().cloned(),
         };
         drop(monitor);

@@ -1,4 +1,6 @@
-//! Problems with VIPs, each of which exactly one load balancer should hold. A report lists its VIPs in `moving`.
+//! Detects VIPs that have no holder or several holders. Exactly one load balancer should hold each VIP.
+//!
+//! A report's `moving` map has a key for each VIP that the node can hold, with a value while the node holds that VIP.
 
 use std::net::IpAddr;
 
@@ -16,15 +18,15 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let mut problems = Vec::new();
     for address in snapshot.vips {
         let holders = holders_of(snapshot.view, *address);
-        let since = holders.filter_map(|member| {
+        let held_since = holders.filter_map(|member| {
             let holding = member.report.moving.get(address)?.as_ref()?;
             Some((member.report.id.to_string(), holding.since_ms))
         });
-        let since: Vec<_> = since.collect();
-        let latest = since.iter().map(|(_, since)| *since).max();
-        let nodes: Vec<_> = since.into_iter().map(|(id, _)| id).collect();
+        let held_since: Vec<_> = held_since.collect();
+        let overlap_start_ms = held_since.iter().map(|(_, since)| *since).max();
+        let nodes: Vec<_> = held_since.into_iter().map(|(id, _)| id).collect();
         let subject = address.to_string();
-        match (nodes.as_slice(), latest) {
+        match (nodes.as_slice(), overlap_start_ms) {
             ([_, _, ..], Some(since)) if snapshot.now_ms.saturating_sub(since) > MAX_OVERLAP_MS => {
                 problems.push(Problem {
                     subject,
@@ -56,14 +58,14 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
         !member.liveness.is_live() && matches!(holding, Some(Some(_)))
     };
     let is_candidate = |member: &Member| {
-        let unserved = member.report.troubles.get(&NodeCondition::Keepalived);
+        let vips_without_keepalived = member.report.troubles.get(&NodeCondition::Keepalived);
         member.report.moving.contains_key(&address)
-            || unserved.is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
+            || vips_without_keepalived.is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
     };
     let check_service = "`systemctl status hafleet-vrrp` on the load balancers";
     let (cause, next) = match snapshot.view.members.iter().find(is_dead_holder) {
-        Some(last) => {
-            let id = &last.report.id;
+        Some(last_holder) => {
+            let id = &last_holder.report.id;
             (
                 format!("Its last holder, {id}, is unreachable and may still hold it"),
                 check_service,

@@ -28,7 +28,6 @@ pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(2_000);
 const MIN_UNREACHABLE_DURATION: Duration = Duration::from_secs(4);
 const MAX_REPORTED_PEERS: usize = 3;
 
-/// The control loop that checks the host and gossips its conditions.
 pub(crate) struct HostMonitor {
     cluster: Cluster,
     data_dir: PathBuf,
@@ -93,6 +92,7 @@ impl HostMonitor {
         (!missing.is_empty()).then(|| missing.join(", "))
     }
 
+    /// Describes a monitored address that the host no longer has, and the address that now reaches the peers.
     fn lost_address(&self, view: &View) -> Option<String> {
         let mut addresses = self.addresses.iter();
         let lost = addresses.find(|address| !is_local_address(**address))?;
@@ -112,10 +112,10 @@ impl HostMonitor {
 /// Returns the settings that deserve a warning but do not prevent startup.
 fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     let lb_agent = config.lb_agent.as_ref();
-    let unknown = lb_agent
+    let unknown_users = lb_agent
         .map(|settings| settings.local_users().1)
         .unwrap_or_default();
-    let users = (!unknown.is_empty()).then(|| unknown.join(", "));
+    let users = (!unknown_users.is_empty()).then(|| unknown_users.join(", "));
     let plaintext_address = config
         .elb
         .as_ref()
@@ -133,7 +133,7 @@ fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
         .collect()
 }
 
-/// Reports a full disk. An idle node would otherwise notice only when it fails to store the next change.
+/// Describes a full disk. Without this check, an idle node would notice only when it fails to store the next change.
 fn full_disk(data_dir: &Path) -> Option<String> {
     let disk = block_in_place(|| rustix::fs::statvfs(data_dir)).ok()?;
     let free = match rustix::process::geteuid().is_root() {
@@ -173,11 +173,11 @@ impl Reconcile for HostMonitor {
             self.cluster
                 .update_report(|report| report.machine = addresses);
         }
-        let disk = self.cluster.storage_error();
+        let storage_error = self.cluster.storage_error();
         let conditions = [
             (
                 NodeCondition::Disk,
-                disk.or_else(|| full_disk(&self.data_dir)),
+                storage_error.or_else(|| full_disk(&self.data_dir)),
             ),
             (NodeCondition::Address, self.lost_address(&view)),
             (NodeCondition::Path, unreachable_peers(&view)),
@@ -204,10 +204,10 @@ impl Reconcile for HostMonitor {
             .filter_map(|(kind, detail)| Some((kind, detail?)));
         let spec = self.specs.newest();
         let spec = spec.as_ref().map(|newest| &newest.spec);
-        let lists = block_in_place(|| self.lists.conditions(spec)).into_iter();
-        let lists = lists.filter_map(|(kind, detail)| Some((kind, detail?)));
+        let list_conditions = block_in_place(|| self.lists.conditions(spec)).into_iter();
+        let list_conditions = list_conditions.filter_map(|(kind, detail)| Some((kind, detail?)));
         let conditions: BTreeMap<_, _> = conditions
-            .chain(lists)
+            .chain(list_conditions)
             .chain(self.config_conditions.clone())
             .collect();
         if conditions == self.reported {

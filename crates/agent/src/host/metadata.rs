@@ -19,7 +19,7 @@ use crate::config::ValueSource;
 /// IMDS is link-local and its responses rarely change.
 pub(crate) const ADDRESSES_SCHEDULE: Schedule =
     Schedule::every_ms(60_000).backoff_ms(1_000, 60_000);
-/// The instance ID never changes, so this only matters for retries.
+/// The instance ID never changes, so the interval is long and only the retry backoff matters.
 pub(crate) const INSTANCE_SCHEDULE: Schedule =
     Schedule::every_ms(3_600_000).backoff_ms(5_000, 300_000);
 /// How long startup waits for IMDS. A node is not published in DNS until its address is known.
@@ -39,7 +39,7 @@ pub(crate) struct InstanceLoop {
     pub(crate) cluster: Cluster,
 }
 
-/// Returns the configured addresses and those that IMDS provides within the startup timeout.
+/// Returns the addresses set in `agent.toml`, and those that IMDS provides within the startup timeout.
 pub(crate) async fn addresses_at_start(
     sources: &BTreeMap<NodeAddress, ValueSource<IpAddr>>,
 ) -> BTreeMap<NodeAddress, IpAddr> {

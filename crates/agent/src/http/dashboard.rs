@@ -1,5 +1,5 @@
-//! Hosts the dashboard. Users sign in with a client certificate or a one-time link; pages call the API with their
-//! identity.
+//! Hosts the dashboard. Users sign in with a client certificate or a one-time login link. The dashboard then calls the
+//! agent's gRPC services in-process, with the signed-in user's identity.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +39,6 @@ pub(crate) type Services = GuardedService<Gated<Relayed<Routes>>>;
 /// The pending one-time login links.
 #[derive(Clone)]
 pub(crate) struct Logins {
-    /// The dashboard's base URL.
     base: String,
     port: Port,
     pending: Arc<Mutex<Vec<Login>>>,
@@ -90,9 +89,9 @@ impl Logins {
         Ok((format!("{}{}", self.base, login_path(&secret)), LINK_TTL))
     }
 
-    fn redeem(&self, secret: Digest) -> Option<Caller> {
+    fn redeem(&self, secret_digest: Digest) -> Option<Caller> {
         let mut pending = self.lock_pending();
-        let index = pending.iter().position(|login| login.secret == secret)?;
+        let index = pending.iter().position(|login| login.secret == secret_digest)?;
         Some(pending.remove(index).caller)
     }
 
@@ -133,12 +132,12 @@ struct SessionStore {
 impl SessionStore {
     fn session(&self, caller: &Caller) -> Option<Arc<Session>> {
         let user = DashboardUser::from_identity(&caller.identity)?;
-        let certificate = Digest::of(&caller.certificate);
+        let certificate_digest = Digest::of(&caller.certificate);
         let mut sessions = self.sessions.lock();
         if sessions.len() >= MAX_ENTRIES {
             sessions.retain(|_, session| Arc::strong_count(session) > 1);
         }
-        let session = sessions.entry((certificate, caller.remote.ip()));
+        let session = sessions.entry((certificate_digest, caller.remote.ip()));
         let session = session.or_insert_with(|| {
             let connector = UserConnector {
                 caller: caller.clone(),
@@ -180,7 +179,6 @@ const VERIFICATION_TTL: Duration = Duration::from_secs(1);
 /// Connects to the agent's services in-process, with a user's identity.
 struct UserConnector {
     caller: Caller,
-    /// The time of the last successful certificate check.
     verified_at: Mutex<Option<Instant>>,
     credentials: Arc<Credentials>,
     services: Services,
@@ -273,15 +271,15 @@ mod tests {
         let port = Ports::default().port("http.listen", config.listen);
         let listening = Some((config, port));
         let logins = Logins::new(listening.as_ref(), "192.0.2.1".parse().unwrap()).unwrap();
-        let secret = |url: &str| {
-            let secret = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
-            Digest::of(secret.as_bytes())
+        let secret_digest = |url: &str| {
+            let secret_digest = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
+            Digest::of(secret_digest.as_bytes())
         };
         let (first, ttl) = logins.create_link(ada()).unwrap();
-        assert_eq!(logins.redeem(secret(&first)), Some(ada()));
-        assert_eq!(logins.redeem(secret(&first)), None);
-        let (late, _) = logins.create_link(ada()).unwrap();
+        assert_eq!(logins.redeem(secret_digest(&first)), Some(ada()));
+        assert_eq!(logins.redeem(secret_digest(&first)), None);
+        let (expired, _) = logins.create_link(ada()).unwrap();
         tokio::time::advance(ttl).await;
-        assert_eq!(logins.redeem(secret(&late)), None);
+        assert_eq!(logins.redeem(secret_digest(&expired)), None);
     }
 }

@@ -1,5 +1,5 @@
-//! Encodes metrics in the Prometheus text format 0.0.4 or OpenMetrics 1.0. The formats differ in the family names of
-//! counters and in the final `# EOF` line.
+//! Encodes metrics in the Prometheus text format 0.0.4 or OpenMetrics 1.0. A *family* is a metric name with all its
+//! samples. The formats differ in the family names of counters and in the final `# EOF` line.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -76,7 +76,6 @@ const CHUNK_SIZE: usize = 64 * 1024;
 /// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
     format: Format,
-    /// The encoded labels that all samples share.
     labels: String,
     chunks: Vec<String>,
     text: String,
@@ -159,7 +158,6 @@ impl Exposition {
         Labels(encoded)
     }
 
-    /// Writes a sample of the current family.
     pub(crate) fn sample(&mut self, labels: &[(&str, &str)], value: impl Display) -> &mut Self {
         let names = labels.iter().map(|(name, _)| name);
         debug_assert!(self.label_names.is_none_or(|expected| names.eq(expected)));
@@ -194,7 +192,6 @@ impl Exposition {
         self
     }
 
-    /// Returns the response body in chunks.
     pub(crate) fn finish(mut self) -> Vec<String> {
         if self.format == Format::OpenMetrics {
             self.text.push_str("# EOF\n");
@@ -246,9 +243,9 @@ mod tests {
             hafleet_applies_total{node=\"lb1\",change=\"a \\\"b\\\"\\\\\\n\"} 3\n\
             # HELP hafleet_term The term.\n# TYPE hafleet_term gauge\nhafleet_term{node=\"lb1\"} 4\n";
         assert_eq!(text, expected);
-        let open = page(Format::OpenMetrics);
-        assert!(open.contains("# TYPE hafleet_applies counter\n"), "{open}");
-        assert!(open.contains("\nhafleet_applies_total{"), "{open}");
-        assert!(open.ends_with("\n# EOF\n"), "{open}");
+        let open_metrics = page(Format::OpenMetrics);
+        assert!(open_metrics.contains("# TYPE hafleet_applies counter\n"), "{open_metrics}");
+        assert!(open_metrics.contains("\nhafleet_applies_total{"), "{open_metrics}");
+        assert!(open_metrics.ends_with("\n# EOF\n"), "{open_metrics}");
     }
 }

@@ -18,8 +18,8 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     let view = handles.fleet.view();
     let status = handles.status.status(&view);
     let local_node = status.nodes.iter().find(|node| node.id == status.node_id);
-    let leader = status.leadership.clone().unwrap_or_default();
-    write_membership(exposition, &status, &leader);
+    let leadership = status.leadership.clone().unwrap_or_default();
+    write_membership(exposition, &status, &leadership);
     if let Some(local_node) = local_node {
         write_node(exposition, local_node, &status);
     }
@@ -28,15 +28,15 @@ pub(super) fn write_metrics(handles: &HttpHandles, exposition: &mut Exposition) 
     write_agent(handles, exposition);
     write_certificates(handles, exposition, local_node);
     // Only the leader exports `hafleet_problem`, to avoid duplicates. An agent that knows no leader exports it too.
-    let is_reporter = leader.leader.is_empty() || leader.leader == status.node_id;
-    let current = status.problems.iter().cloned().map(Problem::from);
-    let current: Vec<_> = current.collect();
+    let is_reporter = leadership.leader.is_empty() || leadership.leader == status.node_id;
+    let problems = status.problems.iter().cloned().map(Problem::from);
+    let problems: Vec<_> = problems.collect();
     write_problems(
         exposition,
         &catalog::PROBLEM,
-        if is_reporter { &current } else { &[] },
+        if is_reporter { &problems } else { &[] },
     );
-    write_problems(exposition, &catalog::PROBLEM_SEEN, &current);
+    write_problems(exposition, &catalog::PROBLEM_SEEN, &problems);
     write_discovery_and_dns(handles, exposition);
 }
 
@@ -66,18 +66,18 @@ pub(super) async fn write_client_metrics(handles: &HttpHandles, exposition: &mut
 fn write_membership(
     exposition: &mut Exposition,
     status: &v1::FleetStatus,
-    leader: &v1::Leadership,
+    leadership: &v1::Leadership,
 ) {
-    let counted = || status.nodes.iter().filter(|node| !node.removed);
-    let live = counted()
+    let members = || status.nodes.iter().filter(|node| !node.removed);
+    let live = members()
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
-    let dead = counted().count() - live;
+    let dead = members().count() - live;
     let has_quorum = live >= usize::try_from(status.majority).unwrap_or(usize::MAX);
     exposition
         .metric(&catalog::IS_LEADER)
-        .sample(&[], u8::from(leader.leader == status.node_id));
-    exposition.metric(&catalog::TERM).sample(&[], leader.term);
+        .sample(&[], u8::from(leadership.leader == status.node_id));
+    exposition.metric(&catalog::TERM).sample(&[], leadership.term);
     exposition
         .metric(&catalog::HAS_MAJORITY)
         .sample(&[], u8::from(has_quorum));
@@ -207,16 +207,17 @@ fn write_certificates(
         exposition.sample(&[("use", "agent"), ("name", "")], expiry.seconds);
     }
     let bundles = bundles(&handles.fleet).unwrap_or_default().into_iter();
-    let leaves = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
-    let leaves: Vec<_> = leaves
+    let stored = bundles.filter_map(|(name, bundle)| Some((name.to_string(), bundle.ok()?)));
+    let stored: Vec<_> = stored
         .map(|(name, bundle)| (name, bundle.leaf().clone()))
         .collect();
+    // If a certificate is both served and stored, export the expiry of the copy that HAProxy serves.
     let served = handles.served.borrow().clone();
     let served_certificates = served.iter();
     let mut expiries: BTreeMap<_, _> = served_certificates
         .filter_map(|certificate| Some((&certificate.name, certificate.not_after?)))
         .collect();
-    for (name, leaf) in &leaves {
+    for (name, leaf) in &stored {
         expiries.entry(name).or_insert(leaf.not_after);
     }
     for (name, expiry) in expiries {
@@ -240,7 +241,7 @@ fn write_problems(exposition: &mut Exposition, metric: &Metric, problems: &[Prob
         .filter(|problem| problem.level > Level::Information)
     {
         let nodes = problem.nodes.join(",");
-        // A series may appear only once.
+        // Prometheus rejects duplicate series, so skip a problem whose labels were already written.
         if written.insert((&problem.id, &problem.subject, nodes.clone())) {
             let labels = [
                 ("id", problem.id.as_str()),
@@ -276,8 +277,8 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         });
         exposition.metric(&catalog::SERVERS_HELD_BACK);
         for backend in &status.backends {
-            let held = backend.held.as_ref().map_or(0, |held| held.going.len());
-            exposition.sample(&[("backend", &backend.backend)], held);
+            let deferred_removals = backend.held.as_ref().map_or(0, |deferred_removals| deferred_removals.going.len());
+            exposition.sample(&[("backend", &backend.backend)], deferred_removals);
         }
     }
     if let Some(status) = handles.dns.status() {

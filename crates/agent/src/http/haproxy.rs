@@ -12,7 +12,7 @@ use super::names::{CHECK_STATES, COLUMNS, KINDS, PROCESS, RESPONSES, SERVER_STAT
 use super::selection::{Scope, ScrapeFilter};
 use MetricType::{Counter, Gauge};
 
-/// The backend metrics that count servers by state and by check result. They require server rows.
+/// The backend metrics that count servers by state and by check result. They are computed from the server rows.
 const AGGREGATES: [&str; 2] = [
     "haproxy_backend_agg_server_status",
     "haproxy_backend_agg_check_status",
@@ -66,8 +66,8 @@ pub(super) async fn write_metrics(
 }
 
 fn has_aggregates(filter: &ScrapeFilter) -> bool {
-    let has = |name: &&str| filter.selection.includes(name);
-    filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(has)
+    let is_selected = |name: &&str| filter.selection.includes(name);
+    filter.has_scope(Scope::Rows(RowKind::Backend)) && AGGREGATES.iter().any(is_selected)
 }
 
 fn write_process(exposition: &mut Exposition, info: &ProcessInfo) {
@@ -140,14 +140,14 @@ fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
 type LabeledRow<'s> = (Row<'s>, Labels);
 
 fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
-    for (index, kind) in KINDS.into_iter().enumerate() {
+    for (kind_index, kind) in KINDS.into_iter().enumerate() {
         if filter.has_scope(Scope::Rows(kind)) {
             let is_shown = |row: &Row<'_>| {
                 filter.includes_maintenance || kind != RowKind::Server || state(*row) != "MAINT"
             };
             let rows = statistics.rows_of_kind(kind).filter(is_shown);
             let rows: Vec<_> = rows.map(|row| with_labels(exposition, row)).collect();
-            write_row_kind(exposition, statistics, index, &rows);
+            write_row_kind(exposition, statistics, kind_index, &rows);
             if filter.includes_extra_counters {
                 write_extra_counters(exposition, statistics, kind, &rows);
             }
@@ -158,21 +158,21 @@ fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &Scr
     }
 }
 
-/// Writes the metrics of `rows`, which are all of kind `KINDS[index]`.
+/// Writes the metrics of `rows`, which are all of kind `KINDS[kind_index]`.
 fn write_row_kind(
     exposition: &mut Exposition,
     statistics: &Statistics,
-    index: usize,
+    kind_index: usize,
     rows: &[LabeledRow<'_>],
 ) {
-    let kind = KINDS[index];
+    let kind = KINDS[kind_index];
     write_status(exposition, kind, rows);
     if rows.is_empty() {
         return;
     }
     for column in COLUMNS {
         let position = statistics.column(column.name);
-        let (Some(metric), Some(position)) = (column.metrics[index], position) else {
+        let (Some(metric), Some(position)) = (column.metrics[kind_index], position) else {
             continue;
         };
         let help = format!("The {} column of HAProxy's `show stat`.", column.name);
@@ -210,13 +210,13 @@ fn write_extra_counters(
         RowKind::Server => "server",
         RowKind::Listener => "listener",
     };
-    let is_name = |name: &str| {
+    let is_valid_metric_name = |name: &str| {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
         !name.is_empty() && name.bytes().all(is_plain)
     };
     let columns = statistics.columns().enumerate();
     let extra = columns.skip_while(|(_, name)| *name != "-");
-    for (position, name) in extra.filter(|(_, name)| is_name(name)) {
+    for (position, name) in extra.filter(|(_, name)| is_valid_metric_name(name)) {
         if !rows.iter().any(|(row, _)| number(*row, position).is_some()) {
             continue;
         }
@@ -257,7 +257,7 @@ fn with_labels<'s>(exposition: &Exposition, row: Row<'s>) -> LabeledRow<'s> {
 fn state<'s>(row: Row<'s>) -> &'s str {
     let word = row.status().split([' ', '(']).next().unwrap_or_default();
     match (row.kind(), word) {
-        // A server with "no check" accepts requests, and a listening frontend is OPEN.
+        // "no check" marks a server without health checks, which is up. A listening frontend has the status "OPEN".
         (RowKind::Server, "no") | (RowKind::Frontend, "OPEN") => "UP",
         (RowKind::Frontend, _) => "DOWN",
         (_, word) => word,
@@ -316,7 +316,7 @@ fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     if backends.is_empty() {
         return;
     }
-    let mut count = |metric, help: &str, states: &[&str], field: usize| {
+    let mut write_counts = |metric, help: &str, states: &[&str], field: usize| {
         exposition.family(metric, Gauge, help);
         for (backend, servers) in &backends {
             for state in states {
@@ -329,9 +329,9 @@ fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
         }
     };
     let help = "Number of servers in the backend, by state.";
-    count(AGGREGATES[0], help, &SERVER_STATES, 0);
+    write_counts(AGGREGATES[0], help, &SERVER_STATES, 0);
     let help = "Number of servers in the backend, by last health check result.";
-    count(AGGREGATES[1], help, &CHECK_STATES, 1);
+    write_counts(AGGREGATES[1], help, &CHECK_STATES, 1);
 }
 
 fn write_responses(

@@ -72,7 +72,7 @@ struct HttpState {
     config: HttpConfig,
 }
 
-/// Serves HTTP until `stop` is cancelled.
+/// Serves HTTP until `stop` is cancelled. If `listening` is `None`, HTTP is disabled and this only waits for `stop`.
 pub(crate) async fn serve(
     listening: Option<(HttpConfig, Port)>,
     handles: HttpHandles,
@@ -113,7 +113,6 @@ fn router(state: HttpState) -> Router {
         .with_state(state)
 }
 
-/// Rejects unauthenticated requests with 401.
 async fn authenticate(
     State(state): State<Arc<HttpState>>,
     Extension(client): Extension<HttpPeer>,
@@ -127,7 +126,6 @@ async fn authenticate(
 }
 
 impl HttpConfig {
-    /// Returns the reason to reject a request, or `None` if it is allowed.
     fn rejection_reason(&self, client: &HttpPeer, headers: &HeaderMap) -> Option<&'static str> {
         if client.caller.is_some() {
             return None;
@@ -170,10 +168,10 @@ impl HttpConfig {
 async fn ready(State(state): State<Arc<HttpState>>) -> Response {
     let handles = &state.handles;
     let view = handles.fleet.view();
-    let Some(own) = view.member(&handles.fleet.node) else {
+    let Some(local_member) = view.member(&handles.fleet.node) else {
         return unready("this node is still starting");
     };
-    let report = &own.report;
+    let report = &local_member.report;
     let is_drained = handles
         .fleet
         .overrides
@@ -254,20 +252,20 @@ mod tests {
 
     #[test]
     fn metrics_require_loopback_or_token() {
-        let open = HttpConfig {
+        let loopback = HttpConfig {
             listen: "127.0.0.1:7443".parse().unwrap(),
             tls: false,
             tokens: Vec::new(),
             dashboard: false,
         };
         let local = client("127.0.0.1:40000");
-        assert_eq!(open.rejection_reason(&local, &HeaderMap::new()), None);
-        let rebound = single_header(header::HOST, "rebound.example.com");
-        assert!(open.rejection_reason(&local, &rebound).is_some());
+        assert_eq!(loopback.rejection_reason(&local, &HeaderMap::new()), None);
+        let dns_rebinding = single_header(header::HOST, "rebound.example.com");
+        assert!(loopback.rejection_reason(&local, &dns_rebinding).is_some());
         let public = HttpConfig {
             listen: "192.0.2.1:7443".parse().unwrap(),
             tls: true,
-            ..open.clone()
+            ..loopback.clone()
         };
         assert!(
             public
@@ -280,32 +278,32 @@ mod tests {
         std::fs::write(&file, "0123456789abcdef0123456789abcdef\n").unwrap();
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o640);
         std::fs::set_permissions(&file, mode).unwrap();
-        let guarded = HttpConfig {
+        let with_token = HttpConfig {
             tokens: vec![file],
-            ..open
+            ..loopback
         };
         let bearer = |token: &str| single_header(header::AUTHORIZATION, &format!("Bearer {token}"));
-        let known = bearer("0123456789abcdef0123456789abcdef");
+        let valid_token = bearer("0123456789abcdef0123456789abcdef");
         assert_eq!(
-            guarded.rejection_reason(&client("192.0.2.9:40000"), &known),
+            with_token.rejection_reason(&client("192.0.2.9:40000"), &valid_token),
             None
         );
-        let bare = single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
-        assert_eq!(guarded.rejection_reason(&local, &bare), None);
+        let without_scheme = single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
+        assert_eq!(with_token.rejection_reason(&local, &without_scheme), None);
         assert!(
-            guarded
+            with_token
                 .rejection_reason(&local, &bearer("another token of the same length"))
                 .is_some()
         );
         assert!(
-            guarded
+            with_token
                 .rejection_reason(&local, &HeaderMap::new())
                 .is_some()
         );
 
         let world_readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        std::fs::set_permissions(&guarded.tokens[0], world_readable).unwrap();
-        let reason = guarded.rejection_reason(&local, &known).unwrap();
+        std::fs::set_permissions(&with_token.tokens[0], world_readable).unwrap();
+        let reason = with_token.rejection_reason(&local, &valid_token).unwrap();
         assert!(reason.contains("hafleet status"), "{reason}");
     }
 }

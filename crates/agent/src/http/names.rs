@@ -15,9 +15,8 @@ pub(super) struct Column {
     pub(super) is_ms: bool,
 }
 
-/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a number, or `ms`,
-/// recognized by its length), the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric
-/// name.
+/// Builds the column table. Each line gives the column, the metric type, the unit (`n` for a plain number or `ms` for
+/// milliseconds), the row kinds (`F`rontend, `B`ackend, `S`erver, `L`istener) and the suffix of the metric name.
 macro_rules! columns {
     ($($name:literal $kind:ident $unit:ident [$($row:ident)*] $suffix:literal;)*) => {
         &[$(Column {
@@ -122,7 +121,7 @@ pub(super) const RESPONSES: [(&str, &str); 6] = [
     ("hrsp_other", "other"),
 ];
 
-/// Builds the table of `show info` fields. Each metric name is prefixed with `haproxy_process_`.
+/// Builds the `(field, metric name, type)` table for `show info`. Each name gets the prefix `haproxy_process_`.
 macro_rules! process {
     ($($name:literal $kind:ident $suffix:literal;)*) => {
         &[$(($name, concat!("haproxy_process_", $suffix), $kind)),*]

@@ -30,7 +30,7 @@ const SCOPES: [(&str, Scope); 6] = [
 #[derive(Debug)]
 pub(super) struct ScrapeFilter {
     scopes: BTreeSet<Scope>,
-    /// The `metrics` parameter.
+    /// The metric families that the `metrics` parameter selects.
     pub(super) selection: FamilyFilter,
     /// Whether servers in maintenance are included. `no-maint` clears it.
     pub(super) includes_maintenance: bool,
@@ -59,7 +59,7 @@ impl ScrapeFilter {
                     match &*value {
                         "" => scopes.clear(),
                         "*" => scopes.extend(all()),
-                        // Resolver metrics are not exported.
+                        // HAProxy's exporter accepts this scope, but the agent exports no resolver metrics.
                         "resolver" => {}
                         value => {
                             scopes.insert(parse_scope(value)?);
@@ -124,10 +124,10 @@ mod tests {
 
     #[test]
     fn metrics_parameter_includes_and_excludes_families() {
-        let has =
+        let includes =
             |query: &str, name: &str| ScrapeFilter::parse(query).unwrap().selection.includes(name);
-        assert!(has("metrics=-b", "a") && !has("metrics=-b", "b"));
-        assert!(has("metrics=a,c", "a") && !has("metrics=a&metrics=c", "b"));
-        assert!(has("metrics=a&metrics=c", "c"));
+        assert!(includes("metrics=-b", "a") && !includes("metrics=-b", "b"));
+        assert!(includes("metrics=a,c", "a") && !includes("metrics=a&metrics=c", "b"));
+        assert!(includes("metrics=a&metrics=c", "c"));
     }
 }

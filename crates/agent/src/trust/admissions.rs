@@ -1,6 +1,6 @@
-//! The record of which users and nodes the agents have certified, and at whose request.
+//! The record of *admissions*: which users and nodes (*holders*) were issued a certificate, and at whose request.
 //!
-//! Certifying needs no quorum, so the record is not a replicated document. It is a set that only grows: each node stores a copy,
+//! Issuing needs no quorum, so the record is not a replicated document. It is a grow-only set: each node stores a copy,
 //! gossips its digest, and merges the copies of peers whose digest differs.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,6 @@ pub(crate) const SCHEDULE: Schedule = super::revocations::SCHEDULE;
 /// The record's capacity. When it is full, the oldest nodes are dropped before any user, as autoscaling keeps adding
 /// nodes.
 const MAX_ADMISSIONS: usize = 20_000;
-/// The timeout for fetching one peer's record.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Admissions by holder, role and admitting caller.
@@ -35,7 +34,6 @@ type Entries = BTreeMap<[String; 3], Admission>;
 #[derive(Clone)]
 pub(crate) struct Admissions {
     path: Arc<Path>,
-    /// The entries, and the digest of their file if it exists.
     state: Arc<Mutex<(Entries, Option<Digest>)>>,
 }
 
@@ -72,7 +70,7 @@ impl Admissions {
         let Some(identity) = &certificate.identity else {
             return Ok(());
         };
-        let at = |at: Timestamp| Some(timestamp(at.as_millisecond()));
+        let to_protobuf = |to_protobuf: Timestamp| Some(timestamp(to_protobuf.as_millisecond()));
         self.merge(vec![Admission {
             holder: Holder::from(&identity.principal).to_path(),
             role: match &identity.principal {
@@ -80,16 +78,16 @@ impl Admissions {
                 Principal::Node(_) => String::new(),
             },
             admitted_by: admitted_by.to_path(),
-            admitted_at: at(Timestamp::now()),
-            not_before: at(certificate.not_before),
-            expires_at: at(certificate.not_after).filter(|_| certificate.is_temporary),
+            admitted_at: to_protobuf(Timestamp::now()),
+            not_before: to_protobuf(certificate.not_before),
+            expires_at: to_protobuf(certificate.not_after).filter(|_| certificate.is_temporary),
             revoked: false,
         }])?;
         self.announce(cluster);
         Ok(())
     }
 
-    /// Merges the record of `node` into this one.
+    /// Fetches the record of `node` and merges it into this node's record.
     pub(crate) async fn fetch(&self, cluster: &Cluster, node: &NodeId) -> Result<(), String> {
         let response = tokio::time::timeout(FETCH_TIMEOUT, Peer::admissions(cluster, node)).await;
         let response = response.map_err(|_| format!("{node}: timed out"))??;
@@ -121,8 +119,9 @@ impl Admissions {
 /// Adds `admissions` to `entries`. The result does not depend on their order, so all nodes converge.
 fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     let instant = |at: Option<pbjson_types::Timestamp>| at.map(|at| (at.seconds, at.nanos));
-    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge cannot know that,
-    // so it keeps the latest start and the latest end: the entry may overstate access, but never understates it.
+    // A renewable certificate outlasts a later temporary one, unless the holder was revoked in between. The merge
+    // cannot detect that, so it keeps the latest start and expiry times. An entry may overstate access, but never
+    // understates it.
     let latest = |a, b| std::cmp::max_by_key(a, b, |at| instant(*at));
     for admission in admissions {
         if Holder::from_path(&admission.holder).is_none()
@@ -139,8 +138,8 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
     }
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
-        // Nodes have an empty role, so they sort before users.
-        let mut by_age: Vec<_> = entries
+        // Evict nodes before users (`false` sorts first), and within each group the oldest admission first.
+        let mut eviction_order: Vec<_> = entries
             .iter()
             .map(|(key, entry)| {
                 (
@@ -150,15 +149,15 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
                 )
             })
             .collect();
-        by_age.sort();
-        for (.., key) in by_age.iter().take(excess) {
+        eviction_order.sort();
+        for (.., key) in eviction_order.iter().take(excess) {
             entries.remove(key);
         }
     }
     entries
 }
 
-/// The anti-entropy loop for the record.
+/// The control loop that merges the records of peers whose gossiped digest differs from this node's.
 pub(crate) struct AdmissionsLoop {
     admissions: Admissions,
     cluster: Cluster,

@@ -85,10 +85,7 @@ pub(crate) fn load_pending(config: &Config) -> Option<IntermediateCa> {
 
 /// Generates a new key for this node and issues a certificate for it with the same names as `previous`.
 ///
-/// The certificate inherits `held_since` from `previous`, so a revoked node stays revoked.
-///
-/// # Errors
-/// Returns a message if the certificate cannot be issued or written.
+/// The certificate inherits `held_since`, the time that revocation checks use, so a revoked node stays revoked.
 pub(crate) fn renew_node_certificate(
     config: &Config,
     ca: &IntermediateCa,

@@ -1,6 +1,6 @@
 //! The listener at which new nodes request their certificates.
 //!
-//! It is open only while a join token is valid, or permanently if this node has a per-node intermediate CA.
+//! It is open only while a join token is valid, or permanently if `agent.toml` gives this node its own intermediate CA.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::ports::Port;
 
 /// The interval between checks whether the listener is still needed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The time that the creation of a token waits for the listener to open.
+/// How long a request to create a join token waits for the listener to open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle for opening the join listener on demand.

@@ -1,6 +1,7 @@
 //! Issues certificates to new nodes that present a join token, and renews the certificates of callers.
 //!
-//! New nodes connect to a dedicated port ([`super::join_listener`]).
+//! New nodes connect to a dedicated port ([`super::join_listener`]). Certificates are signed by the fleet's
+//! intermediate CA or, if there is none, by a *per-node* intermediate CA from the `issuer` section of `agent.toml`.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -159,7 +160,6 @@ impl Enrollment {
         })
     }
 
-    /// Lists the tokens that this node created.
     pub(crate) fn list_tokens(&self) -> Vec<v1::JoinTokenInfo> {
         let stored = self.tokens.list(Timestamp::now());
         stored.iter().map(|token| self.token_info(token)).collect()
@@ -200,9 +200,9 @@ impl Enrollment {
         if details.is_temporary {
             return Err(Failure::TemporaryCertificate("cannot be renewed"));
         }
-        let from = details.renewable_from();
-        if Timestamp::now() < from {
-            return Err(Failure::NotRenewable { from });
+        let renewable_from = details.renewable_from();
+        if Timestamp::now() < renewable_from {
+            return Err(Failure::NotRenewable { from: renewable_from });
         }
         let valid_for = match &caller.identity.principal {
             Principal::Node(_) => self.config().issuer.valid_for(),
@@ -293,7 +293,7 @@ impl Enrollment {
         }
     }
 
-    /// Records a new certificate. It must not be handed out if this fails.
+    /// Records the admission of a new certificate. If this fails, the certificate must not be given to its holder.
     pub(crate) fn record(&self, certificate_pem: &str, admitted_by: &Holder) -> Result<(), String> {
         let details = certificate::parse_pem(certificate_pem).map_err(|error| error.to_string())?;
         self.admissions
@@ -322,7 +322,7 @@ impl Enrollment {
         Ok(node)
     }
 
-    /// See [`StoredToken::revoked_up_to_ms`].
+    /// Returns the time, in Unix milliseconds, of the latest known revocation of a user or node, or 0 if there is none.
     fn revoked_up_to_ms(&self) -> i64 {
         let latest = self.credentials.revocations().latest_cutoff();
         latest.map_or(0, Timestamp::as_millisecond)
@@ -356,7 +356,6 @@ impl Enrollment {
     }
 }
 
-/// Sets the time of `record` to now.
 fn timestamped(record: v1::AuditRecord) -> v1::AuditRecord {
     let now = Timestamp::now().as_millisecond();
     v1::AuditRecord {

@@ -96,13 +96,13 @@ pub fn load(config: &Config) -> Result<Credentials, NodeCertificateError> {
             fleet: config.fleet.to_string(),
         });
     }
-    let granted = &credentials.certificate_details().addresses;
-    if !granted.is_empty() && !granted.contains(&config.address().ip()) {
-        let granted: Vec<_> = granted.iter().map(ToString::to_string).collect();
+    let certified_addresses = &credentials.certificate_details().addresses;
+    if !certified_addresses.is_empty() && !certified_addresses.contains(&config.address().ip()) {
+        let certified_addresses: Vec<_> = certified_addresses.iter().map(ToString::to_string).collect();
         return Err(NodeCertificateError::AddressNotGranted {
             certificate: display_path(),
             address: config.address().ip(),
-            granted: granted.join(", "),
+            granted: certified_addresses.join(", "),
         });
     }
     Ok(credentials)

@@ -1,12 +1,12 @@
 //! Reloads and renews this node's certificate without a restart.
 //!
-//! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, the previous
-//! credentials stay in use and status reports the error. That also happens briefly while the files are replaced one by
-//! one.
+//! The certificate, key and root CAs are reloaded whenever their files change. If the files are invalid, as they
+//! briefly are while being replaced one by one, the previous credentials stay in use and `hafleet status` reports the
+//! error.
 //!
 //! The node renews its own certificate with the fleet's intermediate CA, either in the last third of the certificate's
-//! lifetime or when another CA issued it. In a fleet without that CA, a certificate from a per-node intermediate CA is
-//! renewed by a node that has such a CA.
+//! lifetime or when another CA issued it. If the fleet has no intermediate CA, a certificate that came from a per-node
+//! CA (configured in one node's `agent.toml`) is renewed by a live node that has a per-node CA.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(crate) struct RenewalLoop {
     writer: CertificateWriter,
     secrets: watch::Receiver<Option<Arc<Document>>>,
     watches: Vec<DirectoryWatch>,
-    /// The digests of the files that were last loaded successfully.
+    /// The digests of the root CA, certificate and key files that were last loaded successfully.
     loaded_digests: Option<[Digest; 3]>,
     last_warning: Option<Instant>,
     /// The time of the last renewal, and the serial number of the fleet's intermediate CA that performed it.
@@ -147,12 +147,12 @@ impl RenewalLoop {
     }
 
     fn warn_if_expiring(&mut self, state: &CertificateState) {
-        let is_due = self
+        let is_warning_due = self
             .last_warning
             .is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
         if !state.is_expiring(Timestamp::now().as_millisecond()) {
             self.last_warning = None;
-        } else if is_due {
+        } else if is_warning_due {
             self.last_warning = Some(Instant::now());
             let until = self.credentials.certificate_details().not_after;
             tracing::warn!(
@@ -164,10 +164,8 @@ impl RenewalLoop {
         }
     }
 
-    /// Sends the pending intermediate CA, if any, to the leader for storage. Once `current_ca` is in the fleet's
-    /// secrets, deletes the pending files instead, so that the key does not stay on disk.
-    ///
-    /// Returns `false` if the attempt must be repeated because there is no leader.
+    /// Sends the *pending* intermediate CA, which so far exists only in local files, to the leader for storage. Once
+    /// `current_ca` is in the fleet's secrets, deletes those files instead, so that the key does not stay on disk.
     async fn store_pending_ca(&self, current_ca: Option<&IntermediateCa>) -> Result<bool, String> {
         let Some(pending) = intermediate_ca::load_pending(&self.config) else {
             return Ok(true);
@@ -218,7 +216,7 @@ impl RenewalLoop {
         let now = Timestamp::now();
         let is_due = now >= details.renewable_from() || now < details.not_before;
         let ca_serial = ca.map(|ca| ca.details().serial.clone());
-        // Use the wall clock, because a clock jump is a reason to check again.
+        // Rate-limit renewals by the same CA. The wall clock is used so that a clock jump triggers a new check.
         if let Some((renewed_at, last_ca_serial)) = &self.last_renewal
             && now.duration_since(*renewed_at).abs() < RENEWAL_INTERVAL
             && *last_ca_serial == ca_serial

@@ -1,7 +1,7 @@
 //! Stores certificate revocation lists (CRLs) across restarts, and fetches newer ones from peers.
 //!
 //! No leader is involved. A CRL is authenticated by its CA's signature and CRLs are cumulative, so any node can accept
-//! them from any other, even during a network partition.
+//! them from any other, even during a network partition. An `authority` is the ID of the CA that signed a CRL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of peer digests that are remembered as already merged.
 const MAX_MERGED_DIGESTS: usize = 1_000;
 const CRL_SUFFIX: &str = ".crl";
-/// The number of digest digits in a file name, which distinguish the CRLs of one CA.
+/// The number of hex digits of a CRL's digest in its file name, which distinguish the CRLs of one CA.
 const DIGEST_PREFIX_LEN: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
@@ -123,7 +123,7 @@ impl RevocationStore {
             return Ok((list, false));
         };
         self.persist(list.signer(), updated.lists_from(list.signer().as_str()))?;
-        let is_newer = self.credentials.add_crl(list.der())?;
+        let was_applied = self.credentials.add_crl(list.der())?;
         tracing::info!(
             authority = %list.signer(),
             number = list.number(),
@@ -131,13 +131,14 @@ impl RevocationStore {
             holders = list.holders().len(),
             "applied a new revocation list"
         );
-        Ok((list, is_newer))
+        Ok((list, was_applied))
     }
 
     /// Replaces the CRL files of `authority` with `lists`, which are ordered newest first.
     ///
-    /// The newest CRL goes to the path that released versions read, and is written last. By then the CRL that it
-    /// overwrites either has its own file or is covered by the others.
+    /// The newest CRL goes to `AUTHORITY.crl`, the only file that older agents read. It is written last, so that a
+    /// crash loses nothing: by then, the CRL that it overwrites either has its own file or is covered by the other
+    /// CRLs.
     fn persist(&self, authority: &CaId, lists: &[Arc<RevocationList>]) -> Result<(), AddCrlError> {
         let path = |name: String| self.directory.join(name);
         let mut current_paths = Vec::new();
@@ -160,14 +161,14 @@ impl RevocationStore {
         for entry in files.into_iter().flatten().flatten() {
             let has_prefix = entry.file_name().to_string_lossy().starts_with(&prefix);
             if has_prefix && !current_paths.contains(&entry.path()) {
-                // A leftover file is redundant, and the next CRL of this CA removes it.
+                // Ignore a failure: the obsolete file is harmless, and storing the next CRL of this CA retries the
+                // removal.
                 let _ = file::remove(&entry.path());
             }
         }
         Ok(())
     }
 
-    /// Gossips the numbers and digests of this node's CRLs.
     pub(crate) fn announce(&self, cluster: &Cluster) {
         let revocations = self.credentials.revocations();
         let (numbers, digests) = (revocations.numbers(), revocations.digests());

@@ -1,4 +1,4 @@
-//! Tests of storing CRLs and of choosing the peers to fetch them from. `add(..).1` is whether the CRL was applied.
+//! Tests of storing CRLs and of choosing the peers to fetch them from.
 
 use std::time::SystemTime;
 
@@ -51,31 +51,31 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
         let credentials = credentials(&root_ca);
         (open_in(&credentials, &store_directory), credentials)
     };
-    let (store, original) = open();
-    let certificate = original.certificate_details().revocation_key();
+    let (store, original_credentials) = open();
+    let certificate = original_credentials.certificate_details().revocation_key();
     let empty_request = RevokeRequest::default();
     let first = root_ca
         .revoke(None, &empty_request, SystemTime::now())
         .unwrap();
-    let (parsed, is_newer) = store.add(first.as_bytes()).unwrap();
-    assert!(is_newer);
+    let (parsed, was_applied) = store.add(first.as_bytes()).unwrap();
+    assert!(was_applied);
     let second = root_ca
         .revoke(
             Some(&parsed),
-            &vec![original.certificate_details().serial].into(),
+            &vec![original_credentials.certificate_details().serial].into(),
             SystemTime::now(),
         )
         .unwrap();
     assert!(store.add(second.as_bytes()).unwrap().1);
     assert!(!store.add(first.as_bytes()).unwrap().1);
 
-    let (store, reloaded) = open();
-    assert!(reloaded.revocations().is_revoked(&certificate));
+    let (store, reloaded_credentials) = open();
+    assert!(reloaded_credentials.revocations().is_revoked(&certificate));
     assert!(!store.add(first.as_bytes()).unwrap().1);
     let authority_id = parsed.signer().as_str();
     let lists = store.lists(authority_id);
     assert_eq!(lists.len(), 1);
-    assert_eq!(reloaded.verify_crl(&lists[0]).unwrap().number(), 2);
+    assert_eq!(reloaded_credentials.verify_crl(&lists[0]).unwrap().number(), 2);
     assert!(store.lists("0").is_empty());
 }
 
@@ -197,6 +197,7 @@ fn view_with_peer(revocations: &Revocations, reports_digests: bool) -> View {
 #[test]
 fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     let root_ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
+    // Each variable holds the CRLs of a node that knows of these revoked nodes.
     let [none, lb3, lb4, both] = [&[][..], &["lb3"], &["lb4"], &["lb3", "lb4"]].map(|holders| {
         let local = credentials(&root_ca);
         for holder in holders {

@@ -1,4 +1,6 @@
-//! RPC handlers for CRLs, join tokens, the intermediate CA and renewal. A token's `issuer` is the node that stores it.
+//! RPC handlers for certificate revocation lists (CRLs), join tokens, the intermediate CA and renewal. In these
+//! messages, a token's `issuer` is the node that stores the token, and a CRL's `authority` is the CA that signed the
+//! CRL.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +18,6 @@ use tonic::{Request, Response, Status};
 use super::joins::Enrollment;
 use super::revocations::{AddCrlError, RevocationStore};
 
-/// The handles that the certificate, revocation and join RPCs need.
 #[derive(Clone)]
 pub(crate) struct TrustApi {
     pub(crate) fleet: Fleet,
@@ -25,7 +26,6 @@ pub(crate) struct TrustApi {
     pub(crate) certificates: CertificateWriter,
 }
 
-/// Publishes a CRL to the whole fleet.
 pub(crate) async fn publish_revocations(
     trust: &TrustApi,
     request: Request<v1::PublishRevocationsRequest>,
@@ -38,14 +38,14 @@ pub(crate) async fn publish_revocations(
     Ok(Response::new(published))
 }
 
-/// Adds a CRL and waits briefly for the peers to receive it, so that the next write, such as a new key, is safe from
-/// the revoked holders.
+/// Adds a CRL and waits briefly for the peers to receive it. The peers then reject the revoked certificates before the
+/// next write, which may contain a new private key.
 pub(crate) async fn publish_crl(
     trust: &TrustApi,
     list: &[u8],
 ) -> Result<v1::PublishRevocationsResponse, Failure> {
     let result = trust.revocations.add(list);
-    let (list, is_newer) = result.map_err(|error| match error {
+    let (list, was_applied) = result.map_err(|error| match error {
         AddCrlError::Invalid(error) => Failure::invalid("list", error.to_string()),
         error @ AddCrlError::Write { .. } => Failure::Internal(error.to_string()),
     })?;
@@ -58,7 +58,7 @@ pub(crate) async fn publish_crl(
         authority: list.signer().to_string(),
         number: list.number(),
         revoked: u32::try_from(list.revoked().len()).unwrap_or(u32::MAX),
-        unchanged: !is_newer,
+        unchanged: !was_applied,
     })
 }
 
@@ -86,7 +86,7 @@ pub(crate) async fn create_token(
 ) -> RpcResult<v1::CreateJoinTokenResponse> {
     let (audit, author) = (audit_context(&request), caller(&request)?.clone());
     if trust.confirm_caller(&author).await?.is_temporary {
-        // A node's key grants permanent admin access.
+        // A join token yields a node key, which would turn temporary access into permanent admin access.
         return Err(Failure::TemporaryCertificate("cannot create join tokens").into());
     }
     let request = request.into_inner();

@@ -37,7 +37,6 @@ pub(crate) struct SecurityChecker {
     root_ca_key_paths: [PathBuf; 2],
     /// The local users, other than root, who may change HAProxy's configuration without a token.
     local_users: Vec<String>,
-    /// The directory of the ELB access logs.
     access_logs: Option<PathBuf>,
     agent_binary: Option<PathBuf>,
 }
@@ -337,7 +336,8 @@ impl SecurityChecker {
         let sealed = SealedText::parse(secrets.body()).ok()?;
         let is_revoked = |node: &NodeId| {
             let holder = Holder::Node(node.clone());
-            // A new machine may have taken over the node ID. A connected node cannot be revoked.
+            // The node ID may now belong to a new machine. If that machine is connected, its certificate is not
+            // revoked.
             let mut members = view.members.iter();
             let is_active = members.any(|member| {
                 let is_connected = member.link == Some(LinkState::Connected);

@@ -3,10 +3,10 @@ use std::fs::{self, Permissions};
 
 use super::*;
 
-fn checker_with(lb_agent: &str) -> (tempfile::TempDir, SecurityChecker) {
+fn checker_with(extra_toml: &str) -> (tempfile::TempDir, SecurityChecker) {
     let dir = tempfile::tempdir().unwrap();
     let text = format!(
-        "node_id = \"lb1\"\nfleet = \"shop\"\naddress = \"192.0.2.1\"\ntls = {{ ca = \"{0}/ca.pem\", certificate = \"{0}/cert.pem\", key = \"{0}/key.pem\" }}\n{lb_agent}",
+        "node_id = \"lb1\"\nfleet = \"shop\"\naddress = \"192.0.2.1\"\ntls = {{ ca = \"{0}/ca.pem\", certificate = \"{0}/cert.pem\", key = \"{0}/key.pem\" }}\n{extra_toml}",
         dir.path().display()
     );
     let path = dir.path().join("agent.toml");
@@ -101,14 +101,14 @@ fn world_readable_access_logs_are_reported() {
 #[test]
 fn binary_writable_by_others_is_reported() {
     let (dir, checker) = checker_with("");
-    let system = Path::new("/bin/sh");
+    let system_binary = Path::new("/bin/sh");
     assert_eq!(
-        documented_id(checker.check_binary_permissions([Some(system), None])),
+        documented_id(checker.check_binary_permissions([Some(system_binary), None])),
         None
     );
     let writable = dir.path().join("haproxy");
-    fs::copy(system, &writable).unwrap();
+    fs::copy(system_binary, &writable).unwrap();
     fs::set_permissions(&writable, Permissions::from_mode(0o777)).unwrap();
-    let id = documented_id(checker.check_binary_permissions([Some(system), Some(&writable)]));
+    let id = documented_id(checker.check_binary_permissions([Some(system_binary), Some(&writable)]));
     assert_eq!(id.as_deref(), Some("program-open"));
 }

@@ -1,4 +1,5 @@
-//! Turns the traffic reports of all nodes into problems. On the wire, `answers` are failures and `paces` backend
+//! Turns the traffic reports of all nodes into problems: failing frontends and backends, and *outliers*, which are
+//! nodes that perform worse than their peers. In a report, `answers` holds the failures and `paces` the backend
 //! performance.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,9 +14,9 @@ use crate::health::problems::{HealthSnapshot, format_names, node_ids, problem, t
 
 /// The factor by which a node's failure rate or latency must exceed that of its peers.
 const OUTLIER_FACTOR: u64 = 3;
-/// The fraction of unanswered requests that is critical. A page has about 20 resources, so most visitors notice it.
+/// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so most users notice.
 const CRITICAL_UNANSWERED: f64 = 0.05;
-/// The fraction and number of 5xx responses that are critical. Applications have some errors of their own.
+/// The fraction and count from which 5xx responses are critical. Both are high, as applications return some anyway.
 const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
 
 pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
@@ -34,17 +35,18 @@ fn serving_nodes<'a>(snapshot: &'a HealthSnapshot<'_>) -> impl Iterator<Item = &
 struct Incident<'a> {
     member: &'a Member,
     failures: &'a ProxyFailures,
+    /// Whether the requests got no response from a server, as opposed to a 5xx response.
     is_unanswered: bool,
 }
 
-/// Returns one problem for each failing proxy, unless `backend-down` or `lb-worse` already explains it.
+/// Returns one problem for each failing proxy, except for backends that are down or that fail only on outliers. The
+/// problems `backend-down` and `lb-worse` already report those.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
-    let mut down = BTreeSet::new();
-    // Keyed by `(is_frontend, name)`.
+    let mut down_backends = BTreeSet::new();
     let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
     for member in serving_nodes(snapshot) {
         let backends = member.report.backends.worst.iter();
-        down.extend(
+        down_backends.extend(
             backends
                 .filter(|entry| entry.is_down)
                 .map(|entry| entry.backend.as_str()),
@@ -72,7 +74,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             (outliers.iter())
                 .any(|entry| entry.member.report.id == *id && entry.stats.backend == name)
         };
-        is_frontend || !(down.contains(name) || incidents.iter().all(is_outlier))
+        is_frontend || !(down_backends.contains(name) || incidents.iter().all(is_outlier))
     });
     let problems = proxies.into_iter();
     problems
@@ -151,7 +153,7 @@ fn describe(
     }
 }
 
-/// Suggests a rollback only while `change` is the newest revision. Otherwise it would undo later ones too.
+/// Suggests a rollback if `change` is the newest revision. Otherwise a rollback would undo later revisions too.
 fn remedy(snapshot: &HealthSnapshot<'_>, change: Revision) -> String {
     let newest = snapshot.spec.filter(|spec| spec.stamp.revision == change);
     match newest.and_then(|spec| spec.parent) {
@@ -190,9 +192,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let worst = outliers.get(id).map(|worst| worst.stats.failed);
+            let worst_failure_count = outliers.get(id).map(|worst_failure_count| worst_failure_count.stats.failed);
             if !snapshot.is_drained(&member.report)
-                && worst.is_none_or(|worst| worst < stats.failed)
+                && worst_failure_count.is_none_or(|worst| worst < stats.failed)
             {
                 outliers.insert(id, outlier);
             }
@@ -217,21 +219,21 @@ fn compare<'a>(
     // Latency is only comparable within a zone.
     let same_zone = peers.iter();
     let same_zone = same_zone.filter(|(peer, _)| peer.report.zone == member.report.zone);
-    let max_ms = same_zone
+    let peer_max_times = same_zone
         .filter_map(|(_, peer)| peer.times_ms)
         .map(|(_, max_ms)| max_ms);
-    let time_ms = max_ms.max().filter(|max_ms| {
+    let exceeded_peer_ms = peer_max_times.max().filter(|max_ms| {
         let min_ms = stats.times_ms.map_or(0, |(min_ms, _)| min_ms);
         min_ms
             >= max_ms
                 .saturating_mul(OUTLIER_FACTOR)
                 .max(max_ms.saturating_add(BackendPerformance::SLOW_MS))
     });
-    (has_more_failures || time_ms.is_some()).then_some(Outlier {
+    (has_more_failures || exceeded_peer_ms.is_some()).then_some(Outlier {
         member,
         stats,
         peer_attempts,
-        peer_latency_ms: time_ms.filter(|_| !has_more_failures),
+        peer_latency_ms: exceeded_peer_ms.filter(|_| !has_more_failures),
     })
 }
 
@@ -258,14 +260,14 @@ impl Outlier<'_> {
                 percent(self.peer_attempts),
             ),
         };
-        let clients = Ratio {
+        let client_requests = Ratio {
             all: self.stats.requests,
             failed: self.stats.unanswered,
         };
-        let (level, cause) = match clients.fraction() >= CRITICAL_UNANSWERED {
+        let (level, cause) = match client_requests.fraction() >= CRITICAL_UNANSWERED {
             true => (
                 Level::Critical,
-                format!("{} of its client requests fail", percent(clients)),
+                format!("{} of its client requests fail", percent(client_requests)),
             ),
             false => (
                 Level::Warning,

@@ -13,7 +13,7 @@ fn revision(sequence: u64) -> Revision {
     Revision::new(Term(4), sequence)
 }
 
-/// Returns `count` load balancers whose reports are modified by `adjust`.
+/// Returns the load balancers `lb1` to `lb<count>`. `adjust` receives each node's number and edits its report.
 fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
     let member = |number: u8| {
         let id = NodeId::new(format!("lb{number}")).unwrap();
@@ -42,7 +42,7 @@ fn fleet(count: u8, adjust: impl Fn(u8, &mut NodeReport)) -> View {
     }
 }
 
-/// Returns the problems while the newest spec is 4.33, whose parent is 4.31.
+/// Returns the problems in `view`, given that the newest spec is revision 4.33 and its parent is 4.31.
 fn detect(view: &View) -> Vec<Problem> {
     let revision_id = |sequence| RevisionId {
         revision: revision(sequence),
@@ -93,7 +93,7 @@ fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<TrafficFailu
     })
 }
 
-/// Returns statistics for `site`: `failed` of 300 connection attempts, and mean times from `min_ms` to 20% above it.
+/// Returns statistics for backend `site`: `failed` of 300 connection attempts fail, and latency is at least `min_ms`.
 fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
     vec![BackendPerformance {
         backend: "site".into(),
@@ -122,7 +122,7 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
     );
     assert_eq!(problem.cause, "Started with spec 4.33");
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
-    // A rollback would also undo the later revision.
+    // Revision 4.32 is not the newest, so a rollback would also undo 4.33.
     let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
     assert_eq!(detect(&view)[0].next, "hafleet spec diff 4.32");
 }
@@ -131,10 +131,10 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
 fn server_errors_are_critical_from_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
-            let mut answers = unanswered("site", false, 33).unwrap();
-            answers.failing = std::mem::take(&mut answers.unanswered);
-            answers.failing[0].unanswered = failed;
-            report.answers = Some(answers);
+            let mut failures = unanswered("site", false, 33).unwrap();
+            failures.failing = std::mem::take(&mut failures.unanswered);
+            failures.failing[0].unanswered = failed;
+            report.answers = Some(failures);
         });
         let problems = detect(&view);
         assert_eq!(problems.len(), 1);
@@ -168,28 +168,28 @@ fn down_backend_is_not_reported_twice() {
 
 #[test]
 fn node_with_more_failures_than_peers_is_reported() {
-    let with_failures = |failed: [u64; 3]| {
+    let sentences_for_failures = |failures_per_node: [u64; 3]| {
         sentences(&fleet(3, move |number, report| {
-            report.paces = backend_stats(failed[usize::from(number) - 1], 20);
+            report.paces = backend_stats(failures_per_node[usize::from(number) - 1], 20);
         }))
     };
     assert_eq!(
-        with_failures([0, 0, 15]),
+        sentences_for_failures([0, 0, 15]),
         ["lb3 has more connection failures to site than other nodes: 5 % versus none"]
     );
     // No outlier: all nodes fail alike, the difference is not significant, or no peer has data.
-    assert_eq!(with_failures([90, 100, 110]), Vec::<String>::new());
-    assert_eq!(with_failures([0, 0, 9]), Vec::<String>::new());
-    let alone = fleet(2, |number, report| {
+    assert_eq!(sentences_for_failures([90, 100, 110]), Vec::<String>::new());
+    assert_eq!(sentences_for_failures([0, 0, 9]), Vec::<String>::new());
+    let only_lb1_has_data = fleet(2, |number, report| {
         report.paces = backend_stats(90, 20);
         report.paces.truncate(usize::from(number == 1));
     });
-    assert_eq!(detect(&alone), []);
+    assert_eq!(detect(&only_lb1_has_data), []);
 }
 
 #[test]
 fn latency_is_compared_within_a_zone() {
-    let slow = |zone: &'static str| {
+    let sentences_with_slow_node_in = |zone: &'static str| {
         sentences(&fleet(3, move |number, report| {
             let is_slow = number == 3;
             report.paces = backend_stats(0, if is_slow { 300 } else { 20 });
@@ -197,8 +197,8 @@ fn latency_is_compared_within_a_zone() {
         }))
     };
     assert_eq!(
-        slow("a"),
+        sentences_with_slow_node_in("a"),
         ["lb3 has higher latency to site than other nodes: 300 ms versus 24 ms"]
     );
-    assert_eq!(slow("b"), Vec::<String>::new());
+    assert_eq!(sentences_with_slow_node_in("b"), Vec::<String>::new());
 }

@@ -28,7 +28,7 @@ pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &MetricBatch) 
     datagrams
 }
 
-/// Formats a StatsD line, which has the subject in the metric name.
+/// Formats a StatsD line, whose metric name identifies the frontend, backend or server.
 fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
     let (prefix, node) = (sanitize(&config.prefix, true), sanitize(node, false));
@@ -47,7 +47,7 @@ fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: ch
     format!("{prefix}.{node}{scope}.{name}:{value}|{kind}")
 }
 
-/// Formats a DogStatsD line, which has the subject in tags.
+/// Formats a DogStatsD line, whose tags identify the frontend, backend or server.
 fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
     let (scope, tags) = match subject {

@@ -25,17 +25,17 @@ pub(super) struct MetricBatch {
     pub(super) counters: BTreeMap<Key, u64>,
 }
 
-/// The previous counter values, by PID. After a reload, the new process starts at zero while the old one keeps
-/// counting.
+/// Converts HAProxy's cumulative counters to deltas. It tracks each process separately, because after a reload the new
+/// process starts at zero while the old process keeps counting.
 #[derive(Debug)]
 pub(super) struct CounterTracker {
     started_at: Instant,
-    /// The node's client totals in the last interval.
+    /// The node's client traffic totals at the end of the previous interval.
     clients: statistics::TrafficTotals,
     totals: BTreeMap<u64, BTreeMap<Key, u64>>,
 }
 
-/// The gauges that are summed over processes, with their `show stat` columns.
+/// The gauges that are summed over processes, as `(metric name, show stat column)`. `COUNTERS` has the same layout.
 const SUMMED_GAUGES: [(&str, &str); 2] = [("current_sessions", "scur"), ("queue", "qcur")];
 
 const COUNTERS: [(&str, &str); 7] = [
@@ -71,7 +71,7 @@ impl CounterTracker {
         for output in old {
             self.add_process(output, &mut pids, &mut batch);
         }
-        self.totals.retain(|process, _| pids.contains(process));
+        self.totals.retain(|pid, _| pids.contains(pid));
         let key = |name| (Subject::Process, name);
         let connections = key("current_connections");
         batch.gauges.insert(connections, clients.connections);
@@ -84,8 +84,9 @@ impl CounterTracker {
         Some(batch)
     }
 
-    /// Adds the metrics of one process. The first process added to `pids` is the serving process. If it was replaced
-    /// between the queries, it appears again as an old process, and only its counters are updated.
+    /// Adds one process's metrics to `batch` and its PID to `pids`. The serving process must be added first. If a
+    /// reload happens between the queries, that process is also listed as old; its gauges are then not added a second
+    /// time.
     fn add_process(
         &mut self,
         output: &RawStats,
@@ -96,12 +97,12 @@ impl CounterTracker {
         let statistics = Statistics::parse(&output.stat).ok()?;
         let pid = info.number("Pid")?;
         let is_serving = pids.is_empty();
-        let is_new = pids.insert(pid);
+        let is_first_occurrence = pids.insert(pid);
         let uptime = Duration::from_secs(info.number("Uptime_sec").unwrap_or_default());
         // If the process predates this agent, the previous agent has already sent its counts.
         let was_reported = !self.totals.contains_key(&pid) && uptime > self.started_at.elapsed();
         let previous = self.totals.entry(pid).or_default();
-        let mut count = |subject: &Subject, name, total: u64| {
+        let mut add_counter = |subject: &Subject, name, total: u64| {
             let key = (subject.clone(), name);
             let last = previous.insert(key.clone(), total).unwrap_or_default();
             // The counters of a server that was removed and added again restart at zero.
@@ -110,13 +111,13 @@ impl CounterTracker {
                 *batch.counters.entry(key).or_default() += delta;
             }
         };
-        let mut gauge = |subject: &Subject, name, value| {
-            if is_new {
+        let mut add_gauge = |subject: &Subject, name, value| {
+            if is_first_occurrence {
                 *batch.gauges.entry((subject.clone(), name)).or_default() += value;
             }
         };
         if let Some(connections) = info.number("CumConns").filter(|_| is_serving) {
-            gauge(&Subject::Process, "cum_connections", connections);
+            add_gauge(&Subject::Process, "cum_connections", connections);
         }
         for row in statistics.rows() {
             let Some(subject) = Subject::from_row(row) else {
@@ -124,24 +125,24 @@ impl CounterTracker {
             };
             for (name, column) in SUMMED_GAUGES {
                 if let Some(value) = row.number(column) {
-                    gauge(&subject, name, value);
+                    add_gauge(&subject, name, value);
                 }
             }
             match row.kind() {
                 RowKind::Server if is_serving => {
                     let state = ServerState::from_row(row);
-                    gauge(&subject, "up", u64::from(state == ServerState::Up));
+                    add_gauge(&subject, "up", u64::from(state == ServerState::Up));
                 }
                 RowKind::Backend if is_serving => {
                     if let Some(servers) = row.number("act") {
-                        gauge(&subject, "active_servers", servers);
+                        add_gauge(&subject, "active_servers", servers);
                     }
                 }
                 _ => {}
             }
             for (name, column) in COUNTERS {
                 if let Some(total) = row.number(column) {
-                    count(&subject, name, total);
+                    add_counter(&subject, name, total);
                 }
             }
         }
@@ -199,20 +200,20 @@ mod tests {
         let first = round(process_output(7, 0, 40), &[]);
         assert_eq!(sessions(&first), Some(40));
         assert_eq!(first.counters[&(Subject::Process, "errors")], 2);
-        let same = round(process_output(7, 0, 40), &[]);
-        assert_eq!((sessions(&same), same.counters.len()), (None, 0));
+        let unchanged = round(process_output(7, 0, 40), &[]);
+        assert_eq!((sessions(&unchanged), unchanged.counters.len()), (None, 0));
         // Process 8 is serving, and process 7 is draining.
-        let both = round(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
-        assert_eq!(sessions(&both), Some(7));
+        let after_reload = round(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
+        assert_eq!(sessions(&after_reload), Some(7));
         let connections = (Subject::Process, "current_connections");
-        assert_eq!(both.gauges[&connections], 6);
-        let up = Subject::Server {
+        assert_eq!(after_reload.gauges[&connections], 6);
+        let server = Subject::Server {
             backend: "app".into(),
             name: "s1".into(),
         };
-        assert_eq!(both.gauges[&(up, "up")], 1);
-        let later = round(process_output(8, 0, 6), &[]);
-        assert_eq!(sessions(&later), Some(1));
+        assert_eq!(after_reload.gauges[&(server, "up")], 1);
+        let after_old_exited = round(process_output(8, 0, 6), &[]);
+        assert_eq!(sessions(&after_old_exited), Some(1));
         assert_eq!(tracker.totals.len(), 1);
     }
 

@@ -1,6 +1,6 @@
 //! Pushes HAProxy's main metrics to StatsD or DogStatsD receivers.
 //!
-//! The formats are never mixed, because a receiver of one corrupts or drops lines of the other.
+//! All receivers get the one configured format, because a receiver corrupts or drops lines of the other format.
 
 mod lines;
 mod metrics;
