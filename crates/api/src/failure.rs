@@ -394,9 +394,9 @@ mod tests {
             Diagnostic {
                 line: Some(12),
                 column: Some(3),
-                ..Diagnostic::new("frontends[0].name", "no: use a-z")
+                ..Diagnostic::new("frontends[0].name", "invalid name: use a-z")
             },
-            Diagnostic::new("", "9 lives: none left"),
+            Diagnostic::new("", "2 errors: see above"),
         ];
         let status = Status::from(Failure::InvalidSpec(Diagnostics(sent.clone())));
         assert_eq!(status.code(), Code::InvalidArgument);

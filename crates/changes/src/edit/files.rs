@@ -192,7 +192,7 @@ mod tests {
     fn digest_is_inserted_in_every_notation() {
         let texts = [
             "version: 1\nfiles:\n  a.map: {from: ./a.map}\n  b.map: {from: b}\nbackends: [] # none\n",
-            "version: 1\nfiles:\n  # Of the week.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",
+            "version: 1\nfiles:\n  # Updated weekly.\n  a.map:\n    from: ./a.map\n\n# Servers.\nbackends: []\n",
             "{version: 1, files: {a.map: {from: ./a.map}}}\n",
             r#"{"version": 1, "files": {"a.map": {"from": "./a.map"}}}"#,
             "version: 1\nfiles:\n  a.map: {}\n",
