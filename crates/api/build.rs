@@ -15,16 +15,17 @@ fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
     println!("cargo:rerun-if-changed={}", root.display());
     // The peer descriptors are only for the access table's tests. `hafleet-cluster` generates that protocol's code.
-    let peer = protox::compile([root.join("hafleet/v1/peer.proto")], [&root])?;
-    let join = protox::compile([root.join("hafleet/v1/join.proto")], [&root])?;
-    let protocols = ["admin", "query"].map(|name| root.join(format!("hafleet/v1/{name}.proto")));
-    let files = protox::compile(protocols, [root])?;
-    let descriptors = files.encode_to_vec();
+    let peer_files = protox::compile([root.join("hafleet/v1/peer.proto")], [&root])?;
+    let join_files = protox::compile([root.join("hafleet/v1/join.proto")], [&root])?;
+    let api_paths = ["admin", "query"].map(|name| root.join(format!("hafleet/v1/{name}.proto")));
+    let api_files = protox::compile(api_paths, [root])?;
+    let descriptors = api_files.encode_to_vec();
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("api.descriptors"), &descriptors)?;
-    std::fs::write(out_dir.join("peer.descriptors"), peer.encode_to_vec())?;
-    // The query types are generated in `hafleet-query`, so refer to them as extern types.
-    let query_files = files
+    std::fs::write(out_dir.join("peer.descriptors"), peer_files.encode_to_vec())?;
+    // `hafleet-query` generates the query types. Map the protobuf name of each to its Rust path, to declare it as an
+    // extern type.
+    let query_files = api_files
         .file
         .iter()
         .filter(|file| file.name().ends_with("query.proto"));
@@ -55,10 +56,10 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".hafleet.v1.PutCertificateIssuerRequest",
             ".hafleet.v1.CreateJoinTokenResponse",
         ])
-        .compile_fds(files)?;
+        .compile_fds(api_files)?;
     tonic_prost_build::configure()
         .skip_debug([".hafleet.join.v1.JoinRequest"])
-        .compile_fds(join)?;
+        .compile_fds(join_files)?;
     // Generate the JSON serialization.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?

@@ -1,4 +1,4 @@
-//! The access table: which callers may use each method, and which node handles it.
+//! The access table: which callers may use each gRPC method or HTTP gateway request, and which node handles the call.
 
 use hafleet_identity::{Caller, Principal, Role};
 use hafleet_model::spec::SpecPermission;
@@ -16,8 +16,8 @@ pub enum AccessRule {
     Node,
     /// Nodes acting on their own behalf, and users with at least this role.
     NodeOrRole(Role),
-    /// Only nodes acting on behalf of a user with at least this role. The call concerns the calling node, so no other
-    /// node may relay it.
+    /// Only nodes acting on behalf of a user with at least this role. The call concerns the calling node itself, as
+    /// when that node leaves the fleet, so no other node may relay the call.
     NodeOnBehalfOf(Role),
 }
 
@@ -31,7 +31,7 @@ impl AccessRule {
         }
     }
 
-    /// Returns whether the rule requires a role that can make changes.
+    /// Returns whether calls under this rule are audited, which they are if it requires a role that can make changes.
     fn is_audited(self) -> bool {
         match self {
             Self::Role(role) | Self::NodeOrRole(role) | Self::NodeOnBehalfOf(role) => {
@@ -85,6 +85,7 @@ const fn leader(verify_command: &'static str) -> HandledBy {
     HandledBy::Leader { verify_command }
 }
 
+// Each of these means "handled by the leader". They differ only in the command that verifies the outcome.
 const LEADER_SPECS: HandledBy = leader("hafleet spec history");
 const LEADER_CERTIFICATES: HandledBy = leader("hafleet certificate list");
 const LEADER_KEYS: HandledBy = leader("hafleet elb key list");
@@ -97,8 +98,8 @@ const LEADER_DNS: HandledBy = leader("hafleet dns");
 /// The name, access rule and handling node of each method of a service.
 type Methods = &'static [(&'static str, AccessRule, HandledBy)];
 
-/// The access table. Calls to unlisted methods are rejected, and a test compares the table with the service
-/// descriptors.
+/// The access table, by service name. Calls to unlisted methods are rejected. A test compares the table with the proto
+/// files.
 pub const SERVICES: [(&str, Methods); 6] = [
     ("hafleet.v1.Admin", ADMIN_METHODS),
     ("hafleet.v1.Query", QUERY_METHODS),
@@ -228,13 +229,14 @@ const HEALTH_METHODS: Methods = &[
 
 const REFLECTION_METHODS: Methods = &[("ServerReflectionInfo", AccessRule::Anyone, LOCAL)];
 
-/// An lb-agent request (see `hafleet-gateways`) that reconfigures the whole fleet, like `ApplySpec`.
+/// The request of lb-agent, a tool that `hafleet-gateways` emulates, to reconfigure the whole fleet like `ApplySpec`.
 pub const RELOAD_FLEET: Method = Method {
     name: "POST /reloadHaproxy",
     rule: ADMIN,
     handled_by: LOCAL,
 };
-/// An lb-agent request that reconfigures only this node. Nodes are allowed, because a local caller acts as the node.
+/// The lb-agent request to reconfigure only this node. Nodes are allowed, because a client on the same machine acts as
+/// the node.
 pub const RELOAD_NODE: Method = Method {
     name: "POST /reloadHaproxy",
     rule: AccessRule::NodeOrRole(Role::Admin),
@@ -276,8 +278,8 @@ const SPEC_EVALUATING_METHODS: [&str; 2] = ["CheckSpec", "PlanSpec"];
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether allowed calls are audited only if the caller sent a spec, which the handler records as the
-    /// subject.
+    /// Returns whether an allowed call is audited only if it has an audit subject, which the handler sets if the caller
+    /// sent a spec.
     pub fn is_audited_with_subject(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }

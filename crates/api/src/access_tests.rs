@@ -8,7 +8,7 @@ use prost::Message as _;
 
 use super::*;
 
-/// Returns the sorted method names of each service, according to the descriptors.
+/// Returns the sorted method names of each service, according to the descriptors compiled from the proto files.
 pub(crate) fn served_methods() -> BTreeMap<String, Vec<String>> {
     let descriptors = [
         crate::v1::DESCRIPTORS,
@@ -124,14 +124,15 @@ fn only_spec_evaluation_is_always_audited_for_viewers() {
         let method = method(&format!("/hafleet.v1.Admin/{name}"));
         method.is_some_and(Method::is_audited)
     });
-    let for_viewers: Vec<_> = audited
+    let audited_for_viewers: Vec<_> = audited
         .filter(|(_, rule, _)| *rule == VIEWER)
         .map(|(name, ..)| *name)
         .collect();
-    assert_eq!(for_viewers, ["CheckSpec", "PlanSpec"]);
+    assert_eq!(audited_for_viewers, ["CheckSpec", "PlanSpec"]);
 }
 
-/// The two exceptions grant nothing new, because a node already holds the key of the intermediate CA.
+/// The two exceptions, `PutIssuer` and `CertifyPerson`, grant nothing new: a node already holds the key of the
+/// intermediate CA.
 #[test]
 fn nodes_cannot_make_changes_on_their_own_behalf() {
     let node = &all_principals()[0];

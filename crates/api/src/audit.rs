@@ -15,12 +15,11 @@ pub trait Recorder: Send + Sync + 'static {
     /// Stores a record. It must not block for long, because the RPC waits for it.
     fn record(&self, record: v1::AuditRecord);
 
-    /// Stores a record of a rejected, unauthenticated client at `remote`. It may be called thousands of times per
+    /// Stores a record of a rejected, unauthenticated client at `remote`. This may be called thousands of times per
     /// second.
     fn record_unauthenticated(&self, remote: IpAddr, record: v1::AuditRecord);
 }
 
-/// The result of an audited call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Done,
@@ -52,9 +51,9 @@ pub(crate) struct PendingRecord {
     /// The node that forwarded the call. Empty for a direct call.
     via: String,
     method: String,
-    /// The local Unix user on whose behalf the call is made. Empty if the caller authenticated with a key.
+    /// The Unix user, if the caller is a local process without a client certificate. Otherwise empty.
     pub(crate) user: String,
-    /// The object of the call, such as a node ID.
+    /// The item that the call acts on, such as a node ID.
     pub(crate) subject: String,
     /// The revision that the call created.
     pub(crate) revision: String,

@@ -11,16 +11,16 @@ use crate::gate::AuditContext;
 
 pub type RpcResult<T> = Result<Response<T>, Status>;
 
-/// The author and options of a write.
+/// The author and options of a request that writes a replicated document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteIntent {
-    /// The principal in the caller's certificate.
+    /// The user or node named in the caller's certificate, such as `ada (admin)`.
     pub author: String,
     /// The author's reason for the change.
     pub comment: String,
     /// Whether to write even without a quorum.
     pub force: bool,
-    /// The time that the client spent preparing the request.
+    /// The time that the client spent preparing the request, which appears in the trace of the write.
     pub preparation_time: Duration,
 }
 
@@ -98,11 +98,11 @@ pub fn required<T: std::str::FromStr<Err: std::fmt::Display>>(
     field: &'static str,
     text: &str,
 ) -> Result<T, Failure> {
-    let absent = || Failure::InvalidArgument {
+    let missing_error = || Failure::InvalidArgument {
         field,
         problem: "a value is required".into(),
     };
-    optional(field, text)?.ok_or_else(absent)
+    optional(field, text)?.ok_or_else(missing_error)
 }
 
 /// Splits a write request into its audit context, its authenticated author and its message.
@@ -114,7 +114,8 @@ pub fn split_write_request<T>(request: Request<T>) -> Result<(AuditContext, Stri
     ))
 }
 
-/// Rejects a malformed `node_id`. The relay has already forwarded calls that name another node.
+/// Rejects a malformed `node_id`. Handlers need no more than that, because [`crate::Relay`] forwards calls that name
+/// another node.
 pub fn validate_node_id(node_id: &str) -> Result<(), Failure> {
     optional::<NodeId>("node_id", node_id).map(drop)
 }

@@ -1,7 +1,7 @@
-//! Conversions from domain types to protobuf messages, and the reverse where an agent reads a peer's response.
-//!
-//! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID, and `unanswered`
-//! means failed requests.
+//! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID, `Finding` a
+//! diagnostic and `OwnConfiguration` a node-local configuration. `ending` means expiring, `unanswered` counts failed
+//! requests, `watched` is the revision whose traffic has been analysed, and `began_with` is the revision with which the
+//! failures started.
 
 use std::time::Duration;
 
@@ -18,11 +18,11 @@ pub use hafleet_query::wire::timestamp;
 use crate::v1;
 
 impl v1::NodeDetail {
-    /// Returns the client connections of the current and all old HAProxy processes, or `None` if HAProxy did not
+    /// Returns the total client connections of the current and all old HAProxy processes, or `None` if HAProxy did not
     /// respond.
     pub fn connections(&self) -> Option<u64> {
-        let old = self.old_processes.iter();
-        let old: u64 = old.map(|old| u64::from(old.connections)).sum();
+        let old_processes = self.old_processes.iter();
+        let old: u64 = old_processes.map(|old| u64::from(old.connections)).sum();
         Some(self.current_connections?.saturating_add(old))
     }
 }
@@ -165,9 +165,9 @@ impl From<v1::Finding> for Diagnostic {
 
 impl From<TrafficFailures> for v1::Answers {
     fn from(failures: TrafficFailures) -> Self {
-        let watched = failures.watched.map(|revision| revision.to_string());
+        let analysed_revision = failures.watched.map(|revision| revision.to_string());
         Self {
-            watched_revision: watched.unwrap_or_default(),
+            watched_revision: analysed_revision.unwrap_or_default(),
             unanswered: failures.unanswered.into_iter().map(Into::into).collect(),
         }
     }
@@ -200,14 +200,14 @@ impl From<Promotion> for v1::Promotion {
 
 impl From<ProxyFailures> for v1::UnansweredRequests {
     fn from(failures: ProxyFailures) -> Self {
-        let change = failures.change.map(|revision| revision.to_string());
+        let suspect_revision = failures.change.map(|revision| revision.to_string());
         Self {
             name: failures.name,
             frontend: failures.is_frontend,
             requests: failures.requests,
             unanswered: failures.unanswered,
             since: Some(timestamp(failures.since_ms)),
-            began_with: change.unwrap_or_default(),
+            began_with: suspect_revision.unwrap_or_default(),
         }
     }
 }

@@ -8,8 +8,7 @@ use http::HeaderMap;
 use tonic::Request;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue};
 
-/// The metadata key for the user's certificate (DER). It is accepted only from nodes, and only if the certificate is
-/// valid.
+/// The metadata key for the user's certificate (DER). Only nodes may send this key, and the certificate must be valid.
 pub const ON_BEHALF_OF_BIN: &str = "hafleet-on-behalf-of-bin";
 /// The metadata key for the user's name, which older agents rely on.
 pub const ON_BEHALF_OF: &str = "hafleet-on-behalf-of";

@@ -50,7 +50,7 @@ pub enum Failure {
         "{0}: create an intermediate CA with `hafleet pki issuer`, which requires the root CA's key"
     )]
     NoIntermediateCa(String),
-    /// The listed live nodes run a version that does not support the request.
+    /// Some live nodes run a version that does not support the request. The string lists those nodes.
     #[error("some agents run an older version that does not support this: upgrade {0} first")]
     Outdated(String),
     /// The caller's certificate is temporary, and the call would extend their access. The string completes the message.
@@ -82,13 +82,14 @@ pub enum Failure {
         /// The parts of the spec that refer to the certificate.
         users: Vec<String>,
     },
-    /// The leader is a witness, and no node with HAProxy is available to validate the spec.
+    /// The leader is a witness (a node that only counts towards the quorum), and no node with HAProxy can validate the
+    /// spec.
     #[error(
         "this node is a witness without HAProxy, and no live node with HAProxy responded to \
          validate the spec: {0}; retry when one is available"
     )]
     NoHaproxy(String),
-    /// The block would lock out clients that must keep access.
+    /// Adding `network` to the blocklist would lock out clients that must keep access.
     #[error("{network} was not blocked: {why}. Use --force to block it anyway")]
     LocksOut {
         network: Network,
@@ -130,7 +131,8 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the caller waited.
+    /// The spec would undo a revision that was written while the caller waited. The string describes what it would
+    /// undo.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
@@ -183,7 +185,8 @@ impl Failure {
         Self::InvalidArgument { field, problem }
     }
 
-    /// Returns whether a concurrent write won, on this node or on the node that handled the call.
+    /// Returns whether the call failed because a concurrent write came first, on this node or on the node that handled
+    /// the call.
     pub fn is_conflict(&self) -> bool {
         match self {
             Self::Conflict { .. } => true,

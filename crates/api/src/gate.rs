@@ -143,8 +143,8 @@ impl<S> Layer<S> for Gate {
     }
 }
 
-/// Returns a specific error if an older agent forwarded the call with only the user's name, which cannot be verified,
-/// and no certificate.
+/// Returns an error that suggests an upgrade if an older agent forwarded the call. Such an agent sends only the user's
+/// name, which cannot be verified. Call this only for a call that is already denied.
 fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Status> {
     let node = caller.identity.node_id()?;
     headers.get(ON_BEHALF_OF)?;
@@ -219,12 +219,13 @@ impl AuditContext {
         headers.remove(TRACE_HEADER);
     }
 
-    /// Records the local Unix user on whose behalf a call without a key is made.
+    /// Records the Unix user, if the caller is a local process without a client certificate.
     pub fn set_user(&self, user: impl Into<String>) {
         self.0.lock().user = user.into();
     }
 
-    /// Records the subject of a call, such as a node's name. It is truncated, because relayed calls return it in a header.
+    /// Records the item that the call acts on, such as a node ID. The text is truncated, because it may be returned in
+    /// a header.
     pub fn set_subject(&self, subject: impl Into<String>) {
         self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
@@ -299,6 +300,7 @@ where
                 return reject(status);
             }
         };
+        // The call is allowed. Pass the caller to the handler, with an audit context for the handler to fill in.
         let may_be_audited = method.is_audited() || method.is_audited_with_subject();
         let record = may_be_audited.then(|| new_record(&caller));
         let audit = AuditContext::default();
@@ -315,7 +317,8 @@ where
             if let (true, Ok(response)) = (is_forwarded, &mut response) {
                 audit.write_to_headers(response.headers_mut());
             }
-            // A method that takes an optional spec is audited only if its handler recorded a subject.
+            // A method with an optional spec is audited only if the caller sent a spec, in which case the handler has
+            // set the subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

@@ -119,7 +119,8 @@ impl Fixture {
         }
     }
 
-    /// Calls `path` as the TLS peer `caller`. With `on_behalf_of`, forwards for that user, who is at 192.0.2.1:5.
+    /// Calls `path` through the gate as the TLS peer `caller`, or without a client certificate if that is `None`. With
+    /// `on_behalf_of`, the call is forwarded for the user with that certificate, whose address is 192.0.2.1:5.
     async fn call(
         &self,
         path: &str,
@@ -175,7 +176,8 @@ async fn gate_enforces_access_table_for_all_callers() {
                 let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
                 if let Principal::User { role, .. } = principal {
-                    // These methods are allowed only when a node calls on behalf of a user.
+                    // A forwarded call has the same result as a direct call, except for methods that require
+                    // forwarding.
                     let expected = match rule {
                         access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => {
                             Code::Ok
@@ -245,9 +247,9 @@ async fn legacy_forwarding_is_denied_with_upgrade_hint() {
     assert!(denial.message().contains("lb1") && denial.message().contains("upgrade it"));
     let record = fixture.last_record();
     assert!(record.message.contains("upgrade it"), "{record:?}");
-    // The node can still make the calls that it may make on its own behalf.
-    let heads = call("/hafleet.v1.Peer/Heads").await;
-    assert!(heads.is_none_or(|status| status.code() == Code::Ok));
+    // Methods that are open to nodes, such as the peer protocol's `Heads`, still succeed despite the legacy header.
+    let peer_call_status = call("/hafleet.v1.Peer/Heads").await;
+    assert!(peer_call_status.is_none_or(|status| status.code() == Code::Ok));
 }
 
 #[tokio::test]
@@ -275,6 +277,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
     let (ada, now) = (user("ada", Role::Admin), SystemTime::now());
     let years_ago = now - Duration::from_secs(800 * 24 * 3600);
     let valid = certificate(&fixture.root_ca, &ada, now);
+    // Issue a second certificate to the same user, and revoke only that certificate.
     let issued = fixture
         .root_ca
         .issue(&IssueRequest::new(ada.clone()))
@@ -286,7 +289,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
         .unwrap();
     assert!(fixture.credentials.add_crl(crl.as_bytes()).unwrap());
     let revoked = CertificateDer::from_pem_slice(issued.certificate_pem.as_bytes()).unwrap();
-    let invalid = [
+    let invalid_certificates = [
         ("another root CA", certificate(&root_ca("shop"), &ada, now)),
         ("another fleet", certificate(&root_ca("other"), &ada, now)),
         ("expired", certificate(&fixture.root_ca, &ada, years_ago)),
@@ -295,7 +298,7 @@ async fn forwarded_call_needs_valid_user_certificate() {
         ("malformed", CertificateDer::from(vec![1, 2, 3])),
         ("empty", CertificateDer::from(Vec::new())),
     ];
-    for (case, certificate) in invalid {
+    for (case, certificate) in invalid_certificates {
         let node = fixture.caller(&lb1());
         let code = fixture
             .call(

@@ -43,8 +43,8 @@ pub async fn serve(mut listener: HttpIncoming, router: Router, stop: Cancellatio
 
 /// Closes the connection after a 401 or 403 response.
 ///
-/// Each retry then needs a new connection, and connections are rate-limited per address. The agent port has the same
-/// limit, but rejects such clients during the TLS handshake.
+/// This slows down guessing: each retry needs a new connection, and connections are rate-limited per address. The
+/// agent's gRPC port has the same limit, but rejects unauthenticated clients during the TLS handshake.
 async fn close_on_auth_failure(mut response: Response) -> Response {
     if [StatusCode::UNAUTHORIZED, StatusCode::FORBIDDEN].contains(&response.status()) {
         let close = HeaderValue::from_static("close");
@@ -79,9 +79,9 @@ pub fn is_for_loopback(headers: &HeaderMap) -> bool {
         .and_then(|host| host.parse::<Authority>().ok());
     authority.is_some_and(|authority| {
         let host = authority.host();
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
+        let without_brackets = host.trim_start_matches('[').trim_end_matches(']');
         host == "localhost"
-            || bare
+            || without_brackets
                 .parse::<IpAddr>()
                 .is_ok_and(|address| address.is_loopback())
     })

@@ -6,7 +6,7 @@ use hafleet_identity::revocation::MAX_LIST_LEN;
 use tonic::transport::Channel;
 
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
-/// Leaves room for the revocation list of each CA.
+/// The response size limit, which leaves room for the revocation list of each of the fleet's CAs.
 const MAX_RESPONSE_BYTES: usize = 3 * MAX_LIST_LEN;
 
 /// The generated messages, client and server.

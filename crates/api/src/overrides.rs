@@ -11,7 +11,8 @@ use crate::call::{WriteIntent, optional, required};
 use crate::convert::timestamp;
 use crate::{Failure, v1};
 
-/// The maximum duration of a timed override. To last longer, an override must have no expiry.
+/// The maximum duration of an override that expires. An override that should last longer must be set without a
+/// duration.
 const MAX_DURATION: Duration = Duration::from_secs(366 * 86_400);
 /// HAProxy's maximum server weight (Configuration Manual, section 5.2, `weight`).
 const MAX_WEIGHT: u32 = 256;
@@ -46,7 +47,7 @@ pub enum OverrideChange {
         weight: Option<u16>,
         duration: Option<Duration>,
     },
-    /// Removes a dead node from the fleet.
+    /// Removes a dead node from the fleet (`hafleet node remove`).
     Forget { node: NodeId },
     /// Removes a node from the fleet at its own request.
     Leave {
@@ -157,8 +158,9 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // Endpoints have no conflicts, and dismissing a newer kind would make the overrides unreadable for older
-        // agents.
+        // The endpoints (the only "observed" kind) have no conflicts. The dismissal is stored in the overrides, which
+        // older agents could no longer parse if it named a kind that they do not know, that is, a kind outside
+        // `LEGACY`.
         if kind.is_observed() || !DocumentKind::LEGACY.contains(&kind) {
             return Err(invalid_argument(
                 "document",
@@ -278,21 +280,21 @@ mod tests {
 
     #[test]
     fn state_request_is_validated() {
-        let state = |state: v1::ServerState, server: &str, duration| {
+        let validate = |validate: v1::ServerState, server: &str, duration| {
             let request = v1::SetServerStateRequest {
                 backend: "app".into(),
                 server: server.into(),
-                state: state.into(),
+                state: validate.into(),
                 lasting: duration,
                 ..Default::default()
             };
             OverrideWrite::state(author(), request)
         };
-        assert!(state(v1::ServerState::Ready, "s1", None).is_ok());
-        assert!(state(v1::ServerState::Maint, "s1", seconds(1)).is_ok());
-        assert!(state(v1::ServerState::Ready, "s1", seconds(1)).is_err());
-        assert!(state(v1::ServerState::Unspecified, "s1", None).is_err());
-        assert!(state(v1::ServerState::Drain, "", None).is_err());
-        assert!(state(v1::ServerState::Drain, "s 1", None).is_err());
+        assert!(validate(v1::ServerState::Ready, "s1", None).is_ok());
+        assert!(validate(v1::ServerState::Maint, "s1", seconds(1)).is_ok());
+        assert!(validate(v1::ServerState::Ready, "s1", seconds(1)).is_err());
+        assert!(validate(v1::ServerState::Unspecified, "s1", None).is_err());
+        assert!(validate(v1::ServerState::Drain, "", None).is_err());
+        assert!(validate(v1::ServerState::Drain, "s 1", None).is_err());
     }
 }

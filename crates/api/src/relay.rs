@@ -1,8 +1,9 @@
-//! The tower layer that forwards a call to the node that has to handle it.
-//!
 //! The [`crate::access`] table specifies that node for each method. The relay runs after the [`crate::Gate`]. It
 //! forwards the encoded message unchanged and decodes at most a node ID, so fields that this agent does not know are
 //! preserved.
+//!
+//! If a partition makes the destination unreachable, the call takes one *extra hop* through another node, the
+//! *intermediary*.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -103,7 +104,7 @@ where
     type Error = S::Error;
     type Future = ResponseFuture<S::Error>;
 
-    /// The destination depends on the request, so `call` waits for readiness instead.
+    /// Always reports readiness. The destination depends on the request, so `call` waits for that destination instead.
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -112,8 +113,9 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A node that calls on its own behalf has already chosen this node as the leader, so treat its call as
-        // forwarded. Forwarding it again would loop if two nodes each considered the other the leader.
+        // A call is already routed if another node forwarded it, or if a node sent it on its own behalf to what it
+        // considers the leader. Forwarding such a call again would loop if two nodes each considered the other the
+        // leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_already_routed = caller.is_some_and(|caller| {
@@ -178,8 +180,8 @@ impl BufferedCall {
         )
     }
 
-    /// Decodes the node ID in protobuf field `field`. Returns `None` if it is absent or invalid, and leaves any error
-    /// to the local handler.
+    /// Decodes the node ID in protobuf field `field`. Returns `None` if it is absent or invalid; the local handler
+    /// reports any error.
     fn target_node(&self, field: u32) -> Option<NodeId> {
         // Skip the unused compression flag and the four-byte length (gRPC over HTTP/2, "Requests").
         let message = self.message.get(5..)?;
@@ -192,7 +194,8 @@ impl BufferedCall {
 
     /// Sends the call to the leader, which may be this node, and waits for an election if necessary.
     ///
-    /// The call is retried only if it cannot have been executed. Otherwise the error suggests `verify_command`.
+    /// The call is retried only if it cannot have been executed. If its outcome is unknown, the error suggests
+    /// `verify_command`.
     async fn send_to_leader<S>(
         &self,
         locator: &dyn NodeLocator,
@@ -248,7 +251,7 @@ impl BufferedCall {
         intermediaries: Vec<Channel>,
         timeout: Duration,
     ) -> Result<Response<Body>, Status> {
-        // The error if no intermediary is tried.
+        // This error is returned if no intermediary is tried.
         let partitioned = Failure::NoLeader {
             reason: format!(
                 "{node} is unreachable from this node, and no other node could forward the call: \
@@ -309,8 +312,8 @@ impl BufferedCall {
     }
 }
 
-/// Returns whether the method may pass through an intermediary. Calls that concern the calling node may not, because
-/// they would be attributed to the intermediary.
+/// Returns whether the method may pass through an intermediary. A call that concerns the calling node itself, such as
+/// `AcceptLeave`, may not, because the receiver would attribute the call to the intermediary.
 fn allows_indirect_route(uri: &Uri) -> bool {
     let method = access::method(uri.path());
     !method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOnBehalfOf(_)))
@@ -383,8 +386,8 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
         if let Some(caller) = delegation::current_caller() {
-            // This is a new call from this agent, even if the original call was forwarded, so it may be forwarded
-            // again.
+            // This is a new call from this agent, even if the original call was forwarded. Clear `via` so that the
+            // relay routes it.
             extensions.insert(Caller {
                 via: None,
                 ..Caller::clone(&caller)

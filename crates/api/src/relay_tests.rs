@@ -49,7 +49,8 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
-/// Starts a server that accepts every call, and reports the non-ASCII audit subject `Größe`.
+/// Starts a server that accepts and logs every call, and returns the log and a channel to the server. Each response
+/// carries the audit subject `Größe`, to test that non-ASCII text survives the header.
 async fn start_remote_agent() -> (RequestLog, Channel) {
     let requests = RequestLog::default();
     let log = Arc::clone(&requests);
@@ -130,6 +131,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates a relay on lb1. The parameters are the fields of [`ScriptedLocator`].
     fn new(leaders: &[Result<Option<Channel>, &'static str>], lb2: Option<Channel>) -> Self {
         let leaders = Mutex::new(leaders.iter().cloned().collect());
         let local = MockService::default();
@@ -145,6 +147,7 @@ impl Fixture {
         status.map_or(Code::Ok, |status| status.code())
     }
 
+    /// Calls the `Admin` method with the encoded protobuf `message`, and returns the error, if any.
     async fn call_for_error(&mut self, method: &str, message: &[u8]) -> Option<Status> {
         // gRPC framing: a compression flag and a four-byte length.
         let mut framed = vec![0];

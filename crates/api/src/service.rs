@@ -46,7 +46,7 @@ pub fn server<A: Admin>(admin: A) -> RequiresGate<AdminServer<A>> {
     InterceptedService::new(ungated_server(admin), require_gate as GateInterceptor)
 }
 
-/// Wraps `admin` as a server without that check, for in-process calls.
+/// Wraps `admin` as a server that does not require a [`crate::Gate`], for in-process calls.
 pub(crate) fn ungated_server<A: Admin>(admin: A) -> AdminServer<A> {
     AdminServer::new(admin)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -16,11 +16,12 @@ const MAX_MESSAGE_LEN: usize = 4000;
 /// The prefix that the SDK repeats for each provider without credentials.
 const NOT_ENABLED_PREFIX: &str = "the credential provider was not enabled: ";
 
-/// The start of the opaque part of a denial, which is input for `DecodeAuthorizationMessage` and is kilobytes long.
+/// The start of the opaque, kilobytes-long suffix of an "access denied" message. Only `DecodeAuthorizationMessage` can
+/// read it.
 const ENCODED_MESSAGE_PREFIX: &str = "Encoded authorization failure message";
 
-/// STS error codes for a transient failure of the identity provider (AWS STS API Reference,
-/// `AssumeRoleWithWebIdentity`).
+/// Error codes of the Security Token Service (STS) for a transient failure of the identity provider (AWS STS API
+/// Reference, `AssumeRoleWithWebIdentity`).
 const TRANSIENT_STS_CODES: &[&str] = &["IDPCommunicationError", "IDPCommunicationErrorException"];
 
 type AssumeRoleSdkError = SdkError<AssumeRoleError>;
@@ -38,7 +39,7 @@ impl NoCredentials {
     /// Extracts the failure from the source chain of `error`. Returns `None` if the error is not about credentials.
     pub fn from_error(error: &(dyn Error + 'static)) -> Option<Self> {
         let credentials = find_source::<CredentialsError>(error)?;
-        // The SDK reports one provider per line, each with the same prefix.
+        // The SDK reports one provider per line, each with the same prefix. Remove the prefixes and join the lines.
         let details = format_error_chain(credentials).replace(NOT_ENABLED_PREFIX, "");
         let details = details.lines().map(str::trim).collect::<Vec<_>>();
         let details = details.join("; ").replace(":; ", ": ");
@@ -109,11 +110,12 @@ pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
 
 /// Returns the likely cause and remedy of a credentials error, whose formatted text is `details`.
 fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
-    // The instance metadata service (IMDS) is the last provider in the default chain.
+    // The instance metadata service (IMDS) is the last provider in the default chain, so the last attempt has its
+    // error.
     let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
-    let last = attempts.and_then(|chain| chain.attempts().last());
-    let last = last.map(|attempt| format_error_chain(attempt.error()));
-    let imds_error = last.as_deref().unwrap_or_default();
+    let last_attempt = attempts.and_then(|chain| chain.attempts().last());
+    let last_error = last_attempt.map(|attempt| format_error_chain(attempt.error()));
+    let imds_error = last_error.as_deref().unwrap_or_default();
     if imds_error.contains("received 404") {
         return Some(
             "the instance has no role. Attach an instance profile, or configure an access key or a \
@@ -151,7 +153,7 @@ fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static 
              through another profile with `credential_process = aws configure export-credentials \
              --profile NAME --format process`",
         ),
-        // The SDK reports the parse error only once, and a retry may have consumed it.
+        // The SDK reports a parse error only once. Later attempts, such as retries, get "already taken" instead.
         _ if details.contains("initialization error already taken")
             || details.contains("error parsing") =>
         {
@@ -249,7 +251,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_credentials_error_has_hint() {
-        // Find a closed loopback port.
+        // Find a closed loopback port, which stands in for a metadata service that does not respond.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         drop(listener);

@@ -20,7 +20,7 @@ pub const EC2_DISABLED: &str = "this hafleet binary was built without the `ec2` 
 pub struct DisabledEc2;
 
 impl DisabledEc2 {
-    /// Returns the client. The signature is that of [`Ec2Factory`](crate::Ec2Factory).
+    /// Returns the client. The settings are unused, but make this function an [`Ec2Factory`](crate::Ec2Factory).
     pub fn connect(_: Ec2Settings) -> Arc<dyn Ec2Api> {
         Arc::new(Self)
     }

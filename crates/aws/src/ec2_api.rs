@@ -19,7 +19,7 @@ pub type Ec2Factory = fn(Ec2Settings) -> Arc<dyn Ec2Api>;
 /// An EC2 and Auto Scaling client. It is read-only except for Elastic IP associations.
 #[async_trait]
 pub trait Ec2Api: ElasticIpApi + Debug + Send + Sync {
-    /// Returns the matching instances from all regions and roles in `query`, sorted by ID.
+    /// Returns the matching instances from all regions and IAM roles in `query`, sorted by ID.
     ///
     /// This method is cancel safe.
     ///

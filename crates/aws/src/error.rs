@@ -14,7 +14,7 @@ pub enum SourceError {
     /// The source is unreachable or timed out.
     #[error("{what} is unreachable: {reason}")]
     Unreachable { what: String, reason: String },
-    /// The source reported an internal error, which any other client would get too.
+    /// The source reported an internal error, so the failure is not specific to this node or its credentials.
     #[error("{what} failed: {reason}")]
     ServerError { what: String, reason: String },
     /// The source rejected the credentials, or they lack a permission.
@@ -131,6 +131,8 @@ impl SourceError {
         } else if status >= 500 {
             Self::ServerError { what, reason }
         } else if code.is_empty() {
+            // An error without a code is not a valid AWS response. Any remaining code means that the request was
+            // invalid.
             Self::Malformed { what, reason }
         } else {
             Self::Unconfigured { what, reason }

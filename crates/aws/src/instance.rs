@@ -26,7 +26,7 @@ pub struct Instance {
     pub tags: BTreeMap<String, String>,
     /// The Auto Scaling state or Spot interruption notice. `None` if neither applies or lifecycle lookups are disabled.
     pub lifecycle: Option<Lifecycle>,
-    /// The reason why `lifecycle` may be incomplete.
+    /// The reason why `lifecycle` may be missing or incomplete.
     #[serde(skip)]
     pub warning: Option<String>,
 }

@@ -30,6 +30,7 @@ impl Intercept for ResponseInterceptor {
     ) -> Result<(), BoxError> {
         let response = context.response();
         let Some(body) = response.body().bytes() else {
+            // A streaming body is not in memory, so it cannot be checked.
             return Ok(());
         };
         if !response.status().is_success() {
@@ -50,8 +51,8 @@ impl Intercept for ResponseInterceptor {
 /// Returns whether an XML document ends with the closing or self-closing tag of a `…Response` element.
 fn is_complete_xml(document: &[u8]) -> bool {
     let document = document.trim_ascii_end();
-    let last = document.rsplit(|byte| *byte == b'<').next();
-    let Some(tag) = last.and_then(|last| last.strip_suffix(b">")) else {
+    let last_tag = document.rsplit(|byte| *byte == b'<').next();
+    let Some(tag) = last_tag.and_then(|last| last.strip_suffix(b">")) else {
         return false;
     };
     let (name, is_closing) = match (tag.strip_prefix(b"/"), tag.strip_suffix(b"/")) {
@@ -73,8 +74,8 @@ mod tests {
     #[test]
     fn truncated_xml_is_detected() {
         let document = b"<?xml version=\"1.0\"?><GetChangeResponse><ChangeInfo><Id>/change/C1</Id></ChangeInfo></GetChangeResponse>\n";
-        let end = document.len() - 1;
-        for length in 0..end {
+        let len_without_newline = document.len() - 1;
+        for length in 0..len_without_newline {
             assert!(!is_complete_xml(&document[..length]), "{length}");
         }
         assert!(is_complete_xml(document));

@@ -29,50 +29,51 @@ pub struct InstanceQuery {
     pub roles: BTreeSet<String>,
 }
 
-/// The filters of one call. Each name maps to alternative values.
+/// The filters of one `DescribeInstances` call. Each filter name maps to its values, of which an instance must match
+/// one.
 pub type Filters = BTreeMap<String, Vec<String>>;
 
 impl InstanceQuery {
-    /// Returns the filters of each `DescribeInstances` call that the query needs. The result is the union of those
-    /// calls.
+    /// Returns the filters of each `DescribeInstances` call that the query needs. The query matches the union of their
+    /// results.
     ///
-    /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. So do lists of
-    /// groups that exceed the limit for one filter.
+    /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. A list of
+    /// security groups that exceeds the limit for one filter is also split across calls.
     ///
     /// # Errors
     /// Fails if the query cannot be expressed as EC2 filters.
     pub fn calls(&self) -> Result<Vec<Filters>, SourceError> {
-        let mut common = Filters::new();
-        let state = "instance-state-name";
-        if self.filters.contains_key(state) {
+        let mut common_filters = Filters::new();
+        let state_filter = "instance-state-name";
+        if self.filters.contains_key(state_filter) {
             return Err(SourceError::unconfigured(
                 "the filter instance-state-name",
                 "only running instances are used; remove this filter",
             ));
         }
-        common.insert(state.to_owned(), vec!["running".to_owned()]);
+        common_filters.insert(state_filter.to_owned(), vec!["running".to_owned()]);
         for (tag, value) in &self.tags {
-            common.insert(format!("tag:{tag}"), vec![value.clone()]);
+            common_filters.insert(format!("tag:{tag}"), vec![value.clone()]);
         }
         if !self.auto_scaling_groups.is_empty() {
             let name = format!("tag:{}", Instance::GROUP_TAG);
-            common.insert(name, self.auto_scaling_groups.iter().cloned().collect());
+            common_filters.insert(name, self.auto_scaling_groups.iter().cloned().collect());
         }
-        common.extend(
+        common_filters.extend(
             self.vpc
                 .iter()
                 .map(|vpc| ("vpc-id".to_owned(), vec![vpc.clone()])),
         );
         for (name, values) in &self.filters {
             let values = values.iter().cloned().collect();
-            if common.insert(name.clone(), values).is_some() {
+            if common_filters.insert(name.clone(), values).is_some() {
                 return Err(SourceError::unconfigured(
                     format!("the filter {name}"),
                     "it is specified twice, but EC2 accepts it only once",
                 ));
             }
         }
-        if let Some((name, _)) = common
+        if let Some((name, _)) = common_filters
             .iter()
             .find(|(_, values)| values.len() > MAX_FILTER_VALUES)
         {
@@ -81,7 +82,7 @@ impl InstanceQuery {
                 format!("it exceeds EC2's limit of {MAX_FILTER_VALUES} values"),
             ));
         }
-        Ok(self.split_by_security_group(&common))
+        Ok(self.split_by_security_group(&common_filters))
     }
 
     /// Returns the instance IDs if the query filters only by exact IDs.
@@ -109,8 +110,8 @@ impl InstanceQuery {
         queries.collect()
     }
 
-    /// Returns the calls that find the instances `ids` in any state. They use filters because EC2 rejects an unknown ID
-    /// in the `InstanceId` parameter.
+    /// Returns the filters of the calls that find the instances `ids`, running or not. Filters are used because EC2
+    /// rejects the whole call if its `InstanceId` parameter has an unknown ID.
     pub fn any_state_filters(ids: &BTreeSet<String>) -> Vec<Filters> {
         let ids: Vec<_> = ids.iter().cloned().collect();
         let calls = ids.chunks(MAX_FILTER_VALUES);

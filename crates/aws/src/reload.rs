@@ -10,9 +10,11 @@ use tokio::time::Instant;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A lazily loaded value that is loaded again after a rejection, with exponential backoff.
+/// A lazily loaded value, such as an SDK client, that is loaded again after AWS rejects its credentials, with
+/// exponential backoff.
 ///
-/// The SDK parses the shared config and credentials files once per configuration, so only a new client sees a rotated file.
+/// The SDK reads the shared config and credentials files only when a client is created, so rotated keys require a new
+/// client.
 #[derive(Debug)]
 pub struct Reloadable<T> {
     loaded: Mutex<Option<Loaded<T>>>,
@@ -46,7 +48,8 @@ impl<T: Clone> Reloadable<T> {
             if now < cached.earliest_reload || !self.is_rejected.load(Ordering::Relaxed) {
                 return cached.value.clone();
             }
-            // Continue the backoff, unless the previous rejection was long ago.
+            // Keep increasing the delay, unless the previous reload was long ago, in which case the backoff starts
+            // again.
             if now < cached.earliest_reload + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }
@@ -80,7 +83,8 @@ mod tests {
         tokio::time::advance(Duration::from_secs(1_000)).await;
         assert_eq!(loaded_at().await, 0);
 
-        // Reject every second, and collect the times of the reloads. The delay doubles up to 30 s.
+        // Reject the value every second. Each value is its own load time, so the distinct values show the delay
+        // doubling up to 30 s.
         let mut loads = Vec::new();
         for _ in 0..100 {
             cache.reject();

@@ -1,4 +1,7 @@
-//! The [`Changes`] services, and the steps of `hafleet apply`.
+//! [`Changes`], which bundles the services that change the spec, and the steps of `hafleet apply`.
+//!
+//! A rollout first runs the new spec, its *candidate*, on canary nodes. Its *last wave* commits the candidate as the
+//! fleet's spec, and then monitors the traffic so that the change can still be rolled back.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,7 +25,6 @@ use crate::rollout_store::{RolloutEnding, RolloutStore};
 use crate::validate::Validator;
 use crate::validate::undo::check_undo;
 
-/// The services that change the spec.
 #[derive(Clone)]
 pub struct Changes {
     pub(crate) fleet: Fleet,
@@ -41,14 +43,13 @@ pub(crate) struct Proposal {
     /// The contents of the spec's files that the fleet may not have yet, by name.
     pub(crate) files: HashMap<String, String>,
     pub(crate) origin: SpecOrigin,
-    /// The revision that the spec must replace.
+    /// The revision that must still be current when the spec is written.
     pub(crate) expected: Option<Revision>,
     /// The revision that the spec is based on. The spec must not undo a later revision.
     pub(crate) base_revision: Option<Revision>,
     pub(crate) options: ApplyOptions,
 }
 
-/// The result of [`Changes::apply`].
 pub(crate) enum Applied {
     /// The spec was committed as the fleet's spec.
     Committed(Box<WriteResult>),
@@ -107,13 +108,17 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// [`SpecWriter::commit`] writes up to three documents. The leader may fail between any two writes, so their order matters:
+    /// [`SpecWriter::commit`] writes up to three documents. The leader may fail between any two writes, so their order
+    /// matters:
     ///
-    /// 1. **Overrides.** After an edit, they get the edited candidate in addition to the old one. Canaries therefore never run a candidate
-    ///    that lacks an edit of their spec (invariant I19). Otherwise, a candidate that the new spec would revive is rolled back (I16).
-    /// 2. **Endpoints.** They get copies of the static servers that the new spec leaves to discovery, so that no backend becomes empty.
+    /// 1. **Overrides.** If the change is an edit, the edited candidate is stored beside the old candidate, so that
+    ///    canaries never miss an edit (invariant I19). Otherwise, a stale candidate that would become active again
+    ///    under the new spec is rolled back (I16).
+    /// 2. **Endpoints.** Static servers that the new spec replaces with discovery are copied here, so that no backend
+    ///    becomes empty.
     /// 3. **Spec.** This write is the commit.
-    /// 4. **Overrides.** They record the end of a canary or last wave. The new spec has already ended it, so this write may fail.
+    /// 4. **Overrides.** The end of a canary or last wave is recorded. The new spec has already ended it, so a failure
+    ///    here is harmless.
     pub(crate) async fn apply(
         &self,
         proposal: Proposal,
@@ -129,7 +134,8 @@ impl Changes {
             .await?;
         let text = resolved.text.as_str();
 
-        // Protect the changes of other users. The result is valid only for the revision that was checked.
+        // Check whether the spec undoes other users' changes. The check holds only for the current revision, so if the
+        // caller gave a base revision, the write must expect the current revision.
         let checked_spec = proposal.base_revision.and(self.fleet.specs.document());
         let expected = proposal
             .expected
@@ -178,7 +184,8 @@ impl Changes {
         let mut written = written.await?;
         written.warnings.extend(warnings);
 
-        // A single load balancer has no canary, so the controller analyses the committed spec.
+        // A fleet with one load balancer has no canary. The commit is then the last wave, which the rollout controller
+        // monitors.
         if let Some(plan) = last_wave_plan
             && let Err(failure) = store
                 .start_last_wave(plan, written.header.stamp, intent)

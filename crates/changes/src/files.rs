@@ -1,5 +1,8 @@
-//! Resolves the files of a spec from the contents that a caller sends and the fleet stores, and compares the files of
-//! two specs.
+//! Resolves the files of a spec, and compares the files of two specs.
+//!
+//! A file is either inline text or an *attachment* (`SpecFile::Kept`), which the spec refers to by digest. *Resolving*
+//! finds each attachment's content, among the contents that the caller sent or that the fleet stores, and writes its
+//! digest into the spec text.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,18 +24,19 @@ const MAX_DIFF_LINES: usize = 40;
 pub(crate) struct ResolvedSpec {
     /// The spec text, including the digests of its files.
     pub(crate) text: String,
-    /// The contents of the files that are not inline. Holding them keeps them available in the spec cache.
+    /// The contents of the files that are not inline. The spec cache refers to them weakly, so this field keeps them
+    /// available.
     pub(crate) attachments: Attachments,
 }
 
-/// Resolves the files of specs against those that the fleet has stored.
 #[derive(Clone)]
 pub(crate) struct SpecFiles {
     pub(crate) specs: SpecCache,
 }
 
 impl SpecFiles {
-    /// Runs [`Self::resolve`] for a caller's spec on another thread, under the parse deadline.
+    /// Runs [`Self::resolve`] for a caller's spec on another thread, and fails if that exceeds the timeout for parsing
+    /// a spec.
     pub(crate) async fn resolve_proposal(
         &self,
         text: &str,
@@ -58,7 +62,8 @@ impl SpecFiles {
         };
         let mut text = text.to_owned();
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
-            // An inline list moves out of the text, so that the stored spec has only what every agent can read.
+            // A converted inline list becomes an attachment, so that the stored spec has only lists that every agent
+            // version can read.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Kept(KeptFile::default());
                 text = with_entry(&text, &name)?;
@@ -121,7 +126,8 @@ impl SpecFiles {
         Ok(ResolvedSpec { text, attachments })
     }
 
-    /// Applies `edits` to the spec `text` on another thread. The outer error is the parse deadline; the inner one rejects the edits.
+    /// Applies `edits` to the spec `text` on another thread. The outer error is a timeout, and the inner error means
+    /// invalid edits.
     pub(crate) async fn edit(
         &self,
         text: &str,
@@ -132,7 +138,7 @@ impl SpecFiles {
     }
 
     fn with_edits(&self, text: &str, edits: &[v1::SpecEdit]) -> Result<ResolvedSpec, Failure> {
-        // Validation then finds the edited text in the cache.
+        // Parse through the spec cache, so that the validation that follows does not parse the edited text again.
         let reader = |text: &str| self.specs.read_text(text);
         let loaded = reader(text).map_err(Failure::InvalidSpec)?;
         let edited = apply_edits(text, &loaded.spec, edits, reader)?;
@@ -140,8 +146,8 @@ impl SpecFiles {
         self.resolve(&edited, edited_contents(edits))
     }
 
-    /// Converts the changed address lists of `loaded` that HAProxy cannot read as they are, and returns their names and
-    /// new contents. `contents` are the files that the caller sent.
+    /// Converts new or changed address lists (files of client networks) to plain CIDRs, unless HAProxy can already read
+    /// them. Returns the name and new content of each converted list. `contents` are the files that the caller sent.
     fn converted_lists(
         &self,
         loaded: &LoadedSpec,
@@ -168,7 +174,8 @@ impl SpecFiles {
         Ok(converted)
     }
 
-    /// Returns the files of the spec `text` that other nodes may not have yet, by name.
+    /// Returns the contents, by name, of the attachments that the spec `text` adds to the current spec. Other nodes may
+    /// lack them.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
         let newest = specs.document();
@@ -181,14 +188,15 @@ impl SpecFiles {
         let entries = has_files.then(|| entries(text).ok()).flatten();
         let digests = entries.into_iter().flatten();
         let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
-        let new = digests.filter(|(_, digest)| !is_known(*digest));
-        new.filter_map(|(name, digest)| {
+        let new_digests = digests.filter(|(_, digest)| !is_known(*digest));
+        new_digests.filter_map(|(name, digest)| {
             Some((name, specs.file_content(digest)?.as_ref().to_owned()))
         })
         .collect()
     }
 
-    /// Returns a unified diff from the spec `old` to `new`, followed by the diffs of their stored files.
+    /// Returns a unified diff from the spec text `old` to `new`, followed by diffs of their attachments. The names
+    /// label the two sides.
     pub(crate) fn diff(
         &self,
         (old_name, old): (&str, &str),
@@ -202,9 +210,9 @@ impl SpecFiles {
         let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
         for name in names {
             let [before, after] = [&old, &new].map(|entries| entries.get(name));
-            let is_stored =
+            let is_attachment =
                 |file: Option<&SpecFile>| file.and_then(SpecFile::attachment_digest).is_some();
-            if before == after || !(is_stored(before) || is_stored(after)) {
+            if before == after || !(is_attachment(before) || is_attachment(after)) {
                 continue;
             }
             let [before, after] = [before, after].map(|file| match file? {

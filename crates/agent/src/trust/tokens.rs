@@ -1,7 +1,7 @@
-//! Persistent storage of the join tokens that this node created.
+//! Persistent storage of the join tokens that this node created. A new node presents a join token to obtain its
+//! certificate.
 //!
-//! A token is valid only at the node that created it, so single use can be enforced without consensus. Only a digest of
-//! the secret is stored.
+//! A token is valid only at the node that created it, so single use can be enforced without consensus.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -23,22 +23,25 @@ const MAX_VALID_TOKENS: usize = 1_000;
 /// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
-    /// The public part of the token. `secret` is the digest of the private part.
+    /// The public part of the token.
     pub(crate) id: String,
+    /// The digest of the token's private part, which is itself never stored.
     pub(crate) secret: Digest,
+    /// The only node that may use the token, or `None` for any node.
     pub(crate) node: Option<NodeId>,
+    /// The addresses granted to the joining node. If empty, the node is granted the address from which it connects.
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) expires_at_ms: i64,
     pub(crate) author: String,
     pub(crate) used_by: Option<NodeId>,
-    /// The latest revocation cutoff that was known when the token was created. A later cutoff for the joining node
-    /// invalidates the token.
+    /// The latest revocation cutoff (the time before which all of a holder's certificates are revoked) that was known
+    /// when the token was created. A later cutoff for the joining node invalidates the token.
     #[serde(default)]
     pub(crate) revoked_up_to_ms: i64,
     /// The serial number of the author's certificate. Empty in tokens that were created before 0.4.0.
     #[serde(default)]
     pub(crate) author_serial: String,
-    /// [`RevocationKey::held_since`] of the author's certificate.
+    /// The start of the author's chain of certificate renewals, which is compared with the author's revocation cutoff.
     #[serde(default)]
     pub(crate) author_held_since_ms: i64,
 }
@@ -60,7 +63,6 @@ impl StoredToken {
     }
 }
 
-/// The reason why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum JoinTokenError {
     /// The token was not created here or is no longer stored, or the secret is wrong.
@@ -112,10 +114,6 @@ impl TokenStore {
         })
     }
 
-    /// Stores a new token.
-    ///
-    /// # Errors
-    /// Fails if [`MAX_VALID_TOKENS`] tokens are already valid, or if the file cannot be written.
     pub(crate) fn add(&self, token: StoredToken, now: Timestamp) -> std::io::Result<()> {
         let mut tokens = self.tokens.lock();
         let mut updated = retained(&tokens, now);
@@ -143,7 +141,7 @@ impl TokenStore {
         find_valid(&self.tokens.lock(), id, secret, node, now).cloned()
     }
 
-    /// Marks the token `id` as used by `node`, and persists that before returning. Only one of several concurrent
+    /// Marks the token `id` as used by `node`, and saves the file before returning. Only one of several concurrent
     /// callers succeeds.
     ///
     /// # Errors
@@ -232,9 +230,9 @@ fn find_valid<'a>(
     now: Timestamp,
 ) -> Result<&'a StoredToken, JoinTokenError> {
     // Compare digests, so that the timing of the comparison reveals nothing about the secret.
-    let secret = Digest::of(secret.as_bytes());
+    let secret_digest = Digest::of(secret.as_bytes());
     let mut tokens = stored.iter();
-    let token = tokens.find(|token| token.id == id && token.secret == secret);
+    let token = tokens.find(|token| token.id == id && token.secret == secret_digest);
     let token = token.ok_or(JoinTokenError::Unknown)?;
     if let Some(used_by) = &token.used_by {
         return Err(JoinTokenError::Used(used_by.clone()));

@@ -12,7 +12,8 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
-/// Returns a token with the secret "secret" that expires at `at(60_000)`.
+/// Returns a token with the secret "secret" that expires after 60 s. If `node` is given, only that node may use the
+/// token.
 fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),
@@ -86,9 +87,9 @@ fn rejection_states_the_reason() {
         Err(JoinTokenError::Unknown)
     );
     assert_eq!(check("a", "", None, at(1)), Err(JoinTokenError::Unknown));
-    let other = node_id("lb8");
+    let other_node = node_id("lb8");
     assert_eq!(
-        check("a", "secret", Some(&other), at(1)),
+        check("a", "secret", Some(&other_node), at(1)),
         Err(JoinTokenError::WrongNode(node_id("lb9")))
     );
     let expired = check("a", "secret", None, at(60_000));
@@ -112,17 +113,17 @@ fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     }
     assert!(tokens.add(token("more", None), at(0)).is_err());
     assert_eq!(tokens.list(at(61_000)).len(), MAX_VALID_TOKENS);
-    let next_day = at(86_400_000 + 60_000);
+    let after_retention = at(86_400_000 + 60_000);
     tokens
         .add(
             StoredToken {
                 expires_at_ms: i64::MAX,
                 ..token("more", None)
             },
-            next_day,
+            after_retention,
         )
         .unwrap();
-    assert_eq!(open(&directory).list(next_day).len(), 1);
+    assert_eq!(open(&directory).list(after_retention).len(), 1);
 }
 
 #[test]

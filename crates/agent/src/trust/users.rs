@@ -1,4 +1,5 @@
-//! RPC handlers that issue and revoke user certificates with the fleet's intermediate CA, and list admissions.
+//! RPC handlers that issue and revoke user certificates with the fleet's intermediate CA, and list *admissions*, the
+//! records of issued certificates. In the released RPC names, "person" means a user.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +16,8 @@ use tonic::{Request, Response};
 
 use super::rpc::{TrustApi, publish_crl};
 
-/// Issues a user certificate for the key in the request.
+/// Issues a user certificate. The field `request` holds the certificate signing request (CSR), and `lasting` is the
+/// TTL.
 pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
@@ -26,7 +28,8 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
-    // Other nodes are denied. This node is allowed, because a caller with its key is already root on this machine.
+    // A node may call only its own agent. That is safe, because a caller with this node's key is already root on this
+    // machine.
     if caller
         .identity
         .node_id()
@@ -46,6 +49,8 @@ pub(crate) async fn certify(
     };
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
+    // The holder of a temporary certificate must not extend their access by issuing a longer-lived or renewable
+    // certificate.
     if caller_certificate.is_temporary
         && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after)
     {
@@ -74,7 +79,7 @@ pub(crate) async fn certify(
     }))
 }
 
-/// Revokes all certificates of a user. The other agents fetch the new CRL.
+/// Revokes all certificates of a user. The other agents fetch the new certificate revocation list (CRL).
 pub(crate) async fn revoke(
     trust: &TrustApi,
     request: Request<v1::RevokePersonRequest>,
@@ -91,11 +96,11 @@ pub(crate) async fn revoke(
         holders: vec![Holder::User(name)],
     };
     let previous_crls = previous_crls.iter().map(AsRef::as_ref);
-    let list = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
-    let list = list.map_err(|error| Failure::Internal(with_causes(&error)))?;
+    let crl = ca.revoke(previous_crls, &revoke_request, SystemTime::now());
+    let crl = crl.map_err(|error| Failure::Internal(with_causes(&error)))?;
     // The renewal loop may not have registered this CA yet.
     credentials.set_intermediate_ca(ca);
-    Ok(Response::new(publish_crl(trust, list.as_bytes()).await?))
+    Ok(Response::new(publish_crl(trust, crl.as_bytes()).await?))
 }
 
 /// Lists the admissions known to all reachable nodes, and names the nodes that could not be queried.
@@ -103,20 +108,21 @@ pub(crate) async fn list_admissions(
     trust: &TrustApi,
     _: Request<v1::ListAdmissionsRequest>,
 ) -> RpcResult<v1::ListAdmissionsResponse> {
-    let record = &trust.enrollment.admissions;
-    let live = trust.fleet.live_peers();
-    let fetches = live
+    let admission_store = &trust.enrollment.admissions;
+    let live_peers = trust.fleet.live_peers();
+    let fetches = live_peers
         .iter()
-        .map(|node| record.fetch(&trust.fleet.cluster, node));
+        .map(|node| admission_store.fetch(&trust.fleet.cluster, node));
     let failures = join_all(fetches).await.into_iter().filter_map(Result::err);
+    // Members that count towards the quorum but are not live were not queried, so they are reported as missing too.
     let view = trust.fleet.view();
     let unreachable = view
         .members
         .iter()
-        .filter(|member| member.is_counted && !member.is_self && !live.contains(&member.report.id))
+        .filter(|member| member.is_counted && !member.is_self && !live_peers.contains(&member.report.id))
         .map(|member| format!("{}: unreachable", member.report.id));
     let revocations = trust.revocations.credentials().revocations();
-    let mut admissions = record.list();
+    let mut admissions = admission_store.list();
     for admission in &mut admissions {
         let holder = Holder::from_path(&admission.holder);
         let cutoff = holder.and_then(|holder| revocations.revoked_before(&holder));

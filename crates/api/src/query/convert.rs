@@ -1,4 +1,5 @@
-//! Validation of `Query` requests, and their conversion to domain types. `terms` is the wire name of [`QueryOptions`].
+//! Validation of `Query` requests, and their conversion to domain types. `QuestionTerms` is the wire name of
+//! [`QueryOptions`].
 
 use std::time::Duration;
 
@@ -110,7 +111,7 @@ pub fn validate_check(message: Option<Check>) -> Result<Check, Failure> {
     Ok(check)
 }
 
-/// Limits the number of servers, because each one is searched for in all statistics rows.
+/// Limits the number of servers, because each server requires a search of all rows of HAProxy's statistics.
 fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), Failure> {
     match servers.len() {
         0..=MAX_SERVERS => Ok(()),
@@ -121,7 +122,8 @@ fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), 
     }
 }
 
-/// Validates an optional threshold. If present, it must be either a count or a fraction.
+/// Validates an optional minimum number of servers. If present, it must be a count, or a fraction expressed in
+/// millionths.
 fn validate_threshold(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
     match value.map(|value| value.least) {
         Some(None) => Err(invalid(field, "a value is required")),
@@ -136,7 +138,7 @@ fn validate_fraction(field: &'static str, millionths: u32) -> Result<(), Failure
     fraction.map(drop)
 }
 
-/// Parses a request for one node's contribution to a query.
+/// Parses a request for this node's *part*: the data that the node contributes to a fleet-wide query.
 ///
 /// # Errors
 /// Fails if the timestamp is out of range or there are too many servers.

@@ -1,5 +1,6 @@
-//! The `Query` service, which runs checks and expressions across all nodes. It validates each request and delegates it
-//! to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
+//! The `Query` service, which runs checks and expressions across all nodes. Each node contributes its own data, called
+//! a [`Part`]. The service validates each request and delegates it to a [`QueryHandler`]. `terms` is the wire name of
+//! [`QueryOptions`].
 
 pub mod convert;
 

@@ -1,4 +1,5 @@
-//! Applies edits of the fleet's spec to the candidate of a running canary as well.
+//! Applies each edit of the fleet's spec to the *candidate* too: the new spec that canary nodes run during a rollout.
+//! Otherwise, promoting the candidate would undo the edit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,8 +34,9 @@ pub(crate) struct CanaryEnding {
 }
 
 impl SpecWriter {
-    /// Applies `edits` to the candidate, before they turn the fleet's spec `current` into `next`. The overrides then
-    /// contain both candidates, so each canary switches to the edited candidate when it stores `next`.
+    /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`. The
+    /// overrides then contain the old and the edited candidate, and each canary node switches to the edited candidate
+    /// when it receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -43,17 +45,17 @@ impl SpecWriter {
         intent: &WriteIntent,
     ) -> Result<CandidateEffect, Failure> {
         let rollout = self.fleet.rollout();
-        // A forced write rolls back any canary.
+        // A forced write rolls back any canary, so there is no candidate to edit.
         let rollout = rollout.filter(|_| !intent.force);
-        let Some((rollout, text)) = rollout else {
+        let Some((rollout, candidate_text)) = rollout else {
             return Ok(CandidateEffect::None);
         };
-        let edited = self.validator.files.edit(&text, edits).await?;
-        let (edited, files) = match self.validate_candidate(&text, edited, next, edits).await {
+        let edit_result = self.validator.files.edit(&candidate_text, edits).await?;
+        let (edited, files) = match self.validate_candidate(&candidate_text, edit_result, next, edits).await {
             Ok(edited) => edited,
             Err(reason) => return Ok(CandidateEffect::Ends(CanaryEnding { rollout, reason })),
         };
-        if edited == text && next == current.body() {
+        if edited == candidate_text && next == current.body() {
             return Ok(CandidateEffect::Continues);
         }
         let edited_rollout = block_in_place(|| rollout.with_edit((current.body(), next), &edited));
@@ -82,17 +84,18 @@ impl SpecWriter {
             self.store
                 .update_overrides(is_expected, author, &reason, &files, roll_back);
         if let Err(failure) = rolled_back.await {
-            // The canary does not apply to the new spec, so the stale record is harmless.
+            // The old candidate is tied to the replaced spec, so no node runs it and the stale record is harmless.
             tracing::warn!(%failure, "failed to remove an ended canary from the overrides; it will expire");
         }
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
     }
 
-    /// Validates `edited`, the result of applying `edits` to the candidate `text`, against the spec `next`. Returns the
-    /// edited text and the files of both candidates, or the reason why the edits cannot be applied.
+    /// Validates `edited`, the result of applying `edits` to `candidate_text`, as a candidate for the spec `next`.
+    /// Returns the edited text and the files of the old and the edited candidate, or the reason why the edits cannot be
+    /// applied.
     async fn validate_candidate(
         &self,
-        text: &str,
+        candidate_text: &str,
         edited: Result<ResolvedSpec, Failure>,
         next: &str,
         edits: &[v1::SpecEdit],
@@ -119,7 +122,7 @@ impl SpecWriter {
         let previous_candidate = self
             .validator
             .files
-            .resolve(text, HashMap::new())
+            .resolve(candidate_text, HashMap::new())
             .map_err(rejection)?;
         for (digest, file) in previous_candidate.attachments.iter() {
             files.insert(digest, Arc::clone(file));

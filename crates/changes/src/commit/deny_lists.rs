@@ -1,7 +1,7 @@
-//! Normalises the deny lists that edits add to the spec.
+//! Normalises new contents for *deny lists*: the spec's files that list the client networks to reject.
 //!
-//! `hafleet file put` usually runs unattended with a feed, so it skips and reports invalid lines of a deny list.
-//! `apply` skips nothing.
+//! `hafleet file put` often uploads a third-party list unattended, so it skips and reports invalid lines. `hafleet
+//! apply` skips nothing.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use super::SpecWriter;
 
 impl SpecWriter {
     /// Converts the deny lists among `edits` to plain CIDRs, and returns a warning for each list with skipped lines.
-    /// Rejects a list that has lost most of its networks, unless the edit allows that.
+    /// Rejects a list that has lost most of the networks of its previous version, unless the edit has `allow_shorter`.
     pub(crate) fn convert_deny_lists(
         &self,
         edits: &mut [v1::SpecEdit],
@@ -22,22 +22,22 @@ impl SpecWriter {
         let Some(newest) = self.fleet.specs.newest() else {
             return Ok(Vec::new());
         };
-        let (lists, deny_lists) = (&self.validator.renderer.lists, newest.spec.deny_lists());
+        let (lists, deny_list_names) = (&self.validator.renderer.lists, newest.spec.deny_lists());
         let mut warnings = Vec::new();
         for edit in edits {
             let name = edit.file.as_str();
-            let previous = newest.spec.files.get(name).and_then(SpecFile::text);
-            let is_deny_list = edit.action() == Action::Put && deny_lists.contains(name);
-            let Some(previous) = previous.filter(|_| is_deny_list) else {
+            let previous_content = newest.spec.files.get(name).and_then(SpecFile::text);
+            let is_deny_list = edit.action() == Action::Put && deny_list_names.contains(name);
+            let Some(previous_content) = previous_content.filter(|_| is_deny_list) else {
                 continue;
             };
-            // `force` skips the guard against lockouts.
+            // Without `force`, the guard skips new entries that would lock out clients that must keep access.
             let list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
-                false => lists.guard().parse_deny_list(&edit.content, previous),
+                false => lists.guard().parse_deny_list(&edit.content, previous_content),
             });
             let shrink_warning = block_in_place(|| {
-                list.shrink_warning(NetworkList::leading_networks(previous).count())
+                list.shrink_warning(NetworkList::leading_networks(previous_content).count())
             });
             if let Some(reason) = shrink_warning.filter(|_| !edit.allow_shorter) {
                 let skipped = list.problems().map(|problems| format!(" ({problems})"));
@@ -46,7 +46,7 @@ impl SpecWriter {
                      is correct, add --allow-shorter",
                     skipped.unwrap_or_default()
                 );
-                lists.record_rejection(name, reason, Arc::clone(previous));
+                lists.record_rejection(name, reason, Arc::clone(previous_content));
                 return Err(Failure::invalid("content", problem));
             }
             let problems = list.problems();

@@ -1,7 +1,7 @@
-//! Commits edits, each against the newest spec.
+//! Commits edits, such as adding a server, each against the newest spec.
 //!
-//! Edits are serialised so that they do not conflict with each other. Edits from one caller that arrive during a commit
-//! are batched into one revision.
+//! A lock serialises edits so that they do not conflict. Calls by one author that queue up during a commit are batched
+//! into one revision.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ pub const EMPTY_SPEC: &str = "version: 1\n";
 /// The maximum number of queued calls that are batched into one revision.
 const MAX_BATCH_SIZE: usize = 64;
 
-/// A queued call that the holder of the edit lock may commit along with its own.
+/// An RPC's edits that are waiting for the edit lock. The lock's holder may commit them with its own, and then sends
+/// the `reply`.
 #[derive(Debug)]
 pub(crate) struct PendingEdit {
     edits: Arc<[v1::SpecEdit]>,
@@ -42,7 +43,8 @@ impl SpecWriter {
         expected: Option<Revision>,
         mut intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        // Only a call without options can share a revision with others.
+        // Calls share a revision only if they have no expected revision or comment, are not forced, and do not skip the
+        // routing tests.
         let can_batch = expected.is_none()
             && intent.comment.is_empty()
             && !intent.force
@@ -72,7 +74,8 @@ impl SpecWriter {
         Ok(written)
     }
 
-    /// Dequeues the pending calls of `author` in arrival order, excluding the call that `edits` belongs to.
+    /// Dequeues the pending calls of `author` in arrival order. The current call, identified by its `edits`, is
+    /// dequeued but not returned.
     fn take_pending(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<PendingEdit> {
         let mut pending = self.pending_edits.lock();
         // Also drop calls that were cancelled.
@@ -129,7 +132,7 @@ impl SpecWriter {
             let text = current.as_deref().map_or(EMPTY_SPEC, Document::body);
             let edited = self.validator.files.edit(text, edits).await?;
             let edited = edited.map_err(|failure| match failure {
-                // The item is missing because the fleet has no spec at all.
+                // If the fleet has no spec at all, report that instead of an unknown backend, server or load balancer.
                 Failure::InvalidArgument {
                     field: field @ ("backend" | "server" | "load_balancer"),
                     ..
@@ -141,13 +144,15 @@ impl SpecWriter {
                 .commit(spec, CommitCause::Edits(edits), expect, intent.clone())
                 .await
             {
+                // Another write came first. Apply the edits again, to the new spec.
                 Err(error) if error.is_conflict() && expected.is_none() && attempts_left > 0 => {}
                 written => return written,
             }
         }
     }
 
-    /// Returns a warning for each weight in `edits` that an override masks.
+    /// Returns a warning for each server weight that `edits` set, but that has no effect because the server has a
+    /// weight override.
     fn override_warnings(&self, edits: &[v1::SpecEdit]) -> Vec<Diagnostic> {
         let overrides = self.fleet.overrides.newest().value;
         let updates = edits.iter().filter(|edit| edit.action() == Action::Set);

@@ -1,8 +1,6 @@
-//! Keeps a backend in service while it moves from static servers to service discovery.
-//!
-//! A source has no servers until it is first polled, and the backend must not be empty in the meantime. The old servers
-//! are therefore copied into the endpoints before the new spec is written. The copies are removed once all sources have
-//! responded.
+//! A discovery source has no servers until it is first polled, and the backend must not be empty in the meantime. The
+//! old servers are therefore copied into the endpoints (the document of discovered servers) before the new spec is
+//! written. The copies are removed once all sources have responded.
 
 use std::collections::BTreeSet;
 use std::future::ready;

@@ -1,4 +1,7 @@
-//! The only code that writes the spec.
+//! [`SpecWriter`], the only code that writes the spec.
+//!
+//! A commit also affects any rollout, which is stored in the overrides. A rollout's *candidate* is the spec that its
+//! canaries run. Its *last wave* is the period in which the candidate is the fleet's spec but can still be rolled back.
 
 mod candidate;
 mod deny_lists;
@@ -33,7 +36,7 @@ pub(crate) struct SpecWriter {
     traces: Traces,
     /// Held during an edit, the start of a canary and a promotion, so that no candidate misses an edit (invariant I19).
     edit_lock: tokio::sync::Mutex<()>,
-    /// Edits that are waiting for the lock. Its holder may commit them together with its own.
+    /// Edits that are waiting for `edit_lock`. The holder of the lock may commit them together with its own edits.
     pending_edits: Mutex<Vec<PendingEdit>>,
 }
 
@@ -98,11 +101,13 @@ impl SpecWriter {
             current.body() == text
                 && [Expect::Any, Expect::Revision(current.revision())].contains(&expect)
         };
+        // If the text is unchanged, skip steps 1b to 4a, and only confirm that the current revision is replicated.
         let written = if let Some(current) = current.filter(is_unchanged) {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. Otherwise roll back any candidate that the new spec would revive.
+            // 1b. If no candidate was edited, roll back any stale candidate that would become active again under the
+            // new spec.
             if let CandidateEffect::None = effect {
                 spec.warnings.extend(
                     self.store
@@ -136,7 +141,8 @@ impl SpecWriter {
                 .record(&written.header, Work::Write, &spec.stopwatch.take(), None);
             WriteResult::from(written)
         };
-        // 4b. Record the end of a last wave.
+        // 4b. Record that this write ended a last wave, unless the wave's spec is still current or the caller records
+        // the end itself.
         let revision = Some(written.header.stamp.revision);
         let last_wave = last_wave.filter(|_| !matches!(cause, CommitCause::Revert));
         if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
@@ -153,7 +159,7 @@ impl SpecWriter {
         Ok(written.with_warnings(spec.warnings))
     }
 
-    /// Commits `text`, which nodes have run before. Its tests and its ports are not checked again.
+    /// Commits `text`, a spec that nodes have already run, so its routing tests and its ports are not checked again.
     pub(crate) async fn commit_stored(
         &self,
         text: &str,
@@ -197,6 +203,7 @@ impl SpecWriter {
             let newest = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
             expect_spec(expected, &newest)?;
             let mut overrides = stored.clone();
+            // `given` is the digest of the candidate as submitted, which identifies a rollout even after edits.
             let has_other_candidate = |before: &Arc<Rollout>| before.given != rollout.given;
             if stored.rollout.as_ref().is_some_and(has_other_candidate) {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());

@@ -44,7 +44,7 @@ fn apply_to_spec(edits: &[v1::SpecEdit]) -> Result<Option<String>, Failure> {
     })
 }
 
-/// Returns the lines that `edits` remove and add.
+/// Returns the lines that `edits` remove from [`SPEC`] and add to it, prefixed with `-` and `+` as in a unified diff.
 fn diff_lines(edits: &[v1::SpecEdit]) -> Vec<String> {
     let after = apply_to_spec(edits).unwrap().expect("a change");
     let diff = hafleet_model::diff::unified("a", SPEC, "b", &after);
@@ -163,7 +163,7 @@ fn flow_style_yaml_is_not_treated_as_json() {
 
 #[test]
 fn load_balancers_can_be_added_changed_and_removed() {
-    let edit = |action: Action, name: &str, fields: &str| v1::SpecEdit {
+    let load_balancer_edit = |action: Action, name: &str, fields: &str| v1::SpecEdit {
         action: action.into(),
         load_balancer: name.to_owned(),
         fields: fields.to_owned(),
@@ -173,14 +173,15 @@ fn load_balancers_can_be_added_changed_and_removed() {
         "version: 1\n",
         "{\n  \"version\": 1,\n  \"backends\": [{\"name\": \"x\"}]\n}\n",
     ] {
-        run_load_balancer_edits(text.to_owned(), &edit);
+        run_load_balancer_edits(text.to_owned(), &load_balancer_edit);
     }
 }
 
+/// Applies a series of edits to the spec `text`, and asserts that each edit succeeds and changes the text.
 fn run_load_balancer_edits(mut text: String, edit: &dyn Fn(Action, &str, &str) -> v1::SpecEdit) {
-    let listener = r#"{"listeners": [{"port": 8080, "protocol": "http", "instance_port": 80}], "availability_zones": ["a"], "created_at": "2026-12-21T10:00:00Z"}"#;
+    let initial_fields = r#"{"listeners": [{"port": 8080, "protocol": "http", "instance_port": 80}], "availability_zones": ["a"], "created_at": "2026-12-21T10:00:00Z"}"#;
     let steps = [
-        edit(Action::Add, "shop", listener),
+        edit(Action::Add, "shop", initial_fields),
         edit(
             Action::Set,
             "shop",
@@ -214,7 +215,7 @@ fn run_load_balancer_edits(mut text: String, edit: &dyn Fn(Action, &str, &str) -
             "shop",
             r#"{"security_groups": ["sg-1"], "subnets": ["b"]}"#,
         ),
-        edit(Action::Add, "another", &listener.replace("8080", "8081")),
+        edit(Action::Add, "another", &initial_fields.replace("8080", "8081")),
         edit(Action::Set, "shop", r#"{"instances": null}"#),
         edit(Action::Remove, "shop", ""),
         edit(Action::Remove, "another", ""),

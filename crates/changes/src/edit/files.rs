@@ -1,4 +1,8 @@
-//! Reads and edits the `files` mapping in the text of a spec.
+//! Reads and edits the `files` mapping in the text of a spec, which may be block-style YAML, flow-style YAML (`{…}`) or
+//! JSON.
+//!
+//! An entry is either inline text or a `SpecFile::Kept`, which refers by `sha256` to an attachment: content stored
+//! outside the spec.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +51,8 @@ impl<'t> FilesSection<'t> {
     }
 }
 
-/// Parses the `files` entries of the valid spec `text`. Fails if their YAML syntax cannot be parsed separately from the
-/// spec.
+/// Parses the `files` entries of the valid spec `text`. Fails if their YAML cannot be parsed separately from the rest
+/// of the spec.
 pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_VALUES).ok()?;

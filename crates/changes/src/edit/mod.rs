@@ -34,7 +34,8 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // Parsing an excerpt is faster than parsing the whole text, and works for nearly all specs.
+    // First patch only an `Excerpt` of the text, which is faster and works for nearly all specs. Fall back to the whole
+    // text.
     if let Ok(result) = try_apply_edits(text, spec, edits, &parse, true) {
         return Ok(result);
     }
@@ -56,8 +57,8 @@ fn edit_json(text: &str, mut root: Value, spec: &Spec, desired: &Spec) -> Option
     Some(format!("{text}\n"))
 }
 
-/// Applies the difference between `before` and `after` to `source`, the original JSON of `before`. List items are
-/// matched by name.
+/// Applies the difference between `before` and `after` to `source`, which is `before` as the user wrote it, without the
+/// defaults that parsing adds. List items are matched by name.
 fn merge(source: &mut Value, before: &Value, after: &Value) {
     match (&mut *source, before, after) {
         _ if before == after => {}
@@ -97,11 +98,11 @@ fn try_apply_edits(
     use_excerpts: bool,
 ) -> Result<Option<String>, Failure> {
     let mut desired = spec.clone();
-    // For YAML this fails early, at the first character or the first unquoted word.
+    // `None` for YAML. The attempt is cheap, because it fails at the first character or the first unquoted word.
     let json = serde_json::from_str(text).ok();
     let mut patched = SpecText::from(text.to_owned());
     patched.is_json = json.is_some();
-    // File edits are applied afterwards; see `files`.
+    // Edits of files are skipped here, because `crate::files` applies them afterwards.
     for edit in edits.iter().filter(|edit| edit.file.is_empty()) {
         let root = Route::default();
         // An edit names a load balancer, a backend, or a server of a backend.
@@ -158,7 +159,8 @@ fn try_apply_edits(
     }
 }
 
-/// Two adjacent items of a long list, extracted as a small YAML document.
+/// Two adjacent items of a long list, extracted as a small YAML document that is fast to parse. The second item keeps
+/// the list from becoming empty on a removal. `before` and `after` are the rest of the spec's text.
 struct Excerpt {
     /// The list's key and a newline, which are prepended to the items.
     head: String,
@@ -183,6 +185,7 @@ impl Excerpt {
             .filter(|_| end_index <= list.len())?;
         let lines = lines(start_index..end_index)?;
         let head = format!("{}:\n", T::LIST);
+        // Convert the line numbers to byte offsets.
         let mut line_ends = text.match_indices('\n').map(|(offset, _)| offset + 1);
         let start = match lines.start.checked_sub(1) {
             Some(before) => line_ends.nth(before)?,
@@ -329,10 +332,10 @@ impl<'a> ItemEdit<'a> {
                 text.append(parent, T::LIST, &Value::Object(item), list.len() - 1)
             }
             (Action::Add, Some((_, item))) => match self.merged_with(item)? {
-                same if same == *item => Ok(()),
-                other => {
+                merged if merged == *item => Ok(()),
+                requested => {
                     let (name, command) = (self.name, T::SET_COMMAND);
-                    let differences = differences(item, &other);
+                    let differences = differences(item, &requested);
                     let problem = format!(
                         "{name} already exists with different values: {differences}; use `{command}` to change them"
                     );

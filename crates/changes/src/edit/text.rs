@@ -1,4 +1,7 @@
 //! Patches the YAML text of a spec, or an excerpt of it, preserving the surrounding comments and formatting.
+//!
+//! *Block style* has one item per line, and *flow style* uses `[…]` and `{…}`. A `Route` is the path to a value, and
+//! the `yamlpath` crate calls the value's location in the text a *feature*.
 
 use hafleet_api::Failure;
 use hafleet_model::spec::{self, LoadBalancer};
@@ -19,7 +22,8 @@ pub(super) struct SpecText {
     pub(super) text: String,
     /// The number of list items that precede the excerpt.
     pub(super) skipped_items: usize,
-    /// Whether the text is JSON. JSON is serialised again as a whole, so patches are no-ops.
+    /// Whether the text is JSON. If so, the methods here do nothing, because the caller serialises the whole edited
+    /// spec instead.
     pub(super) is_json: bool,
 }
 
@@ -84,12 +88,12 @@ impl SpecText {
         if !document.query_exists(&list) {
             return self.set(parent, name, &Value::Array(vec![item.clone()]));
         }
-        let Some(last) = (item_count - self.skipped_items).checked_sub(1) else {
+        let Some(last_index) = (item_count - self.skipped_items).checked_sub(1) else {
             // The list is empty, so there is no item whose style could be copied.
             let value = to_yaml(&Value::Array(vec![item.clone()]))?;
             return self.patch(list, Op::Replace(value));
         };
-        if let Some(text) = insert_after(&document, &list.with_key(last), item) {
+        if let Some(text) = insert_after(&document, &list.with_key(last_index), item) {
             self.text = text;
             return Ok(());
         }
@@ -105,8 +109,8 @@ impl SpecText {
         (start, end): (usize, usize),
         change: impl FnOnce(&mut Vec<Value>),
     ) -> Result<(), Failure> {
-        let brackets = self.text.get(start..end).unwrap_or_default();
-        let Value::Array(mut items) = parse_fragment(brackets)? else {
+        let list_text = self.text.get(start..end).unwrap_or_default();
+        let Value::Array(mut items) = parse_fragment(list_text)? else {
             return Err(unsupported_syntax("expected a list"));
         };
         change(&mut items);
@@ -153,8 +157,8 @@ impl SpecText {
         }
         let document = self.document()?;
         if let Some((start, end)) = flow_span(&document, item) {
-            let braces = self.text.get(start..end).unwrap_or_default();
-            let Value::Object(mut fields) = parse_fragment(braces)? else {
+            let mapping_text = self.text.get(start..end).unwrap_or_default();
+            let Value::Object(mut fields) = parse_fragment(mapping_text)? else {
                 return Err(unsupported_syntax("expected a mapping"));
             };
             match value.is_null() {
@@ -210,8 +214,8 @@ fn flow_span(document: &Document, route: &Route<'_>) -> Option<(usize, usize)> {
     (is_flow && !text.contains('\n')).then_some(feature.location.byte_span)
 }
 
-/// Returns the text with `item` inserted after the item at `route`, in the same style. Returns `None` unless the list
-/// is in block style.
+/// Returns the text with `item` inserted after the item at `route`, in the same style. Returns `None` for a flow-style
+/// list.
 fn insert_after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String> {
     let feature = document.query_exact(route).ok()??;
     let (start, end) = feature.location.byte_span;
