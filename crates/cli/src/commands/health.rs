@@ -188,8 +188,8 @@ mod tests {
     #[test]
     fn lines_wrap_to_terminal_width_except_commands() {
         let long = v1::Problem {
-            sentence: "clients of site get errors: 31 of 100 requests since 1.7 runs on all nodes".into(),
-            cause: "revision 1.7 by ada took away the route for www.example.com, and no other one fits".into(),
+            sentence: "clients of site get errors: 31 of 100 requests failed since revision 1.7 was applied".into(),
+            cause: "revision 1.7 by ada removed the route for www.example.com, and no other route matches".into(),
             next_step: "hafleet rollback 1.6 --expect 1.7 --wait 30s -m 'clients of site got errors since 1.7'".into(),
             ..problem("errors", Level::Critical)
         };
