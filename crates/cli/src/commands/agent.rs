@@ -47,7 +47,8 @@ fn check_as_service_user() -> Option<ExitCode> {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // systemd would create the state directory before the first start. The path is `/var/lib/` if the unit sets none.
+    // Create the state directory, as systemd would before the first start. If the unit has none, `state_dir` is
+    // `/var/lib/`.
     let state_dir =
         Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
     if state_dir != Path::new("/var/lib/")

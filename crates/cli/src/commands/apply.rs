@@ -17,8 +17,8 @@ use crate::print::{self, Printer};
 use crate::prompt;
 use crate::spec_file::SpecFile;
 
-/// Applies a spec file. A haproxy.cfg inherits settings from the current spec, so its write fails if that spec changes
-/// in the meantime.
+/// Applies a spec file. The file may also be a haproxy.cfg, which inherits fleet settings from the current spec. In
+/// that case, the write fails if the current spec changes in the meantime.
 pub(crate) async fn apply(
     args: &ApplyArgs,
     target: &Target,
@@ -26,10 +26,10 @@ pub(crate) async fn apply(
 ) -> Result<(), Failure> {
     let mut file = SpecFile::read(&args.files)?;
     let mut loaded = file.load()?;
-    let files = file.read_referenced_files(&loaded)?;
+    let referenced_files = file.read_referenced_files(&loaded)?;
     let mut client = Client::connect(target).await?;
-    let base_revision = file.inherit_fleet_settings(&mut client).await?;
-    if base_revision.is_some() {
+    let inherited_revision = file.inherit_fleet_settings(&mut client).await?;
+    if inherited_revision.is_some() {
         loaded = file.load()?;
     }
     let has_rollout = loaded.spec.rollout.is_some();
@@ -37,24 +37,25 @@ pub(crate) async fn apply(
         let warning = client_impact::for_spec_change(&mut client, |_| loaded.spec).await;
         args.write.consent.confirm(warning, printer)?;
     }
-    let expected = args.write.expect.map(|revision| revision.to_string());
+    let expected_revision = args.write.expect.map(|revision| revision.to_string());
     // `trial` holds the `--canary` options.
     if args.trial.is_requested() {
-        let expected = expected.or(base_revision).unwrap_or_default();
-        return rollout::start(client, (&file, files), expected, args, printer).await;
+        let expected_revision = expected_revision.or(inherited_revision).unwrap_or_default();
+        return rollout::start(client, (&file, referenced_files), expected_revision, args, printer).await;
     }
     let watcher = WriteWatcher::prepare(&mut client, &args.write).await?;
     let mut request = v1::ApplySpecRequest {
         spec: file.text.clone(),
-        expected_revision: expected.or(base_revision).unwrap_or_default(),
+        expected_revision: expected_revision.or(inherited_revision).unwrap_or_default(),
         comment: args.write.comment.clone(),
         force_without_majority: args.write.force_without_majority,
         spent: client::elapsed_since_start(),
-        files,
+        files: referenced_files,
         without_tests: args.without_tests,
         ..v1::ApplySpecRequest::default()
     };
     args.waves.add_to(&mut request, &args.write);
+    // While queued behind a rollout, the write must not undo changes made after `seen_revision`, unless `--overwrite`.
     let seen_revision = watcher.as_ref().filter(|_| !args.waves.overwrite);
     let seen_revision = seen_revision.map(|watcher| watcher.base_revision.as_str());
     let response = waves::apply_queued(&mut client, request, seen_revision, args.write.wait).await;
@@ -94,9 +95,9 @@ pub(crate) async fn rollback(
 ) -> Result<(), Failure> {
     let mut client = Client::connect(target).await?;
     if revision.is_none()
-        && let Some(canary) = rollout::fetch_unpromoted_rollout(&mut client).await?
+        && let Some(active_rollout) = rollout::fetch_unpromoted_rollout(&mut client).await?
     {
-        return abort_rollout_instead(&mut client, &canary, write, printer).await;
+        return abort_rollout_instead(&mut client, &active_rollout, write, printer).await;
     }
     let (revision, description) = match revision {
         Some(revision) => (revision.to_string(), None),
@@ -124,14 +125,14 @@ pub(crate) async fn rollback(
     finish(client, &response, write, watcher, printer).await
 }
 
-/// Aborts `canary` without changing the fleet's spec, because the change to undo is not a revision yet.
+/// Aborts the rollout instead of restoring a revision, because its candidate has not become the fleet's spec yet.
 async fn abort_rollout_instead(
     client: &mut Client,
-    canary: &v1::Rollout,
+    active_rollout: &v1::Rollout,
     write: &WriteArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let author = canary.provenance.clone().unwrap_or_default().author;
+    let author = active_rollout.provenance.clone().unwrap_or_default().author;
     if !write.consent.yes {
         if !printer.can_prompt() {
             return Err(Failure::invalid(format_args!(
@@ -152,7 +153,7 @@ async fn abort_rollout_instead(
         return Err(Failure::new(Exit::Refused, message));
     }
     let request = client.request(v1::AbortRolloutRequest {
-        expected_digest: canary.digest.clone(),
+        expected_digest: active_rollout.digest.clone(),
         comment: write.comment.clone(),
         force_without_majority: write.force_without_majority,
     });
@@ -169,14 +170,14 @@ async fn abort_rollout_instead(
         format!("aborted the rollout by {author}; the fleet stays at revision {revision}")
     })?;
     if let Some(wait) = write.wait {
-        rollout::wait_for_rollback(client, canary, wait).await?;
+        rollout::wait_for_rollback(client, active_rollout, wait).await?;
     }
     ensure_committed(&response, write)
 }
 
-/// Prompts if the rollback would affect clients, or if the user gave no revision: after an earlier rollback, the
-/// default may be the bad revision. `default_description` describes the default, and is `None` if the user gave a
-/// revision.
+/// Prompts if the rollback would affect clients. Also prompts if the user named no revision, because after an earlier
+/// rollback the previous revision may be the faulty one. In that case, `default_description` describes the revision
+/// that will be restored; otherwise it is `None`.
 async fn confirm_rollback(
     client: &mut Client,
     revision: &str,
@@ -256,7 +257,8 @@ pub(crate) async fn finish(
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
-            // Fail now if the fleet has already rolled the change back. The deadline has passed, so this does not wait.
+            // If the fleet has already rolled the change back, report that instead. A deadline of now checks without
+            // waiting.
             let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }

@@ -35,8 +35,8 @@ fn format_records(response: &v1::ListAuditResponse) -> String {
             rows,
         )
     };
-    for missing in &response.missing {
-        text.push_str(&format!("\n\nresults are incomplete: {missing}"));
+    for unresponsive_node in &response.missing {
+        text.push_str(&format!("\n\nresults are incomplete: {unresponsive_node}"));
     }
     text
 }

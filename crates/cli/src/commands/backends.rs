@@ -36,7 +36,7 @@ fn backend_states(node: &NodeView) -> Vec<BackendState> {
         *total += 1;
         *up += usize::from(server.status.starts_with("UP") || server.status == "no check");
     }
-    // Generated backends such as `web:limit:0` only hold a stick table.
+    // Omit the backends that hafleet generates only to hold a stick table, such as `web:limit:0`.
     let backends = node.backends.iter().filter(|backend| {
         !backend.name.contains(':') || counts.contains_key(backend.name.as_str())
     });
@@ -125,6 +125,7 @@ mod tests {
         }
     }
 
+    /// Returns the table's rows, with the columns: backend, state, servers up, sessions and seen by.
     fn rows(nodes: &[NodeView]) -> Vec<String> {
         let states: Vec<_> = nodes.iter().flat_map(backend_states).collect();
         let text = table(&states, nodes.len());

@@ -88,7 +88,7 @@ pub(crate) struct UnblockArgs {
     pub write: BasicWriteArgs,
 }
 
-/// The CIDRs that one address, CIDR or range argument expands to.
+/// The CIDRs that one command-line argument expands to. A range can need several.
 #[derive(Debug, Clone)]
 pub(crate) struct NetworkArg(Vec<Network>);
 
@@ -158,7 +158,7 @@ async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     printer.print(&list, |list| format_blocklist(list, Timestamp::now()))
 }
 
-/// Formats the CIDRs, with each IPv6 address widened to its /64.
+/// Formats the CIDRs. A single IPv6 address is widened to its /64, because one client usually controls the whole /64.
 fn cidr_strings(entries: &[NetworkArg]) -> Vec<String> {
     let networks = entries.iter().flat_map(|entry| &entry.0);
     networks
@@ -166,7 +166,7 @@ fn cidr_strings(entries: &[NetworkArg]) -> Vec<String> {
         .collect()
 }
 
-/// Returns the user's own address if the command runs in an SSH session, so that the agent can prevent a lockout.
+/// Returns the address of the user's SSH client, if any, so that the agent can prevent users from blocking themselves.
 fn ssh_client_address() -> Option<IpAddr> {
     let connection = std::env::var("SSH_CONNECTION").ok()?;
     connection.split(' ').next()?.parse().ok()
@@ -225,11 +225,11 @@ fn finish(
 
 /// Returns the reason that `node` has not applied the write, or `None` if it has.
 fn pending_reason(node: &v1::BlocksOnNode, response: &v1::WriteBlocksResponse) -> Option<String> {
-    let revision = |text: &str| text.parse::<hafleet_model::Revision>().ok();
+    let parse_revision = |text: &str| text.parse::<hafleet_model::Revision>().ok();
     let desired = response.revision.as_ref();
-    let desired = desired.and_then(|desired| revision(&desired.revision));
+    let desired = desired.and_then(|desired| parse_revision(&desired.revision));
     match node.problem.as_str() {
-        "" if revision(&node.revision) >= desired => None,
+        "" if parse_revision(&node.revision) >= desired => None,
         "" => Some("the HAProxy update is pending".to_owned()),
         problem => Some(problem.to_owned()),
     }

@@ -128,11 +128,11 @@ async fn replacement_warning(
     }))
 }
 
-/// Returns the `names` that a certificate for `covering` matches neither exactly nor by wildcard.
-fn not_covered(mut names: Vec<String>, covering: &[String]) -> Vec<String> {
+/// Returns the `names` that match none of `certified_names`, either exactly or by wildcard.
+fn not_covered(mut names: Vec<String>, certified_names: &[String]) -> Vec<String> {
     names.retain(|name| {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        !(covering.contains(name) || wildcard.is_some_and(|name| covering.contains(&name)))
+        !(certified_names.contains(name) || wildcard.is_some_and(|name| certified_names.contains(&name)))
     });
     names
 }
@@ -153,7 +153,7 @@ async fn get(client: &mut Client, name: &CertificateName) -> Result<v1::Certific
     into_message(client.admin.get_certificate(request).await)
 }
 
-/// Reads `files` into a bundle locally, so that a private key is only sent together with its certificate.
+/// Reads and validates `files` locally, so that a private key is never sent without its certificate.
 fn read_bundle(files: &[PathBuf], password_file: Option<&Path>) -> Result<Bundle, Failure> {
     let password = password_file.map(|file| read_text_limited(file, MAX_PASSWORD_BYTES));
     let password = password.transpose()?;
@@ -219,6 +219,7 @@ fn format_list(list: &v1::ListCertificatesResponse) -> String {
 }
 
 fn format_certificates(list: &v1::ListCertificatesResponse) -> String {
+    // If the fleet orders certificates through ACME, use the table that also shows those orders.
     if !list.orders.is_empty() {
         return orders::table(list);
     }
@@ -243,12 +244,12 @@ fn row(info: &v1::CertificateInfo) -> Vec<(String, Tone)> {
             plain(used_by),
         ];
     };
-    let sha256: String = certificate.sha256.chars().take(16).collect();
+    let sha256_prefix: String = certificate.sha256.chars().take(16).collect();
     vec![
         plain(&info.name),
         plain(format_domains(certificate)),
         format_expiry(certificate, Timestamp::now()),
-        plain(sha256),
+        plain(sha256_prefix),
         plain(used_by),
     ]
 }
@@ -287,20 +288,20 @@ pub(super) fn format_expiry(
         return plain("-");
     };
     let text = format_time(certificate.not_after.as_ref());
-    let day = text.split('T').next().unwrap_or_default();
+    let date = text.split('T').next().unwrap_or_default();
     let not_before = certificate
         .not_before
         .as_ref()
         .map_or(0, |not_before| not_before.seconds);
     let now = now.as_second();
-    let (remaining, expires_soon) = (
+    let (remaining_seconds, expires_soon) = (
         not_after.seconds - now,
         is_near_expiry(not_before, not_after.seconds, now),
     );
-    match remaining.div_euclid(86_400) {
-        days if days < 0 => (format!("{day} (expired)"), Tone::Bad),
-        days if expires_soon => (format!("{day} ({days} days)"), Tone::Warning),
-        days => (format!("{day} ({days} days)"), Tone::Plain),
+    match remaining_seconds.div_euclid(86_400) {
+        days if days < 0 => (format!("{date} (expired)"), Tone::Bad),
+        days if expires_soon => (format!("{date} ({days} days)"), Tone::Warning),
+        days => (format!("{date} ({days} days)"), Tone::Plain),
     }
 }
 
@@ -358,7 +359,7 @@ mod tests {
     #[test]
     fn expiry_is_highlighted_by_remaining_time() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
-        let tone = |days: i64| {
+        let expiry_after_days = |days: i64| {
             let certificate = v1::TrafficCertificate {
                 not_after: Some(pbjson_types::Timestamp {
                     seconds: now.as_second() + days * 86_400,
@@ -368,9 +369,9 @@ mod tests {
             };
             format_expiry(&certificate, now)
         };
-        assert_eq!(tone(-1).1, Tone::Bad);
-        assert_eq!(tone(20).1, Tone::Warning);
-        assert_eq!(tone(90), ("2027-04-15 (90 days)".to_owned(), Tone::Plain));
+        assert_eq!(expiry_after_days(-1).1, Tone::Bad);
+        assert_eq!(expiry_after_days(20).1, Tone::Warning);
+        assert_eq!(expiry_after_days(90), ("2027-04-15 (90 days)".to_owned(), Tone::Plain));
     }
 
     #[test]
@@ -383,7 +384,7 @@ mod tests {
 
     #[test]
     fn long_domain_lists_are_abbreviated() {
-        let names = |count: usize| {
+        let format_with_name_count = |count: usize| {
             let certificate = v1::TrafficCertificate {
                 subject: "CN=x".into(),
                 names: (0..count).map(|number| number.to_string()).collect(),
@@ -391,8 +392,8 @@ mod tests {
             };
             super::format_domains(&certificate)
         };
-        assert_eq!(names(0), "CN=x");
-        assert_eq!(names(3), "0, 1, 2");
-        assert_eq!(names(5), "0, 1 and 3 more");
+        assert_eq!(format_with_name_count(0), "CN=x");
+        assert_eq!(format_with_name_count(3), "0, 1, 2");
+        assert_eq!(format_with_name_count(5), "0, 1 and 3 more");
     }
 }

@@ -27,9 +27,9 @@ use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::spec_file::SpecFile;
 
-/// The paths on a node with the default agent configuration, which local rendering assumes.
+/// The runtime socket of a node with the default agent configuration. Local rendering assumes the `DEFAULT_*` paths.
 const DEFAULT_SOCKET: &str = "/var/lib/hafleet/run/haproxy-1.sock";
-/// Each configuration has its own subdirectory here.
+/// The parent directory of the maps. Each rendered configuration has its own subdirectory.
 const DEFAULT_MAPS_DIR: &str = "/var/lib/hafleet/haproxy/maps";
 const DEFAULT_SERVER_STATE: &str = "/var/lib/hafleet/haproxy/server-state";
 const DEFAULT_CERTIFICATE_DIR: &str = "/etc/hafleet/certificates";
@@ -44,8 +44,8 @@ const NOT_INSTALLED: &str = "it is not installed on this machine";
 #[derive(Serialize)]
 struct ValidationReport {
     valid: bool,
-    /// The validator: `the fleet`, `HAProxy`, or `its form alone` if HAProxy was skipped. Scripts may match these
-    /// values.
+    /// What validated the spec: `the fleet`, `HAProxy`, or `its form alone` (only the fields were checked, without
+    /// HAProxy). Scripts may match these values.
     checked_by: &'static str,
     warnings: Vec<Diagnostic>,
     /// The number of routing tests that passed.
@@ -62,7 +62,7 @@ pub(crate) async fn validate(
 ) -> Result<(), Failure> {
     let file = &SpecFile::read(files)?;
     let mut loaded = file.load()?;
-    // Local validation has no current spec, so it cannot exempt what the fleet already runs.
+    // Without `--endpoint` the fleet's current spec is unknown (`None`), so nothing in it is exempt from the checks.
     let report = if target.endpoint.is_empty() {
         spec::check_proposal(&loaded, SpecPermission::Apply, None)
             .and_then(|()| crate::FEATURES.check(&loaded))
@@ -141,7 +141,7 @@ async fn validate_locally(
         loaded,
         &local_node_context(None, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?,
     )?;
-    let skipped = |reason, tests, warnings| {
+    let skipped_report = |reason, tests, warnings| {
         Ok(ValidationReport {
             valid: true,
             checked_by: "its form alone",
@@ -150,23 +150,23 @@ async fn validate_locally(
             skip_reason: Some(reason),
         })
     };
-    let has_certificates = uses_node_certificates(loaded);
+    let needs_node_certificates = uses_node_certificates(loaded);
     let skip_reason = "the certificates are on the nodes";
-    if has_certificates && loaded.spec.tests.is_empty() {
-        return skipped(skip_reason, 0, Vec::new());
+    if needs_node_certificates && loaded.spec.tests.is_empty() {
+        return skipped_report(skip_reason, 0, Vec::new());
     }
     let binary = match Binary::find(None).await {
         Ok(binary) => binary,
         Err(BinaryError::Missing { .. }) => {
-            return skipped(NOT_INSTALLED, 0, Vec::new());
+            return skipped_report(NOT_INSTALLED, 0, Vec::new());
         }
         Err(error) => return Err(anyhow::Error::from(error).into()),
     };
     let haproxy = LocalHaproxy::new(rendered, binary)?;
-    if has_certificates {
-        // Routing tests need no certificates.
+    if needs_node_certificates {
+        // HAProxy cannot load the full configuration without the certificates, but the routing tests do not need them.
         let warnings = haproxy.run_routing_tests(file, loaded).await?;
-        return skipped(skip_reason, loaded.spec.tests.len(), warnings);
+        return skipped_report(skip_reason, loaded.spec.tests.len(), warnings);
     }
     let checker = haproxy.checker();
     let result = checker.check(&haproxy.rendered, SpecPermission::Apply);
@@ -198,10 +198,8 @@ pub(super) struct LocalHaproxy {
 }
 
 impl LocalHaproxy {
-    /// Renders `loaded` for `node` and locates the local HAProxy. `file` provides the locations of errors.
-    ///
-    /// # Errors
-    /// Fails if the spec cannot be rendered or HAProxy is not installed.
+    /// Renders `loaded` for `node` and locates the local HAProxy. Fails if HAProxy is not installed or the spec cannot
+    /// be rendered. `file` provides the line numbers for errors.
     pub(super) async fn find(
         file: &SpecFile,
         loaded: &LoadedSpec,

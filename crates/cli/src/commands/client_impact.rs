@@ -15,9 +15,8 @@ use crate::print::truncated_list;
 /// The time that each load balancer has to report its server states.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Describes what clients would lose if `change` were applied to the current spec.
-///
-/// Returns `None` if they would lose nothing, or if the current spec cannot be fetched or parsed.
+/// Describes what clients would lose if `change` were applied to the current spec. Returns `None` if they would lose
+/// nothing, or if the current spec cannot be fetched or parsed.
 pub(crate) async fn for_spec_change(
     client: &mut Client,
     change: impl FnOnce(&Spec) -> Spec,
@@ -31,14 +30,14 @@ pub(crate) async fn for_spec_change(
     describe(&lost)
 }
 
-/// Fetches and parses the spec of `revision`, or of the latest revision if it is empty.
+/// Fetches and parses the spec of `revision`. An empty `revision` selects the latest.
 pub(crate) async fn fetch_parsed_spec(client: &mut Client, revision: &str) -> Option<Spec> {
     let text = fetch_spec_text(client, revision).await.ok()?;
     spec::load(&text).ok().map(|loaded| loaded.spec)
 }
 
-/// Describes what clients would lose without `server`. Returns `None` if another server is available, or if the states
-/// are unknown.
+/// Describes what clients would lose without `server`. Returns `None` if its backend has another available server, or
+/// if the server states are unknown.
 pub(crate) async fn for_server(client: &Client, server: &ServerPath) -> Option<String> {
     describe(&backends_left_without_servers(client, std::slice::from_ref(server)).await)
 }
@@ -47,7 +46,7 @@ fn describe(lost: &[String]) -> Option<String> {
     (!lost.is_empty()).then(|| format!("clients will lose {}", truncated_list(lost)))
 }
 
-/// Describes each backend that would have no available server without `removed`.
+/// Describes each backend that would have no available server once the `removed` servers are gone.
 async fn backends_left_without_servers(client: &Client, removed: &[ServerPath]) -> Vec<String> {
     let Some(expression) = losses::serving_servers_query(removed) else {
         return Vec::new();

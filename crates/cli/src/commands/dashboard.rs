@@ -49,7 +49,7 @@ pub(crate) enum DashboardCommand {
     Login,
 }
 
-/// A dashboard host with one session, granted to the first browser that opens the login link.
+/// A session provider with a single session, which goes to the first browser that opens the login link.
 struct SingleUserHost {
     /// The digest of the login link's secret, or `None` once the link has been used.
     secret: Mutex<Option<Digest>>,
@@ -106,7 +106,7 @@ pub(crate) async fn run(
             args.listen
         )));
     }
-    // Report connection errors in the terminal instead of the browser.
+    // Test the connection now, so that errors appear in the terminal instead of the browser.
     Client::connect(target).await?;
     let (credentials, _) = load_credentials(target.identity.as_deref())?;
     let user = DashboardUser::from_identity(credentials.identity()).ok_or_else(|| {
@@ -118,7 +118,7 @@ pub(crate) async fn run(
         .await
         .map_err(|error| Failure::invalid(format_args!("--listen {}: {error}", args.listen)))?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
-    let (secret, digest) = new_secret();
+    let (secret, secret_digest) = new_secret();
     let url = format!("http://{address}{}", login_path(&secret));
     printer.print(&json!({"url": url}), |_| {
         format!("{url}\nserving until Ctrl-C")
@@ -141,13 +141,13 @@ pub(crate) async fn run(
         Arc::new(FleetConnector(target.clone())),
         Arc::default(),
     );
-    let host = SingleUserHost {
-        secret: Mutex::new(Some(digest)),
+    let provider = SingleUserHost {
+        secret: Mutex::new(Some(secret_digest)),
         session,
         logged_in,
     };
     let is_tls = false;
-    let app = router(Arc::new(Authenticator::new(Arc::new(host), is_tls)));
+    let app = router(Arc::new(Authenticator::new(Arc::new(provider), is_tls)));
     tokio::select! {
         () = hafleet_api::http::serve(connections, app, stop.clone()) => {}
         _ = tokio::signal::ctrl_c() => stop.cancel(),
@@ -155,7 +155,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Opens `url` through a private redirect file, because other users could read its secret from the browser's command line.
+/// Opens `url` through a private HTML redirect file, because other users could read the URL's secret from the browser's
+/// command line. Returns the file's directory, which is deleted when dropped.
 fn open_in_browser(url: &str) -> io::Result<TempDir> {
     let mut directory = tempfile::Builder::new();
     directory

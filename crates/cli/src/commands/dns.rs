@@ -1,5 +1,6 @@
 //! `hafleet dns`: lists, previews, adopts and releases the DNS records that point to the fleet. In the API, `wanted`
-//! means the desired records, `held_back` the reasons for deferring a change, and `holder` the owner of a name.
+//! means the desired records, `held_back` the reasons for deferring a change, `holder` the owner of a name, and
+//! `standing` the status of a check or node.
 
 use hafleet_api::v1;
 use hafleet_query::{Answer, Datum, Standing};
@@ -56,7 +57,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Adds what the leader last read from the DNS provider, and its age, to the result of `check dns`.
+/// Adds to the result of `check dns` whether the records that the leader last read from the provider were as desired.
 pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
     let request = client.request(v1::ListDnsRequest {});
     let names = match into_message(client.admin.list_dns(request).await) {
@@ -67,11 +68,11 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
             return;
         }
     };
-    let oldest = names
+    let oldest_read = names
         .iter()
         .filter_map(|name| name.read_at)
         .min_by_key(|time| time.seconds);
-    let Some(oldest) = oldest else {
+    let Some(oldest_read) = oldest_read else {
         // The spec has no names, the leader has not read any yet, or the leader's version does not report read times.
         if names.iter().any(|name| name.published.is_empty()) && result.standing() == Standing::Ok {
             result.set_standing(Standing::Unknown);
@@ -80,23 +81,23 @@ pub(super) async fn add_last_read(client: &mut Client, result: &mut Answer) {
         return;
     };
     let now = Timestamp::now();
-    let in_sync = names
+    let in_sync_count = names
         .iter()
         .filter(|name| name.read_at.is_some() && records_match(&name.wanted, &name.published));
-    let in_sync = in_sync.count();
+    let in_sync_count = in_sync_count.count();
     let read_summary = format!(
-        "{in_sync} of {} names had the desired records when read {}",
+        "{in_sync_count} of {} names had the desired records when read {}",
         names.len(),
-        format_age(&oldest, now)
+        format_age(&oldest_read, now)
     );
-    // The leader reports a problem only after it has lasted for some seconds.
-    if in_sync < names.len() && result.standing() == Standing::Ok {
+    // The leader reports a mismatch only after several seconds, so the check may still be OK. Raise it to a warning.
+    if in_sync_count < names.len() && result.standing() == Standing::Ok {
         result.set_standing(Standing::Warning);
         result.summary = read_summary;
     } else {
         result.summary = format!("{}; {read_summary}", result.summary);
     }
-    let age = now.as_second().saturating_sub(oldest.seconds).max(0);
+    let age = now.as_second().saturating_sub(oldest_read.seconds).max(0);
     result.performance.push(Datum::count("read_age", age));
 }
 
@@ -113,7 +114,7 @@ async fn adoption_warning(client: &mut Client, name: &str) -> Result<Option<Stri
     }))
 }
 
-/// Returns the warning for releasing `names`, or all of the fleet's names if it is empty, with their current values.
+/// Returns the warning for releasing `names`, including their current records. An empty `names` means all names.
 async fn release_warning(
     client: &mut Client,
     names: &[String],
@@ -145,7 +146,7 @@ async fn release_warning(
     })
 }
 
-/// Compares DNS names, ignoring case and a trailing dot in `name`.
+/// Returns whether `entry` is for `name`, ignoring case and a trailing dot in `name`.
 fn has_name(entry: &v1::DnsName, name: &str) -> bool {
     entry.name.eq_ignore_ascii_case(name.trim_end_matches('.'))
 }
@@ -201,7 +202,7 @@ fn name_row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         (false, true) => ("updating".to_owned(), Tone::Warning),
         (false, false) => ("deferred".to_owned(), Tone::Bad),
     };
-    let changed = match (&name.changed_at, &name.in_sync_at) {
+    let last_change = match (&name.changed_at, &name.in_sync_at) {
         (Some(time), Some(_)) => format!("{}, in sync", format_age(time, now)),
         (Some(time), None) => format!("{}, propagating", format_age(time, now)),
         (None, _) => "none by this leader".to_owned(),
@@ -217,7 +218,7 @@ fn name_row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
                 .as_ref()
                 .map_or_else(|| "unknown".to_owned(), |at| format_age(at, now)),
         ),
-        plain(changed),
+        plain(last_change),
         plain(holder),
         state,
     ]
@@ -267,28 +268,28 @@ fn format_change(change: &v1::DnsChange) -> String {
         "" => String::new(),
         identifier => format!(" [{identifier}{}]", weight.unwrap_or_default()),
     };
-    let (kind, ttl) = (&record.r#type, record.ttl);
+    let (record_type, ttl) = (&record.r#type, record.ttl);
     let ttl = if ttl > 0 {
         format!(" {ttl} s")
     } else {
         String::new()
     };
     format!(
-        "  {sign} {kind}{ttl}{identifier} {}",
+        "  {sign} {record_type}{ttl}{identifier} {}",
         format_values(std::slice::from_ref(&record))
     )
 }
 
-/// Formats the values of all record sets, except those with weight 0.
+/// Formats the values of the record sets. Omits sets with weight 0, which normally receive no traffic.
 fn format_values(sets: &[v1::DnsRecord]) -> String {
     let sets = sets.iter().filter(|set| set.weight != Some(0));
-    let all = sets.flat_map(|set| {
+    let values = sets.flat_map(|set| {
         let alias = (!set.alias.is_empty()).then_some(&set.alias);
         set.values.iter().chain(alias).cloned()
     });
-    let all: Vec<_> = all.collect();
-    let visible = all.get(..MAX_VALUES).unwrap_or(&all).join(" ");
-    match all.len().saturating_sub(MAX_VALUES) {
+    let values: Vec<_> = values.collect();
+    let visible = values.get(..MAX_VALUES).unwrap_or(&values).join(" ");
+    match values.len().saturating_sub(MAX_VALUES) {
         0 => visible,
         more => format!("{visible} and {more} more"),
     }

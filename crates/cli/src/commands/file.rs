@@ -97,7 +97,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Fetches the file `name` with its content, or lists all files if `name` is empty.
+/// Fetches the file `name` with its content. An empty `name` lists all files instead.
 async fn fetch_files(
     name: String,
     revision: Option<Revision>,

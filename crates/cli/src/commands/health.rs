@@ -38,14 +38,14 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         "{}: {summary} (as seen by {})",
         status.fleet, status.node_id
     )];
-    let serious: Vec<_> = with_level(Level::Critical)
+    let serious_problems: Vec<_> = with_level(Level::Critical)
         .chain(with_level(Level::Warning))
         .collect();
-    let now = status.at.as_ref().map_or(0, |at| at.seconds);
-    for problem in serious.iter().take(MAX_DETAILED_PROBLEMS) {
+    let now = status.at.as_ref().map_or(0, |time| time.seconds);
+    for problem in serious_problems.iter().take(MAX_DETAILED_PROBLEMS) {
         lines.extend(format_problem(problem, now, width));
     }
-    if let Some(remaining) = serious
+    if let Some(remaining) = serious_problems
         .get(MAX_DETAILED_PROBLEMS..)
         .filter(|remaining| !remaining.is_empty())
     {
@@ -60,8 +60,9 @@ pub(crate) fn format_health(status: &v1::FleetStatus, width: Option<u16>) -> Str
         );
         lines.push(wrap(&remaining, INDENT, width));
     }
+    // List each ID once, in display order, for the `hafleet explain` hint.
     let mut ids: Vec<&str> = Vec::new();
-    for problem in serious.iter().take(MAX_DETAILED_PROBLEMS) {
+    for problem in serious_problems.iter().take(MAX_DETAILED_PROBLEMS) {
         if !ids.contains(&problem.id.as_str()) {
             ids.push(&problem.id);
         }
@@ -153,11 +154,11 @@ mod tests {
             format_health(&status(Vec::new()), None),
             "shop: healthy (as seen by lb1)"
         );
-        let old = v1::FleetStatus {
+        let from_old_agent = v1::FleetStatus {
             judged: false,
             ..status(Vec::new())
         };
-        let output = format_health(&old, None);
+        let output = format_health(&from_old_agent, None);
         assert!(output.contains("health unknown"), "{output}");
         let problems = vec![
             problem("a", Level::Critical),
@@ -187,20 +188,20 @@ mod tests {
     }
     #[test]
     fn lines_wrap_to_terminal_width_except_commands() {
-        let long = v1::Problem {
+        let long_problem = v1::Problem {
             sentence: "clients of site get errors: 31 of 100 requests failed since revision 1.7 was applied".into(),
             cause: "revision 1.7 by ada removed the route for www.example.com, and no other route matches".into(),
             next_step: "hafleet rollback 1.6 --expect 1.7 --wait 30s -m 'clients of site got errors since 1.7'".into(),
             ..problem("errors", Level::Critical)
         };
-        let output = format_health(&status(vec![long.clone()]), Some(80));
+        let output = format_health(&status(vec![long_problem.clone()]), Some(80));
         let (commands, others): (Vec<_>, Vec<_>) =
             output.lines().partition(|line| line.contains("$ hafleet"));
         assert!(
             others.iter().all(|line| line.chars().count() <= 80),
             "{output}"
         );
-        assert!(commands[0].ends_with(&long.next_step), "{output}");
+        assert!(commands[0].ends_with(&long_problem.next_step), "{output}");
         assert!(commands[1].ends_with("hafleet explain errors"), "{output}");
         assert!(output.contains("for 60 s"), "{output}");
     }

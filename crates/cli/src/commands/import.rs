@@ -21,7 +21,7 @@ use crate::spec_file::SpecFile;
 const MAX_INLINE_BYTES: usize = 4096;
 const MAX_INLINE_LINES: usize = 100;
 
-/// Prints the spec that is equivalent to a haproxy.cfg. Parts that remain raw text are reported on standard error.
+/// Prints the spec that is equivalent to a haproxy.cfg. Notes on stderr list the parts that stay in raw HAProxy syntax.
 pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     let file = SpecFile::read(&args.files)?;
     let Some(text) = file.load()?.spec.haproxy_cfg else {
@@ -43,7 +43,8 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
     if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
         spec.insert("files".to_owned(), json!(referenced.files));
     }
-    // Do not report a file twice. The importer already reports the certificates of binds.
+    // Add a note for each skipped file, unless the importer has already reported it, as it does for a bind's
+    // certificate.
     let mut skipped = referenced.skipped;
     let mentions = |note: &ImportNote, file: &str| note.message.split(' ').any(|word| word == file);
     skipped.retain(|(file, _)| !notes.iter().any(|note| mentions(note, file)));
@@ -61,9 +62,9 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
 struct ReferencedFiles {
     /// The entries for the spec's `files`.
     files: BTreeMap<String, Value>,
-    /// The name of each imported file in the spec, keyed by its name in the configuration.
+    /// Maps the name of each imported file in the haproxy.cfg to its name in the spec.
     names: BTreeMap<String, String>,
-    /// The name and note of each file that is not imported and must therefore exist on each node.
+    /// A `(file name, note)` pair for each file that is not imported and must therefore exist on each node.
     skipped: Vec<(String, ImportNote)>,
 }
 
@@ -71,17 +72,17 @@ impl ReferencedFiles {
     /// Reads the files that `text` references. `args.files` are the paths from which `text` was read.
     fn collect(text: &str, args: &ImportArgs) -> Result<Self, Failure> {
         let working_dir = std::env::current_dir().map_err(anyhow::Error::from)?;
-        let first = args.files.first().map_or(Path::new("-"), PathBuf::as_path);
-        let config_dir = match first.is_dir() {
-            true => first,
-            false => first.parent().unwrap_or(first),
+        let config_path = args.files.first().map_or(Path::new("-"), PathBuf::as_path);
+        let config_dir = match config_path.is_dir() {
+            true => config_path,
+            false => config_path.parent().unwrap_or(config_path),
         };
-        let bases = BaseDirs {
+        let base_dirs = BaseDirs {
             config: working_dir.join(config_dir),
             working_dir: working_dir.clone(),
         };
         let (mut referenced, mut imported) = (Self::default(), ImportedFiles::default());
-        for file in referenced_files(text, &bases) {
+        for file in referenced_files(text, &base_dirs) {
             // Nodes already have the files in the certificate directory.
             if Path::new(&file.name).starts_with(&args.certificate_dir) {
                 continue;

@@ -129,7 +129,7 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
         Supervisor::Unit(unit) => unit,
         _ => format!("HAProxy (process {})", haproxy.process.pid),
     });
-    // If an unmanaged HAProxy is serving, `hafleet adopt` must take it over instead.
+    // Do not start the agent beside an unmanaged HAProxy. The user must run `hafleet adopt` to take that HAProxy over.
     let started = existing_name.is_none() && !args.no_start && systemd::is_booted();
     if started {
         systemd::install_agent()?;
@@ -144,11 +144,11 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     } else if !started {
         next_steps.insert(0, "To start the agent: hafleet agent".to_owned());
     }
-    let address = Config::load(Path::new(AGENT_CONFIG_PATH));
+    let config = Config::load(Path::new(AGENT_CONFIG_PATH));
     let output = InitOutput {
         node: node.to_string(),
         fleet: identity.fleet.to_string(),
-        address: address.map_err(Failure::invalid)?.address().ip(),
+        address: config.map_err(Failure::invalid)?.address().ip(),
         started,
         serves_already: existing_name,
         witness: args.witness,
@@ -165,24 +165,24 @@ pub(crate) async fn run(args: &InitArgs, target: &Target, printer: Printer) -> R
     })
 }
 
-/// Obtains a new identity for an existing node, if the fleet no longer accepts its current identity.
+/// Handles `init` on a machine that is already a node: with `--join`, replaces a certificate that the fleet rejects.
 async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
     let config = Config::load(Path::new(AGENT_CONFIG_PATH)).map_err(Failure::invalid)?;
     let node = &config.node_id;
-    let already_initialised = |detail: &str| {
+    let fail_already_initialised = |detail: &str| {
         let message =
             format!("{AGENT_CONFIG_PATH} exists: this machine is already node {node}{detail}");
         Err(Failure::new(Exit::Refused, message))
     };
     let Some(host) = &args.join else {
-        return already_initialised("");
+        return fail_already_initialised("");
     };
     let (seed, join_address) = parse_join_host(host);
     if let Ok(current) = hafleet_agent::own_credentials(&config) {
         match hafleet_identity::connect(&current, &with_default_port(&seed), ExpectedPeer::AnyNode)
             .await
         {
-            Ok(_) => return already_initialised(&format!(", and {seed} accepts its certificate")),
+            Ok(_) => return fail_already_initialised(&format!(", and {seed} accepts its certificate")),
             // Only a rejected certificate needs to be replaced.
             Err(ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }) => {}
             Err(error) => return Err(connection_failure(&[error])),
@@ -196,7 +196,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
         )));
     }
     let directory = config.identity_directory();
-    let join = JoinArgs {
+    let join_args = JoinArgs {
         token_file: None,
         node: None,
         address: args.address.into_iter().collect(),
@@ -209,7 +209,7 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
     };
     create_private_directory(&directory)?;
     let credentials =
-        join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?;
+        join::obtain_certificate(&token, &join_args, &files, target.call_timeout()).await?;
     systemd::chown_to_agent(&directory)?;
     let output = InitOutput {
         node: node.to_string(),
@@ -239,36 +239,36 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
             Failure::invalid("cannot detect this machine's address, because it has no default route; specify it with --address IP")
         })?,
     };
-    let directory = Path::new(ROOT_CA_DIR);
-    if directory.join("ca.pem").exists() {
+    let ca_dir = Path::new(ROOT_CA_DIR);
+    if ca_dir.join("ca.pem").exists() {
         return Err(Failure::new(
             Exit::Refused,
             format!("{ROOT_CA_DIR} already contains the root CA of a fleet; move it away first"),
         ));
     }
     let root_ca = RootCa::create(fleet.clone()).map_err(anyhow::Error::from)?;
-    create_private_directory(directory)?;
-    root_ca.save(directory).map_err(Failure::invalid)?;
-    let issue = |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
+    create_private_directory(ca_dir)?;
+    root_ca.save(ca_dir).map_err(Failure::invalid)?;
+    let issue_identity = |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
         let request = IssueRequest {
             addresses,
             valid_for: ROOT_ISSUED_CERT_LIFETIME,
             ..IssueRequest::new(principal)
         };
-        let (revocations, issued) = issue_and_record(&root_ca, directory, request)?;
+        let (revocations, issued) = issue_and_record(&root_ca, ca_dir, request)?;
         create_private_directory(out)?;
         let files = issued
             .save(root_ca.certificate_pem(), out)
             .map_err(Failure::invalid)?;
         crl_files::save_with_identity(&revocations, &files)
     };
-    issue(
+    issue_identity(
         Principal::Node(node.clone()),
         vec![address],
         Path::new(NODE_IDENTITY_DIR),
     )?;
     intermediate_ca::stage(
-        &intermediate_ca::create(&root_ca, directory)?,
+        &intermediate_ca::create(&root_ca, ca_dir)?,
         Path::new(NODE_IDENTITY_DIR),
     )?;
     let mut next_steps = Vec::new();
@@ -279,7 +279,7 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
             admin_dir.display()
         ));
         let role = Role::Admin;
-        issue(Principal::User { name, role }, Vec::new(), &admin_dir)?;
+        issue_identity(Principal::User { name, role }, Vec::new(), &admin_dir)?;
     }
     next_steps.push(format!(
         "Move {ROOT_CA_DIR} to a secure machine that is not a load balancer: its key can impersonate any node or user."
@@ -308,7 +308,7 @@ async fn join_fleet(args: &InitArgs, target: &Target) -> Result<NodeSetup, Failu
             (None, None) => Some(node_id_from_hostname()?),
         };
         create_private_directory(Path::new(NODE_IDENTITY_DIR))?;
-        let join = JoinArgs {
+        let join_args = JoinArgs {
             token_file: None,
             node,
             address: args.address.into_iter().collect(),
@@ -316,7 +316,7 @@ async fn join_fleet(args: &InitArgs, target: &Target) -> Result<NodeSetup, Failu
             out: NODE_IDENTITY_DIR.into(),
         };
         let files = IdentityFiles::from_directory(Path::new(NODE_IDENTITY_DIR));
-        join::obtain_certificate(&token, &join, &files, target.call_timeout()).await?
+        join::obtain_certificate(&token, &join_args, &files, target.call_timeout()).await?
     };
     let Principal::Node(node) = credentials.identity().principal.clone() else {
         return Err(Failure::invalid(format_args!(
@@ -359,7 +359,8 @@ fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failur
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
 
-/// Parses `HOST[:PORT]` into the host, which becomes the node's seed, and the address of its join listener.
+/// Parses `HOST[:PORT]` into `(seed, join address)`: the host as a peer for `agent.toml`, and the address that accepts
+/// tokens.
 fn parse_join_host(text: &str) -> (String, String) {
     let is_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     match text.rsplit_once(':') {

@@ -73,13 +73,13 @@ fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> St
     format!("{id} will leave the fleet until its agent is restarted: {effect}")
 }
 
-/// Drains the node and waits until cached DNS records have expired or, with `--stop-haproxy`, until clients have
-/// disconnected.
+/// Drains the node and waits until cached DNS records have expired. With `--stop-haproxy`, also waits until all clients
+/// have disconnected.
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
-    let list = into_message(client.admin.list_dns(request).await)?;
+    let dns = into_message(client.admin.list_dns(request).await)?;
     // Without DNS names to withdraw or an HAProxy to stop, a drain has nothing to wait for.
-    if list.names.is_empty() && !args.stop_haproxy {
+    if dns.names.is_empty() && !args.stop_haproxy {
         return Ok(());
     }
     let request = client.request(v1::DrainNodeRequest {
@@ -89,11 +89,11 @@ async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(),
         force_without_majority: args.write.force_without_majority,
     });
     into_message(client.admin.drain_node(request).await)?;
-    let until = match args.stop_haproxy {
+    let stage = match args.stop_haproxy {
         true => DrainStage::Stoppable,
         false => DrainStage::OutOfDns,
     };
-    let result = node_drain::wait(client, id, args.wait, until).await;
+    let result = node_drain::wait(client, id, args.wait, stage).await;
     result.map_err(|failure| {
         let exit = failure.exit;
         let message = format!(

@@ -20,7 +20,7 @@ pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), Failure> {
 
 /// Copies `command` without its hidden subcommands and arguments, which `clap_complete` would otherwise offer.
 fn without_hidden(command: &Command) -> Command {
-    // clap requires static names, and the process exits after printing the script.
+    // clap requires static names. Leaking them is harmless, because the process exits after printing the script.
     let leak = |name: &str| -> &'static str { name.to_owned().leak() };
     let arguments = command
         .get_arguments()

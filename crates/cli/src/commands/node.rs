@@ -1,4 +1,7 @@
 //! `hafleet node show|follow-fleet|reload`: inspects and controls individual load balancers.
+//!
+//! A node's *local configuration* replaces the fleet's spec on that node only. The API calls it `own_configuration`, or
+//! `given_up` once discarded. `tries` is the digest of a canary's candidate spec, and is empty on other nodes.
 
 use std::time::Duration;
 
@@ -66,7 +69,6 @@ async fn confirm_discard(
     let request = client.request(v1::GetNodeRequest { node_id });
     let node = into_message(client.admin.get_node(request).await)?.node;
     let node = node.unwrap_or_default();
-    // `own_configuration` is the local configuration. `tries` is the digest of the candidate, if the node is a canary.
     if let Some(local_config) = &node.own_configuration
         && node.tries.is_empty()
     {
@@ -86,8 +88,8 @@ async fn confirm_discard(
     Ok(node.id)
 }
 
-/// Waits until the connected agent knows that `node` follows the fleet, so that a later `--wait` includes the node.
-/// Errors are ignored, because the change itself has succeeded.
+/// Waits until the connected agent sees that `node` has no local configuration, so that a later `--wait` includes the
+/// node. Errors are ignored, because the change itself has succeeded.
 async fn wait_for_gossip(client: &mut Client, node: &str) {
     let request = client.request_with_timeout(v1::WatchStatusRequest {}, GOSSIP_TIMEOUT);
     let Ok(updates) = client.admin.watch_status(request).await else {

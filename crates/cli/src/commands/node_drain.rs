@@ -98,7 +98,8 @@ pub(crate) async fn wait(
     ))
 }
 
-/// Streams the drain's status messages (`words`) to `on_progress` until `stage`. Returns the final message.
+/// Passes each status message of the drain (`words` in the API) to `on_progress`. Returns the message that reports
+/// `stage`.
 async fn watch(
     client: &mut Client,
     node: &NodeId,
@@ -107,16 +108,16 @@ async fn watch(
 ) -> Result<String, Failure> {
     let node_id = node.to_string();
     let request = v1::WatchDepartureRequest { node_id };
-    let mut departures = into_message(client.admin.watch_departure(request).await)?;
-    while let Some(departure) = departures.message().await? {
+    let mut updates = into_message(client.admin.watch_departure(request).await)?;
+    while let Some(update) = updates.message().await? {
         let is_reached = match stage {
-            DrainStage::OutOfDns => departure.out_of_dns,
-            DrainStage::Stoppable => departure.may_stop,
+            DrainStage::OutOfDns => update.out_of_dns,
+            DrainStage::Stoppable => update.may_stop,
         };
         if is_reached {
-            return Ok(departure.words);
+            return Ok(update.words);
         }
-        on_progress(&departure.words);
+        on_progress(&update.words);
     }
     Err(Failure::new(
         Exit::Unreachable,

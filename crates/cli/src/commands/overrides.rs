@@ -18,7 +18,8 @@ pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure
     printer.print(&list, |list| format_overrides(list, Timestamp::now()))
 }
 
-/// Prints the result of an override write, and fails if no quorum stored it. `summary` describes the requested state.
+/// Prints the result of an override write, and fails if no quorum stored it. `summary` is a phrase such as `lb1 is
+/// drained`.
 pub(crate) fn report_override_write(
     response: &v1::WriteOverrideResponse,
     summary: &str,
@@ -166,7 +167,7 @@ mod tests {
     #[test]
     fn list_shows_expiry_and_ineffective_overrides() {
         let now = Timestamp::from_second(1_800_000_000).unwrap();
-        let provenance = |seconds: Option<i64>| v1::Provenance {
+        let provenance_expiring_in = |seconds: Option<i64>| v1::Provenance {
             author: "ada (admin)".into(),
             comment: "disks".into(),
             until: seconds.map(|seconds| pbjson_types::Timestamp {
@@ -178,7 +179,7 @@ mod tests {
         let list = v1::ListOverridesResponse {
             nodes: vec![v1::NodeOverride {
                 node_id: "lb1".into(),
-                provenance: Some(provenance(None)),
+                provenance: Some(provenance_expiring_in(None)),
                 ..Default::default()
             }],
             servers: vec![v1::ServerOverride {
@@ -186,7 +187,7 @@ mod tests {
                 server: "s1".into(),
                 state: v1::ServerState::Maint.into(),
                 weight: Some(7),
-                provenance: Some(provenance(Some(600))),
+                provenance: Some(provenance_expiring_in(Some(600))),
                 without_effect: "no such server".into(),
             }],
             ..Default::default()
@@ -207,7 +208,7 @@ mod tests {
             format_overrides(&v1::ListOverridesResponse::default(), now).contains("no overrides")
         );
         assert_eq!(
-            format_node_drain("lb1", &provenance(None)),
+            format_node_drain("lb1", &provenance_expiring_in(None)),
             "lb1: drained by ada (admin): disks"
         );
     }

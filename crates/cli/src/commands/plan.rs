@@ -112,7 +112,7 @@ fn summary(plan: &v1::PlanSpecResponse) -> String {
     }
 }
 
-/// Groups the IDs of nodes with equal keys, in order of first appearance.
+/// Groups the nodes by `key_of`, and returns `(key, node IDs)` pairs in order of first appearance.
 fn group_nodes<K: PartialEq>(
     nodes: &[v1::NodePlan],
     key_of: impl Fn(&v1::NodePlan) -> K,
@@ -136,8 +136,8 @@ fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
         "nothing" | "runtime" => Tone::Good,
         _ => Tone::Warning,
     };
-    let taken = node.taken_ports.iter().map(|taken| taken.message.as_str());
-    let reasons: Vec<_> = [node.reason.as_str()].into_iter().chain(taken).collect();
+    let port_conflicts = node.taken_ports.iter().map(|port_conflicts| port_conflicts.message.as_str());
+    let reasons: Vec<_> = [node.reason.as_str()].into_iter().chain(port_conflicts).collect();
     vec![(node.change.clone(), tone), plain(reasons.join("; "))]
 }
 

@@ -1,4 +1,5 @@
-//! Records the changes that an adoption makes, and backs up HAProxy's files, so that `--undo` can revert it.
+//! The record of `hafleet adopt`, which puts an existing HAProxy under hafleet's management. The record lists what was
+//! changed and where the original files are backed up, so that `--undo` can revert the adoption.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _};
@@ -20,18 +21,18 @@ pub(super) struct AdoptionRecord {
     pub(super) at: i64,
     /// The display name of the HAProxy, such as `haproxy.service`.
     pub(super) name: String,
-    /// Each configuration file and its backup. hafleet manages the first file.
+    /// A `(path, backup path)` pair for each configuration file. hafleet manages the first file.
     pub(super) files: Vec<(PathBuf, PathBuf)>,
-    /// The entries of `files` that are symlinks, each with its target.
+    /// A `(path, link target)` pair for each configuration file that is a symlink.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) links: Vec<(PathBuf, PathBuf)>,
-    /// The adopted configuration: all files joined, plus the added directives.
+    /// The adopted configuration: all files concatenated, plus the directives that hafleet added.
     pub(super) text: String,
     /// The path and original content of the agent configuration.
     pub(super) agent_file: (PathBuf, String),
     /// The drop-in file that was added to the agent's unit.
     pub(super) drop_in: Option<PathBuf>,
-    /// The symlink through which the container's paths resolve on the host.
+    /// If HAProxy runs in a container, the symlink that makes the container's paths resolve on the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) link: Option<PathBuf>,
 }
@@ -75,7 +76,8 @@ impl AdoptionRecord {
     /// Restores the original files from their backups, which are kept. Symlinks are only recreated, because their
     /// targets were never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // The first file holds the joined configuration, so it must be restored before the others reappear.
+        // Restore in order: the first file still includes the content of the others, which would otherwise be loaded
+        // twice.
         for (path, backup) in &self.files {
             let mut links = self.links.iter();
             if let Some((_, link_target)) = links.find(|(link, _)| link == path) {
@@ -103,14 +105,14 @@ impl AdoptionRecord {
     /// Writes the joined configuration `text` to the first file and removes the others. Does nothing if there is only
     /// one file.
     pub(super) fn join_files(&self, text: &str) -> anyhow::Result<()> {
-        let [(first, backup), others @ ..] = self.files.as_slice() else {
+        let [(first_path, backup), others @ ..] = self.files.as_slice() else {
             return Ok(());
         };
         if others.is_empty() {
             return Ok(());
         }
         let (_, metadata) = read_with_metadata(backup)?;
-        write_with_metadata(first, text.as_bytes(), &metadata)?;
+        write_with_metadata(first_path, text.as_bytes(), &metadata)?;
         for (path, _) in others {
             file::remove(path).with_context(|| path.display().to_string())?;
         }
@@ -121,7 +123,7 @@ impl AdoptionRecord {
 /// Copies `path` to an unused backup name in the same directory, or reuses an identical backup. Returns the backup's
 /// path.
 fn create_backup(path: &Path) -> anyhow::Result<PathBuf> {
-    let (text, metadata) = read_with_metadata(path)?;
+    let (content, metadata) = read_with_metadata(path)?;
     let mut number = 1;
     loop {
         let mut name = path.as_os_str().to_owned();
@@ -131,10 +133,10 @@ fn create_backup(path: &Path) -> anyhow::Result<PathBuf> {
         }
         let backup = PathBuf::from(name);
         match fs::read(&backup) {
-            Ok(existing) if existing == text => return Ok(backup),
+            Ok(existing) if existing == content => return Ok(backup),
             Ok(_) => number += 1,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                write_with_metadata(&backup, &text, &metadata)?;
+                write_with_metadata(&backup, &content, &metadata)?;
                 return Ok(backup);
             }
             Err(error) => return Err(error).with_context(|| backup.display().to_string()),
@@ -152,16 +154,16 @@ pub(super) fn backup_name(path: &Path) -> String {
 fn read_with_metadata(path: &Path) -> anyhow::Result<(Vec<u8>, Metadata)> {
     let read = || -> io::Result<(Vec<u8>, Metadata)> {
         let mut file = File::open(path)?;
-        let mut text = Vec::new();
-        file.read_to_end(&mut text)?;
-        Ok((text, file.metadata()?))
+        let mut content = Vec::new();
+        file.read_to_end(&mut content)?;
+        Ok((content, file.metadata()?))
     };
     read().with_context(|| path.display().to_string())
 }
 
 /// Writes `path` with the owner and permissions in `metadata`.
-fn write_with_metadata(path: &Path, text: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
-    file::write_like(path, text, metadata).with_context(|| path.display().to_string())
+fn write_with_metadata(path: &Path, content: &[u8], metadata: &Metadata) -> anyhow::Result<()> {
+    file::write_like(path, content, metadata).with_context(|| path.display().to_string())
 }
 
 #[cfg(test)]

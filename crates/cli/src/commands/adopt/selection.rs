@@ -5,34 +5,34 @@ use hafleet_haproxy::instances::{HaproxyInstance, Supervisor};
 use super::args::AdoptArgs;
 use crate::failure::{Exit, Failure};
 
-/// Selects the one HAProxy that matches `--unit` and `--pid`. Processes whose binary non-root users can modify are
-/// skipped with a remark.
+/// Selects the one HAProxy that matches `--unit` and `--pid`. Skips any process whose binary a non-root user can
+/// modify, and adds an explanation for the user to `remarks`.
 pub(super) fn select(
     running: Vec<HaproxyInstance>,
     args: &AdoptArgs,
     remarks: &mut Vec<String>,
 ) -> Result<HaproxyInstance, Failure> {
-    let matches_args = |serving: &HaproxyInstance| {
+    let matches_args = |haproxy: &HaproxyInstance| {
         let is_unit = |unit: &String| {
             let unit = unit.strip_suffix(".service").unwrap_or(unit);
-            matches!(&serving.supervisor, Supervisor::Unit(name) if name.strip_suffix(".service") == Some(unit))
+            matches!(&haproxy.supervisor, Supervisor::Unit(name) if name.strip_suffix(".service") == Some(unit))
         };
         args.unit.as_ref().is_none_or(is_unit)
             && args
                 .pid
-                .is_none_or(|pid| [serving.process.pid, serving.worker.pid].contains(&pid))
+                .is_none_or(|pid| [haproxy.process.pid, haproxy.worker.pid].contains(&pid))
     };
-    let (managed, others): (Vec<_>, Vec<_>) = running
+    let (managed, unmanaged): (Vec<_>, Vec<_>) = running
         .into_iter()
-        .partition(|serving| serving.supervisor == Supervisor::Agent);
-    let mut candidates: Vec<_> = others.into_iter().filter(matches_args).collect();
+        .partition(|haproxy| haproxy.supervisor == Supervisor::Agent);
+    let mut candidates: Vec<_> = unmanaged.into_iter().filter(matches_args).collect();
     // A container's binary is never executed on the host, so it need not be trusted.
-    candidates.retain(|serving| match serving.executable() {
-        Err(error) if serving.container.is_none() => {
+    candidates.retain(|haproxy| match haproxy.executable() {
+        Err(error) if haproxy.container.is_none() => {
             remarks.push(format!(
                 "{} was skipped: {error}. To adopt it, install its binary in a directory that only \
                  root can write to, such as /usr/local/sbin.",
-                display_name(serving)
+                display_name(haproxy)
             ));
             false
         }
@@ -42,14 +42,14 @@ pub(super) fn select(
         return Err(Failure::new(Exit::Refused, remarks.join("\n")));
     }
     match (candidates.pop(), candidates.len(), managed.is_empty()) {
-        (Some(serving), 0, _) => Ok(serving),
+        (Some(haproxy), 0, _) => Ok(haproxy),
         (Some(last), _, _) => {
-            let choices = candidates.iter().chain([&last]).map(|serving| {
-                let pid = serving.process.pid;
+            let choices = candidates.iter().chain([&last]).map(|haproxy| {
+                let pid = haproxy.process.pid;
                 format!(
                     "\n  --pid {pid}: {}{}",
-                    display_name(serving),
-                    format_ports(serving)
+                    display_name(haproxy),
+                    format_ports(haproxy)
                 )
             });
             Err(Failure::invalid(format_args!(
@@ -72,19 +72,19 @@ pub(super) fn select(
 }
 
 /// Returns a display name such as `haproxy.service`.
-pub(super) fn display_name(serving: &HaproxyInstance) -> String {
-    match &serving.supervisor {
+pub(super) fn display_name(haproxy: &HaproxyInstance) -> String {
+    match &haproxy.supervisor {
         Supervisor::Unit(unit) => unit.clone(),
         Supervisor::Container(Some(id)) => format!("Container {id}"),
         Supervisor::Container(None) => "A container".to_owned(),
         Supervisor::Agent => "hafleet's HAProxy".to_owned(),
-        Supervisor::Unknown => format!("HAProxy (process {})", serving.process.pid),
+        Supervisor::Unknown => format!("HAProxy (process {})", haproxy.process.pid),
     }
 }
 
 /// Formats the listening ports as a sentence suffix, such as ` on ports 80 and 443`.
-pub(super) fn format_ports(serving: &HaproxyInstance) -> String {
-    let ports: Vec<_> = serving.ports().iter().map(u16::to_string).collect();
+pub(super) fn format_ports(haproxy: &HaproxyInstance) -> String {
+    let ports: Vec<_> = haproxy.ports().iter().map(u16::to_string).collect();
     match ports.as_slice() {
         [] => " without listening ports".to_owned(),
         [port] => format!(" on port {port}"),

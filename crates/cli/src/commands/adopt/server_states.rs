@@ -21,11 +21,11 @@ const STATS_PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct ServerStates(BTreeMap<String, String>);
 
 impl ServerStates {
-    /// Queries `serving`, whose configuration is `text`. Returns `None` if it does not respond.
-    pub(super) async fn query(serving: &HaproxyInstance, text: &str) -> Option<Self> {
-        match serving.responsive_socket(text).await {
+    /// Queries the server states of `haproxy`, which runs `config_text`. Returns `None` if it does not respond.
+    pub(super) async fn query(haproxy: &HaproxyInstance, config_text: &str) -> Option<Self> {
+        match haproxy.responsive_socket(config_text).await {
             Some(socket) => Self::from_socket(&socket).await,
-            None => Self::from_stats_page(serving, text).await,
+            None => Self::from_stats_page(haproxy, config_text).await,
         }
     }
 
@@ -38,12 +38,12 @@ impl ServerStates {
     }
 
     /// Queries the first stats page that responds.
-    pub(super) async fn from_stats_page(serving: &HaproxyInstance, text: &str) -> Option<Self> {
-        for stats_page in serving.stats_pages(text) {
+    pub(super) async fn from_stats_page(haproxy: &HaproxyInstance, text: &str) -> Option<Self> {
+        for stats_page in haproxy.stats_pages(text) {
             let stats_page = csv_page(stats_page);
-            let secure = HttpsTrust::new(None);
+            let https_trust = HttpsTrust::new(None);
             let text =
-                tokio::time::timeout(STATS_PAGE_TIMEOUT, fetch_stats_page(&stats_page, &secure))
+                tokio::time::timeout(STATS_PAGE_TIMEOUT, fetch_stats_page(&stats_page, &https_trust))
                     .await;
             if let Ok(Ok(text)) = text
                 && let Ok(statistics) = Statistics::parse(&text)
@@ -84,7 +84,7 @@ impl ServerStates {
         servers.collect()
     }
 
-    /// Returns the number of servers whose state is the same in `current`, and the total number.
+    /// Compares these states with `current`, and returns `(unchanged servers, all servers)`.
     pub(super) fn count_unchanged(&self, current: &Self) -> (usize, usize) {
         let unchanged = self.0.iter();
         let unchanged = unchanged.filter(|(server, state)| current.0.get(*server) == Some(state));
@@ -104,13 +104,13 @@ fn csv_page(page: StatisticsPage) -> StatsPageUrl {
 
 /// Returns whether server states can be changed at runtime, through a runtime socket or a stats page with `stats
 /// admin`.
-pub(super) fn allows_runtime_changes(serving: &HaproxyInstance, text: &str) -> bool {
+pub(super) fn allows_runtime_changes(haproxy: &HaproxyInstance, config_text: &str) -> bool {
     let grants_access = |line: &str| {
         let words = split(line);
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         matches!(words.as_slice(), ["stats", "admin" | "socket", ..])
     };
-    serving.has_runtime_socket(text) || text.lines().any(grants_access)
+    haproxy.has_runtime_socket(config_text) || config_text.lines().any(grants_access)
 }
 
 /// Reads a file, tolerating comments that are not UTF-8. An unreadable file yields an empty string.
@@ -118,11 +118,11 @@ pub(super) fn read_lossy(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
 }
 
-/// Warns about maps that were changed at runtime, because the next process loads them from their files.
+/// Returns a warning for each map that was changed at runtime. A reload rereads the map's file and loses the changes.
 pub(super) async fn changed_map_warnings(socket: &RuntimeSocket) -> Vec<String> {
     let mut warnings = Vec::new();
     for map in socket.maps().await.unwrap_or_default() {
-        let (Ok(entries), Ok(text)) = (socket.map(map.id).await, fs::read_to_string(&map.path))
+        let (Ok(in_memory), Ok(text)) = (socket.map(map.id).await, fs::read_to_string(&map.path))
         else {
             continue;
         };
@@ -134,7 +134,7 @@ pub(super) async fn changed_map_warnings(socket: &RuntimeSocket) -> Vec<String> 
                 (key.to_owned(), value.trim().to_owned())
             })
             .collect();
-        if on_disk != entries {
+        if on_disk != in_memory {
             warnings.push(format!(
                 "{} was changed at runtime and differs from the file; a reload discards those changes.",
                 map.path.display()
@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn admin_states_are_distinguished_from_check_results() {
-        let rows = [
+        let server_statuses = [
             ("a", "UP 1/3"),
             ("b", "MAINT"),
             ("c", "DRAIN"),
@@ -158,7 +158,7 @@ mod tests {
             ("e", "no check"),
         ];
         let header = "# pxname,svname,status,type,\n".to_owned();
-        let page = rows.iter().fold(header, |page, (server, status)| {
+        let page = server_statuses.iter().fold(header, |page, (server, status)| {
             page + &format!("app,{server},{status},2,\n")
         });
         let states = ServerStates::from_statistics(&Statistics::parse(&page).unwrap());

@@ -26,7 +26,8 @@ use crate::{prompt, systemd};
 
 /// The maximum number of discarded lines to show.
 const MAX_LOST_LINES: usize = 20;
-/// The number of consecutive matching responses after which the old process is assumed to have stopped responding.
+/// The number of consecutive polls that must show the restored server states. By then, the responses are assumed to
+/// come from the new HAProxy process.
 const REQUIRED_CONFIRMATIONS: usize = 5;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -54,27 +55,28 @@ pub(super) async fn run(
             "the hafleet agent is running; stop and disable it first",
         ));
     }
-    let Some((first, backup)) = record.files.first() else {
+    // Determine what the undo would discard, and ask for confirmation.
+    let Some((managed_file, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
-    let current = std::fs::read_to_string(first).with_context(|| first.display().to_string())?;
-    let lost = added_since_adoption(&record.text, &current);
-    let serving = HaproxyInstance::find()
+    let current_config = std::fs::read_to_string(managed_file).with_context(|| managed_file.display().to_string())?;
+    let lost_lines = added_since_adoption(&record.text, &current_config);
+    let haproxy = HaproxyInstance::find()
         .into_iter()
-        .find(|candidate| candidate.reads(first) && candidate.is_trusted());
-    let servers = match &serving {
-        Some(serving) => ServerStates::query(serving, &current).await,
+        .find(|candidate| candidate.reads(managed_file) && candidate.is_trusted());
+    let servers = match &haproxy {
+        Some(haproxy) => ServerStates::query(haproxy, &current_config).await,
         None => None,
     };
     let out_of_service = servers.as_ref().map(ServerStates::out_of_service);
     let out_of_service = out_of_service.unwrap_or_default();
-    let original = read_lossy(backup);
-    let lacks_socket = serving
+    let original_config = read_lossy(backup);
+    let original_lacks_socket = haproxy
         .as_ref()
-        .is_some_and(|serving| !serving.has_runtime_socket(&original));
+        .is_some_and(|haproxy| !haproxy.has_runtime_socket(&original_config));
     if printer.is_human_readable() {
-        print::line(&format_plan(&record, &lost))?;
-        if lacks_socket && !out_of_service.is_empty() {
+        print::line(&format_plan(&record, &lost_lines))?;
+        if original_lacks_socket && !out_of_service.is_empty() {
             print::line(&format!(
                 "Drained or in maintenance: {}. The original configuration has no runtime socket to \
                  restore these states, so these servers will receive traffic again unless they are \
@@ -92,29 +94,32 @@ pub(super) async fn run(
     if !args.yes {
         prompt::confirm("Revert the adoption now?")?;
     }
+    // Stop the agent, and reload HAProxy with its original files.
     if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
         systemd::systemctl(&["disable", "--now", systemd::AGENT_UNIT])?;
     }
     record.restore_files()?;
     let mut ports = String::new();
-    if let Some(serving) = serving {
-        match reload(&serving, &config.haproxy.process()).await {
+    if let Some(haproxy) = haproxy {
+        match reload(&haproxy, &config.haproxy.process()).await {
             Ok(reloaded) => ports = format_ports(&reloaded),
             Err(failure) => {
-                record.join_files(&current)?;
-                agent_config::write(first, &current)?;
+                // HAProxy still runs the adopted configuration, so put that configuration and the agent back.
+                record.join_files(&current_config)?;
+                agent_config::write(managed_file, &current_config)?;
                 if systemd::is_booted() && systemd::unit_exists(systemd::AGENT_UNIT) {
                     systemd::systemctl(&["enable", "--now", systemd::AGENT_UNIT])?;
                 }
                 return Err(failure);
             }
         }
-        if !lacks_socket {
-            restore_server_states(&original, &serving, out_of_service).await;
+        if !original_lacks_socket {
+            restore_server_states(&original_config, &haproxy, out_of_service).await;
         }
     }
-    let (path, text) = &record.agent_file;
-    agent_config::write(path, text)?;
+    // Remove everything else that the adoption installed.
+    let (agent_config_path, agent_config_text) = &record.agent_file;
+    agent_config::write(agent_config_path, agent_config_text)?;
     if let Some(drop_in) = &record.drop_in {
         file::remove(drop_in).with_context(|| drop_in.display().to_string())?;
         systemd::restore_vrrp_user()?;
@@ -122,14 +127,14 @@ pub(super) async fn run(
     }
     let result = hafleet_agent::clear_adoption(config).await;
     result.map_err(anyhow::Error::from)?;
-    if let Some(files) = &config.haproxy.files_dir {
-        file::remove_all(files).with_context(|| files.display().to_string())?;
+    if let Some(files_dir) = &config.haproxy.files_dir {
+        file::remove_all(files_dir).with_context(|| files_dir.display().to_string())?;
     }
     record.remove_link()?;
     AdoptionRecord::remove(&config.data_dir)?;
     let report = UndoReport {
         name: record.name,
-        lost,
+        lost: lost_lines,
     };
     let agent_note = match systemd::is_booted() {
         true => " The hafleet agent is stopped and disabled.",
@@ -146,6 +151,7 @@ pub(super) async fn run(
 
 /// Returns the lines of `current` that were added since the adoption.
 fn added_since_adoption(adopted: &str, current: &str) -> Vec<String> {
+    // Skip the agent's header, which ends at the first blank line.
     let body = current
         .split_once("\n\n")
         .filter(|(header, _)| header.starts_with("# Generated by hafleet"));
@@ -194,10 +200,10 @@ fn format_plan(record: &AdoptionRecord, lost: &[String]) -> String {
 
 /// Reloads HAProxy and waits until a new worker is listening.
 async fn reload(
-    serving: &HaproxyInstance,
-    process: &ProcessMode,
+    haproxy: &HaproxyInstance,
+    process_mode: &ProcessMode,
 ) -> Result<HaproxyInstance, Failure> {
-    match process {
+    match process_mode {
         ProcessMode::Systemd { unit } => systemd::systemctl(&["reload", unit])?,
         ProcessMode::Sysvinit { script } => {
             let status = Command::new(script).arg("reload").status();
@@ -208,7 +214,8 @@ async fn reload(
             }
         }
         _ => {
-            let pid = i32::try_from(serving.process.pid)
+            // Without a service manager, SIGUSR2 makes HAProxy's master process reload.
+            let pid = i32::try_from(haproxy.process.pid)
                 .ok()
                 .and_then(Pid::from_raw);
             let result = pid.map(|pid| kill_process(pid, Signal::USR2));
@@ -221,8 +228,8 @@ async fn reload(
     let find_new_worker = || {
         let mut candidates = HaproxyInstance::find().into_iter();
         candidates.find(|candidate| {
-            let has_same_config = candidate.files.first() == serving.files.first();
-            has_same_config && candidate.worker != serving.worker && !candidate.ports().is_empty()
+            let has_same_config = candidate.files.first() == haproxy.files.first();
+            has_same_config && candidate.worker != haproxy.worker && !candidate.ports().is_empty()
         })
     };
     loop {
@@ -239,13 +246,12 @@ async fn reload(
     }
 }
 
-/// Restores the drain and maintenance states in `desired`, which a reload without hafleet loses.
-///
-/// The old process may still respond on the socket for a moment, so the states are reapplied until
-/// [`REQUIRED_CONFIRMATIONS`] consecutive responses match.
+/// Restores the drain and maintenance states in `desired`, which a reload without hafleet loses. The old process may
+/// still respond on the socket for a moment, so the states are reapplied until [`REQUIRED_CONFIRMATIONS`] consecutive
+/// polls match.
 async fn restore_server_states(
-    text: &str,
-    serving: &HaproxyInstance,
+    config_text: &str,
+    haproxy: &HaproxyInstance,
     desired: BTreeMap<String, AdminState>,
 ) {
     let deadline = tokio::time::Instant::now() + RELOAD_TIMEOUT;
@@ -254,7 +260,7 @@ async fn restore_server_states(
         && confirmations < REQUIRED_CONFIRMATIONS
         && tokio::time::Instant::now() < deadline
     {
-        let Some(socket) = serving.responsive_socket(text).await else {
+        let Some(socket) = haproxy.responsive_socket(config_text).await else {
             break;
         };
         let actual = ServerStates::from_socket(&socket).await.unwrap_or_default();

@@ -1,4 +1,7 @@
 //! `hafleet pki list`, and the report of the tokens and certificates that a revoked user issued.
+//!
+//! An *admission* records that an agent issued a certificate: to which user or node (the *holder*), and who authorized
+//! it. Holders are written as paths, such as `person/ada` or `node/lb1`.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -18,7 +21,6 @@ use crate::print::{self, Printer, note, plain};
 /// The prefix of users in [`Admission::holder`].
 const USER_PREFIX: &str = "person/";
 
-/// Runs `pki list`.
 pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failure> {
     let record = fetch(&mut Client::connect(target).await?).await?;
     for missing in &record.missing {
@@ -30,7 +32,6 @@ pub(super) async fn list(target: &Target, printer: Printer) -> Result<(), Failur
     })
 }
 
-/// Fetches the fleet's record of admissions.
 pub(super) async fn fetch(client: &mut Client) -> Result<v1::ListAdmissionsResponse, Failure> {
     let request = client.request(v1::ListAdmissionsRequest {});
     match client.admin.list_admissions(request).await {
@@ -52,7 +53,7 @@ pub(super) fn user_names(admissions: &[Admission]) -> BTreeSet<String> {
         .collect()
 }
 
-/// The consequences of revoking users, for the admin to act on.
+/// The follow-up information that an admin needs after revoking users.
 #[derive(Default, Serialize)]
 pub(super) struct RevocationReport {
     /// The revoked names of which the fleet has no record.
@@ -109,6 +110,7 @@ impl RevocationReport {
         let request = client.request(v1::ListJoinTokensRequest::default());
         let tokens = into_message(client.admin.list_join_tokens(request).await)?.tokens;
         for token in tokens {
+            // The author has the form `ada (admin)`.
             let author = token.author.split(" (").next();
             let is_by_revoked_user = users.iter().any(|user| Some(user.as_str()) == author);
             if !is_by_revoked_user || !token.used_by.is_empty() || has_passed(token.expires_at) {
@@ -126,7 +128,7 @@ impl RevocationReport {
         Ok(())
     }
 
-    /// Marks all users as known, because the CA's directory lists them or the admin used `--force`.
+    /// Clears the list of unknown users, for when their names were already verified or the admin used `--force`.
     pub(super) fn with_known_users(mut self) -> Self {
         self.unknown.clear();
         self
@@ -210,17 +212,17 @@ impl RevocationReport {
 
 /// Returns the valid admissions that `users` granted, directly or through admins whom they admitted.
 fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
-    let mut pending: Vec<_> = users
+    let mut admitters_to_visit: Vec<_> = users
         .iter()
         .map(|name| format!("{USER_PREFIX}{name}"))
         .collect();
-    let mut visited: BTreeSet<_> = pending.iter().cloned().collect();
+    let mut visited: BTreeSet<_> = admitters_to_visit.iter().cloned().collect();
     let mut valid = Vec::new();
-    while let Some(admitter) = pending.pop() {
+    while let Some(admitter) = admitters_to_visit.pop() {
         let admitted = admissions.iter();
         for admission in admitted.filter(|admission| admission.admitted_by == admitter) {
             if visited.insert(admission.holder.clone()) {
-                pending.push(admission.holder.clone());
+                admitters_to_visit.push(admission.holder.clone());
             }
             if !admission.revoked && !has_passed(admission.expires_at) {
                 valid.push(admission.clone());
@@ -230,29 +232,29 @@ fn admitted_by(users: &[UserName], admissions: &[Admission]) -> Vec<Admission> {
     valid
 }
 
-fn has_passed(at: Option<pbjson_types::Timestamp>) -> bool {
-    at.is_some_and(|at| at.seconds <= Timestamp::now().as_second())
+fn has_passed(time: Option<pbjson_types::Timestamp>) -> bool {
+    time.is_some_and(|time| time.seconds <= Timestamp::now().as_second())
 }
 
 fn table(admissions: &[Admission]) -> String {
-    let name = |path: &str| {
+    let display_name = |path: &str| {
         path.strip_prefix(USER_PREFIX)
             .unwrap_or(path)
             .replace('/', " ")
     };
-    let time = |at: pbjson_types::Timestamp| Timestamp::from_second(at.seconds).unwrap_or_default();
+    let to_timestamp = |timestamp: pbjson_types::Timestamp| Timestamp::from_second(timestamp.seconds).unwrap_or_default();
     let rows = admissions.iter().map(|admission| {
         let access = match admission.expires_at {
             _ if admission.revoked => "revoked".to_owned(),
-            at if has_passed(at) => "expired".to_owned(),
-            Some(at) => format!("until {}", time(at)),
+            timestamp if has_passed(timestamp) => "expired".to_owned(),
+            Some(timestamp) => format!("until {}", to_timestamp(timestamp)),
             None => "until revoked".to_owned(),
         };
         vec![
-            plain(name(&admission.holder)),
+            plain(display_name(&admission.holder)),
             plain(&admission.role),
-            plain(name(&admission.admitted_by)),
-            plain(time(admission.admitted_at.unwrap_or_default()).to_string()),
+            plain(display_name(&admission.admitted_by)),
+            plain(to_timestamp(admission.admitted_at.unwrap_or_default()).to_string()),
             plain(access),
         ]
     });
@@ -268,9 +270,9 @@ mod tests {
 
     #[test]
     fn admissions_are_followed_through_revoked_admins_and_cycles() {
-        let admission = |holder: &str, by: &str, revoked| Admission {
+        let admission = |holder: &str, admitted_by: &str, revoked| Admission {
             holder: holder.to_owned(),
-            admitted_by: by.to_owned(),
+            admitted_by: admitted_by.to_owned(),
             revoked,
             ..Admission::default()
         };

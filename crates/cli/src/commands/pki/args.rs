@@ -1,4 +1,5 @@
-//! Arguments of `hafleet pki`.
+//! Arguments of `hafleet pki`. In released names, `authority` is the root CA, `issuer` is an intermediate CA or the
+//! node that has it, `person` is a user, and `lasting` is a validity period.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -90,7 +91,6 @@ pub(crate) struct IssueArgs {
 }
 
 impl IssueArgs {
-    /// Returns the requested lifetime of the certificate.
     pub(super) fn lifetime(&self) -> Duration {
         self.expires_in.unwrap_or(self.valid_for)
     }

@@ -22,8 +22,8 @@ pub(crate) struct RootCaArgs {
 }
 
 impl RootCaArgs {
-    /// Returns the specified directory, or the first default directory that contains a CA. `None` means that the key is
-    /// kept elsewhere, so the command must go through an agent.
+    /// Returns the specified directory, or the first default directory that contains a CA. `None` means that the root
+    /// CA's key is on another machine, so the command must ask an agent to sign.
     pub(crate) fn find(&self) -> Option<PathBuf> {
         if let Some(directory) = &self.directory {
             return Some(directory.clone());
@@ -37,10 +37,7 @@ impl RootCaArgs {
         directory.map(PathBuf::from)
     }
 
-    /// Like [`Self::find`], but requires a directory.
-    ///
-    /// # Errors
-    /// Fails if no directory was specified and no default directory contains a CA.
+    /// Like [`Self::find`], but fails if no directory was specified and no default directory contains a CA.
     pub(crate) fn directory(&self) -> Result<PathBuf, Failure> {
         self.find().ok_or_else(|| {
             Failure::invalid(format_args!(
@@ -49,10 +46,7 @@ impl RootCaArgs {
         })
     }
 
-    /// Loads the root CA, and returns it with its directory.
-    ///
-    /// # Errors
-    /// Fails if the CA is not found or cannot be read.
+    /// Loads the root CA, and returns it with its directory. Fails if the CA is not found or cannot be read.
     pub(crate) fn load(&self) -> Result<(RootCa, PathBuf), Failure> {
         let directory = self.directory()?;
         let root_ca = RootCa::load(&directory).map_err(Failure::invalid)?;

@@ -27,6 +27,7 @@ pub(super) fn load(root_ca: &RootCa, directory: &Path) -> Result<Revocations, Fa
     let mut revocations = Revocations::default();
     for list in revocation::split(&contents) {
         let list = root_ca.verify_crl(&list).map_err(|error| invalid(&error))?;
+        // `with_list` returns `None` if a CRL that is already loaded supersedes `list`.
         revocations = revocations.with_list(list).unwrap_or(revocations);
     }
     Ok(revocations)

@@ -1,4 +1,5 @@
-//! `hafleet pki intermediate`: creates or replaces the intermediate CA of the fleet, or of a single node.
+//! `hafleet pki intermediate`: creates or replaces the intermediate CA of the fleet, or of a single node. In the
+//! fleet's status, `issuer` is the serial number of the fleet's intermediate CA, or empty if it has none.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -36,7 +37,7 @@ pub(super) const REPLACEMENT_WARNING: &str = "certificates from the old intermed
 #[derive(Serialize)]
 struct IntermediateCaOutput {
     fleet: String,
-    /// The directory in which the CA is staged for the local agent. `None` if the fleet has stored it.
+    /// The directory from which the local agent will pick up the CA. `None` if the fleet has stored the CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     directory: Option<PathBuf>,
     /// Whether the fleet already had an intermediate CA, which was kept.
@@ -49,9 +50,9 @@ pub(super) async fn run(
     target: &Target,
     printer: Printer,
 ) -> Result<(), Failure> {
-    let single = args.single;
-    if let (Some(node), Some(out)) = (&single.node, &single.out) {
-        return create_for_node(&args.authority, node, out, &single, printer);
+    let node_args = args.single;
+    if let (Some(node), Some(out)) = (&node_args.node, &node_args.out) {
+        return create_for_node(&args.authority, node, out, &node_args, printer);
     }
     let (root_ca, directory) = args.authority.load()?;
     let fleet = root_ca.fleet().to_string();
@@ -72,7 +73,8 @@ pub(super) async fn run(
                 unchanged: has_intermediate && !args.replace,
             }
         }
-        // Stage the CA on disk. The local agent picks it up, and stores it in the fleet when it can.
+        // No leader is reachable. If this is root on a node of the fleet, save the CA for the local agent to store
+        // later.
         Err(failure) => {
             let config = Config::load(Path::new(AGENT_CONFIG_PATH));
             let config = config.ok().filter(|_| rustix::process::geteuid().is_root());
@@ -126,17 +128,17 @@ async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetSta
 /// earlier intermediate CAs.
 pub(super) async fn replace(
     (root_ca, directory): (&RootCa, &Path),
-    fleet: &mut PkiClient,
+    client: &mut PkiClient,
     target: &Target,
 ) -> Result<(), Failure> {
-    let before = fleet.status().await?;
+    let status_before = client.status().await?;
     let mut old_serials = ledger::fleet_intermediates(directory)?;
-    old_serials.push(before.issuer.parse().map_err(Failure::invalid)?);
+    old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
     let intermediate = create(root_ca, directory)?;
-    fleet.put_intermediate(&intermediate, true).await?;
+    client.put_intermediate(&intermediate, true).await?;
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
     let pending = loop {
-        let pending = not_renewed(&before, &fleet.status().await?);
+        let pending = not_renewed(&status_before, &client.status().await?);
         if pending.is_empty() || Instant::now() >= deadline {
             break pending;
         }
@@ -159,7 +161,7 @@ pub(super) async fn replace(
             &files,
             &caller.certificate_details(),
         )?;
-        *fleet = PkiClient::connect(target).await?;
+        *client = PkiClient::connect(target).await?;
     }
     let local_crls = crl_files::load(root_ca, directory)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
@@ -167,27 +169,27 @@ pub(super) async fn replace(
         (root_ca, directory),
         &local_crls,
         &old_serials.into(),
-        fleet,
+        client,
     )
     .await?;
     Ok(())
 }
 
 /// Returns the live nodes whose certificate has not changed since `before`.
-fn not_renewed(before: &v1::FleetStatus, now: &v1::FleetStatus) -> Vec<String> {
-    let live = now.nodes.iter();
+fn not_renewed(before: &v1::FleetStatus, current: &v1::FleetStatus) -> Vec<String> {
+    let live = current.nodes.iter();
     let live = live.filter(|node| node.liveness() == Liveness::Live);
     let serial = |node: &v1::NodeStatus| {
         node.certificate
             .as_ref()
             .map(|certificate| certificate.serial.clone())
     };
-    let unchanged = live.filter(|node| {
+    let not_renewed = live.filter(|node| {
         let mut before = before.nodes.iter();
         let before = before.find(|earlier| earlier.id == node.id);
         before.is_some_and(|before| serial(before) == serial(node))
     });
-    unchanged.map(|node| node.id.clone()).collect()
+    not_renewed.map(|node| node.id.clone()).collect()
 }
 
 /// Creates an intermediate CA for the fleet, and records it in the ledger in the CA directory.

@@ -20,7 +20,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// The environment variable that can hold the token.
 pub(crate) const TOKEN_ENV_VAR: &str = "HAFLEET_JOIN_TOKEN";
 /// A size limit well above that of any valid token.
 const MAX_TOKEN_LEN: usize = 8192;
@@ -74,7 +73,7 @@ pub(crate) async fn obtain_certificate(
     timeout: Duration,
 ) -> Result<Credentials, Failure> {
     file::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
-    let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
+    let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let join_address = args
         .issuer
         .clone()
@@ -92,12 +91,12 @@ pub(crate) async fn obtain_certificate(
             .map(ToString::to_string)
             .unwrap_or_default(),
         addresses: args.address.iter().map(ToString::to_string).collect(),
-        request: key.csr().to_vec(),
+        request: signing_request.csr().to_vec(),
         with_revocations: true,
     });
     request.set_timeout(timeout);
     let response = join::client(channel).join(request).await?.into_inner();
-    let issued = key.with_certificate(response.certificate_pem);
+    let issued = signing_request.with_certificate(response.certificate_pem);
     let pem = [
         &response.authorities_pem,
         &issued.certificate_pem,
@@ -133,8 +132,8 @@ pub(crate) fn read_token(file: Option<&Path>) -> Result<JoinToken, Failure> {
     text.expose().parse().map_err(Failure::invalid)
 }
 
-/// Verifies that the certificate names this node, and chains to the root CA that the token pins and that authenticated
-/// the issuing node.
+/// Verifies that the certificate names this node, and that its root CA is the one whose digest is in the token. The
+/// same root CA authenticated the issuing node.
 fn verify_certificate(
     credentials: &Credentials,
     token: &JoinToken,

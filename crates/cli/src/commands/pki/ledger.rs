@@ -1,5 +1,5 @@
-//! The ledger of the certificates that the root CA has issued, stored as JSON Lines in the CA directory. It maps
-//! holders to serial numbers, so that certificates can be revoked by name.
+//! The ledger of the certificates that the root CA has issued, stored as JSON Lines in the CA directory. It maps each
+//! holder (a node, user or intermediate CA) to serial numbers, so that certificates can be revoked by name.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -21,7 +21,7 @@ struct LedgerEntry {
 
 /// The ledger of node and user certificates.
 const CERTIFICATES_FILE: &str = "issued.jsonl";
-/// The ledger of intermediate CAs. Its `identity` field holds the owning node.
+/// The ledger of intermediate CAs. In its entries, `identity` is the owning node or [`FLEET_OWNER`].
 const INTERMEDIATES_FILE: &str = "issuers.jsonl";
 
 pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> anyhow::Result<()> {
@@ -34,7 +34,8 @@ pub(crate) fn record_certificate(ca_dir: &Path, issued: &IssuedCertificate) -> a
     )
 }
 
-/// The owner recorded for a fleet-wide intermediate CA. It is not a valid node ID.
+/// The owner recorded for a fleet-wide intermediate CA. It cannot be mistaken for a node, because it is not a valid
+/// node ID.
 pub(super) const FLEET_OWNER: &str = "the fleet";
 
 /// Records the intermediate CA `issued`, whose `owner` is a node ID or [`FLEET_OWNER`].

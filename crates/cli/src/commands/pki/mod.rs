@@ -1,7 +1,6 @@
-//! `hafleet pki`: manages the fleet's CAs and the certificates of nodes and users.
-//!
-//! Commands that need the root CA's key sign locally, from files. Agents create join tokens, distribute certificate
-//! revocation lists (CRLs) and issue certificates with the intermediate CA.
+//! A command signs locally if the root CA's key is on this machine. Otherwise it issues and revokes user certificates
+//! through an agent, which has the intermediate CA. Agents also create join tokens and distribute certificate
+//! revocation lists (CRLs). An *identity* is a certificate with its key and the root CA's certificate.
 
 mod admissions;
 pub(crate) mod args;
@@ -150,6 +149,7 @@ fn save_identity(
     let files = IdentityFiles::from_directory(directory);
     let existing = std::fs::read_to_string(&files.certificate).unwrap_or_default();
     let existing = certificate::parse_pem(&existing);
+    // Unlike `replace_identity`, `save` refuses to overwrite files.
     if !existing.is_ok_and(|existing| existing.not_after <= Timestamp::now()) {
         return issued.save(ca_pem, directory).map_err(Failure::invalid);
     }

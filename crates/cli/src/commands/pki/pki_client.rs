@@ -53,7 +53,7 @@ impl PkiClient {
         into_message(self.client.admin.publish_revocations(request).await)
     }
 
-    /// Returns whether `holder` is a member of the fleet, or is in its record of admissions.
+    /// Returns whether `holder` is a member of the fleet, or an agent has recorded issuing a certificate to it.
     pub(super) async fn knows(&mut self, holder: &Holder) -> Result<bool, Failure> {
         let path = holder.to_path();
         let admissions = self.admissions().await;
@@ -67,18 +67,18 @@ impl PkiClient {
         Ok(nodes.iter().any(|known| known.id == node.as_str()))
     }
 
-    /// Returns the fleet's record of admissions, which is empty if the agent has none.
+    /// Returns the agents' records of issued certificates, or an empty list if they cannot be fetched.
     pub(super) async fn admissions(&mut self) -> Vec<v1::Admission> {
         let record = admissions::fetch(&mut self.client).await;
         record.unwrap_or_default().admissions
     }
 
-    /// See [`RevocationReport::collect`].
+    /// Cancels the unused join tokens of the revoked `users`, and reports whom they admitted.
     pub(super) async fn report(&mut self, users: &[UserName]) -> RevocationReport {
         RevocationReport::collect(&mut self.client, users).await
     }
 
-    /// Returns whether `node` advertises a join listener, which indicates that it has an intermediate CA.
+    /// Returns whether `node` advertises an address for join requests, which indicates that it has an intermediate CA.
     pub(super) async fn has_intermediate(&mut self, node: &NodeId) -> Result<bool, Failure> {
         let nodes = self.nodes().await?;
         let mut nodes = nodes.iter().filter(|entry| entry.id == node.as_str());
@@ -115,7 +115,7 @@ impl PkiClient {
         into_message(self.client.admin.get_status(request).await)
     }
 
-    /// Stores an intermediate CA in the fleet.
+    /// Stores an intermediate CA in the fleet. `replace` allows it to overwrite the current one.
     pub(super) async fn put_intermediate(
         &mut self,
         intermediate: &IssuedCertificate,

@@ -52,8 +52,8 @@ pub(super) async fn renew(
                 identity: Some(dir.clone()),
                 timeout: target.timeout,
             };
-            // Connecting renews a certificate that is due. If it is not due, the explicit request makes the agent
-            // report when it will be.
+            // Connecting renews the certificate if renewal is due. If the serial number is unchanged, request a renewal
+            // explicitly, so that the agent reports when it will be due.
             let mut client = Client::connect(&holder_target).await?;
             if read_certificate_details(&files)?.serial == old.serial {
                 identity::renew(&mut client, &files).await?;

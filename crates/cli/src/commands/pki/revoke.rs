@@ -1,5 +1,5 @@
 //! `hafleet pki revoke` and `hafleet pki publish-revocations`: creates and publishes certificate revocation lists
-//! (CRLs).
+//! (CRLs). A CRL revokes certificates by serial number or by holder: a node, a user or a node's intermediate CA.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -22,7 +22,7 @@ use crate::options::Target;
 use crate::print::{Printer, note, truncated_list};
 use crate::prompt::ConfirmArgs;
 
-/// The maximum number of attempts to publish a CRL while others publish CRLs concurrently.
+/// The maximum number of attempts to publish a CRL, which another admin's concurrent CRL can supersede.
 const MAX_PUBLISH_ATTEMPTS: usize = 5;
 
 /// The output of `pki revoke` without `--publish`.
@@ -120,7 +120,7 @@ async fn revoke_in_fleet(
     let mut fleet = PkiClient::connect(target).await?;
     let request = build_request(args, directory, Some(&mut fleet)).await?;
     warn_about_node_intermediates(args, directory, Some(&mut fleet)).await?;
-    // An attacker who controlled a node also had the key of the fleet's intermediate CA.
+    // A revoked node may be compromised, and every node has the key of the fleet's intermediate CA.
     let replaces_intermediate = !args.node.is_empty() && !fleet.status().await?.issuer.is_empty();
     let impact = match replaces_intermediate {
         true => format!(
@@ -141,17 +141,15 @@ async fn revoke_in_fleet(
     report_published(&published, &summary, &report, &mut fleet, printer).await
 }
 
-/// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`, and retries until the fleet's active CRL
-/// covers it.
-///
-/// Returns the fleet's response and a summary of the CRL.
+/// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`. Retries until one of the fleet's active
+/// CRLs includes all of those revocations. Returns the fleet's response and a summary of the CRL.
 pub(super) async fn merge_and_publish(
     (root_ca, directory): (&RootCa, &Path),
     local_crls: &[RevocationList],
     request: &RevokeRequest,
     fleet: &mut PkiClient,
 ) -> Result<(v1::PublishRevocationsResponse, String), Failure> {
-    let id = root_ca
+    let ca_id = root_ca
         .id()
         .context("cannot read the root CA's certificate")?;
     let verify = |lists: Vec<Vec<u8>>| -> Result<Vec<_>, Failure> {
@@ -159,11 +157,11 @@ pub(super) async fn merge_and_publish(
         lists.collect::<Result<_, _>>().map_err(Failure::invalid)
     };
     for _ in 0..MAX_PUBLISH_ATTEMPTS {
-        let mut previous = verify(fleet.fetch_crls(&id).await?)?;
+        let mut previous = verify(fleet.fetch_crls(&ca_id).await?)?;
         previous.extend(local_crls.iter().cloned());
         let list = create_crl(directory, root_ca, &previous, request)?;
         let published = fleet.publish(list.der().to_vec()).await?;
-        let active = verify(fleet.fetch_crls(&id).await?)?;
+        let active = verify(fleet.fetch_crls(&ca_id).await?)?;
         if is_covered(&list, &active) {
             return Ok((published, summarise_crl(&list)));
         }
@@ -172,7 +170,7 @@ pub(super) async fn merge_and_publish(
     Err(Failure::new(
         Exit::Refused,
         format_args!(
-            "revocation failed: each CRL published for CA {id} was superseded by a concurrent \
+            "revocation failed: each CRL published for CA {ca_id} was superseded by a concurrent \
              revocation that does not include it; run the command again. The last CRL is in {}",
             file.display()
         ),
@@ -309,7 +307,7 @@ pub(super) async fn publish(
     }
     let mut fleet = PkiClient::connect(target).await?;
     let (caller, _) = load_credentials(target.identity.as_deref())?;
-    // If the CRL cannot be verified locally, let the fleet reject it.
+    // Prompt only if the CRL adds revocations. If it cannot be verified locally, let the fleet reject it.
     if let Ok(list) = caller.verify_crl(&list)
         && !is_covered(
             &list,

@@ -1,4 +1,5 @@
-//! `hafleet pki token`: manages the join tokens with which new nodes obtain their certificates.
+//! `hafleet pki token`: manages the join tokens with which new nodes obtain their certificates. A token's `issuer` is
+//! the node that accepts it, and its `author` is the user who created it.
 
 use std::path::Path;
 
@@ -13,7 +14,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// Runs a `pki token` subcommand.
 pub(super) async fn run(
     command: TokenCommand,
     target: &Target,
@@ -85,14 +85,14 @@ fn table(response: &v1::ListJoinTokensResponse) -> String {
             rows,
         )
     };
-    for missing in &response.missing {
-        text.push_str(&format!("\n\nnot queried: {missing}"));
+    for unresponsive_node in &response.missing {
+        text.push_str(&format!("\n\nnot queried: {unresponsive_node}"));
     }
     text
 }
 
 fn row(token: &v1::JoinTokenInfo) -> Vec<(String, Tone)> {
-    let expiry = token.expires_at.as_ref().map_or(0, |at| at.seconds);
+    let expiry = token.expires_at.as_ref().map_or(0, |time| time.seconds);
     let expiry = jiff::Timestamp::from_second(expiry).unwrap_or_default();
     let node = match token.node_id.as_str() {
         "" => "any new node",

@@ -16,8 +16,8 @@ use crate::identity::connect_as_admin;
 use crate::options::Target;
 use crate::print::Printer;
 
-/// Connects to an agent as an admin. The error also mentions a missing root CA, because the user may have intended to
-/// use its key.
+/// Connects to an agent as an admin. If that fails and no root CA was found either, the error reports both, because the
+/// user may have meant to sign with the root CA's key.
 async fn connect_admin_client(ca_args: &RootCaArgs, target: &Target) -> Result<Client, Failure> {
     let result = connect_as_admin(target).await;
     result.map_err(|failure| match ca_args.directory() {
@@ -26,7 +26,6 @@ async fn connect_admin_client(ca_args: &RootCaArgs, target: &Target) -> Result<C
     })
 }
 
-/// Requests a user certificate from an agent.
 pub(super) async fn issue(
     args: &IssueArgs,
     target: &Target,
@@ -38,19 +37,19 @@ pub(super) async fn issue(
         role: args.role,
     };
     let mut client = connect_admin_client(&args.authority, target).await?;
-    let key = SigningRequest::generate().map_err(anyhow::Error::from)?;
+    let signing_request = SigningRequest::generate().map_err(anyhow::Error::from)?;
     let request = client.request(v1::CertifyPersonRequest {
         name: name.to_string(),
         role: args.role.to_string(),
-        request: key.csr().to_vec(),
+        request: signing_request.csr().to_vec(),
         lasting: Some(Duration::from(args.lifetime())),
         temporary: args.expires_in.is_some(),
     });
     let response = into_message(client.admin.certify_person(request).await)?;
-    let issued = key.with_certificate(response.certificate_pem);
+    let issued = signing_request.with_certificate(response.certificate_pem);
     let details = certificate::parse_pem(&issued.certificate_pem).map_err(anyhow::Error::from)?;
     if args.expires_in.is_some() && !details.is_temporary {
-        // The key is dropped, so the renewable certificate is useless.
+        // The agent issued a renewable certificate instead. It is unusable, because its key is never saved.
         return Err(Failure::new(
             Exit::Refused,
             "this agent is older than 0.4.0 and ignores --expires-in, so nothing was saved: upgrade it, or use another --endpoint",
@@ -73,7 +72,6 @@ async fn revoke_one(
     into_message(client.admin.revoke_person(request).await)
 }
 
-/// Revokes users through an agent.
 pub(super) async fn revoke(
     args: &RevokeArgs,
     target: &Target,
@@ -82,18 +80,19 @@ pub(super) async fn revoke(
     let mut client = connect_admin_client(&args.authority, target).await?;
     args.consent
         .confirm(revoke::describe_impact(args), printer)?;
-    // Agents close the connections of a revoked user, so the caller's own name goes last.
-    let is_own = |name: &&UserName| matches!(&client.principal, Principal::User { name: own, .. } if own == *name);
-    let (own, others): (Vec<_>, Vec<_>) = args.person.iter().partition(is_own);
-    let mut last = v1::PublishRevocationsResponse::default();
-    for name in others {
-        last = revoke_one(&mut client, name).await?;
+    // Revoke the caller last, because agents close the connections of a revoked user.
+    let is_caller = |name: &&UserName| matches!(&client.principal, Principal::User { name: own, .. } if own == *name);
+    let (caller_names, other_users): (Vec<_>, Vec<_>) = args.person.iter().partition(is_caller);
+    let mut last_response = v1::PublishRevocationsResponse::default();
+    for name in other_users {
+        last_response = revoke_one(&mut client, name).await?;
     }
     let report = RevocationReport::collect(&mut client, &args.person).await;
-    if let Some(name) = own.first() {
+    if let Some(name) = caller_names.first() {
         match revoke_one(&mut client, name).await {
-            Ok(response) => last = response,
+            Ok(response) => last_response = response,
             Err(failure) => match Client::connect(target).await {
+                // The revocation closed this connection before the response arrived, so it has succeeded.
                 Err(rejection) if rejection.to_string().contains("has been revoked") => {}
                 _ => return Err(failure),
             },
@@ -118,5 +117,5 @@ pub(super) async fn revoke(
             unknown.join(", ")
         ));
     }
-    report.print(&last, &lines.join("\n"), printer)
+    report.print(&last_response, &lines.join("\n"), printer)
 }
