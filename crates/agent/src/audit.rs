@@ -30,11 +30,9 @@ use crate::config::AuditConfig;
 const MAX_RECORDS: usize = 1_000;
 /// The number of records of unauthenticated callers. They have a separate buffer, so they cannot evict other records.
 const MAX_UNAUTHENTICATED_RECORDS: usize = 200;
-/// The rate limits for recording unauthenticated callers: per address, and in total.
-const UNAUTHENTICATED_PER_MINUTE: [NonZeroU32; 2] = [
-    const { NonZeroU32::new(10).unwrap() },
-    const { NonZeroU32::new(30).unwrap() },
-];
+/// The rate limits for recording the requests of unauthenticated callers.
+const PER_ADDRESS_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
+const TOTAL_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(30).unwrap() };
 /// The tracing target of audit records, for use in log filters.
 const TARGET: &str = "hafleet::audit";
 const FILE_MODE: u32 = 0o640;
@@ -69,10 +67,9 @@ struct UnauthenticatedLimiter {
 
 impl UnauthenticatedLimiter {
     fn new() -> Self {
-        let [per_address, total] = UNAUTHENTICATED_PER_MINUTE;
         Self {
-            per_address: KeyedRateLimiter::per_minute(per_address),
-            total: KeyedRateLimiter::per_minute(total),
+            per_address: KeyedRateLimiter::per_minute(PER_ADDRESS_PER_MINUTE),
+            total: KeyedRateLimiter::per_minute(TOTAL_PER_MINUTE),
             suppressed: Mutex::default(),
         }
     }

@@ -2,6 +2,8 @@
 
 use super::*;
 
+const ONE_MIB: u64 = 1 << 20;
+
 fn record(subject: &str) -> v1::AuditRecord {
     v1::AuditRecord {
         caller: "ada (admin)".into(),
@@ -45,17 +47,17 @@ fn keeps_bounded_records_newest_first() {
 fn unauthenticated_callers_do_not_evict_other_records() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("audit.jsonl");
-    let log = open_log(&file, 1 << 20, 0);
+    let log = open_log(&file, ONE_MIB, 0);
     (0..MAX_RECORDS).for_each(|number| log.record(record(&number.to_string())));
     let record_unauthenticated = |last_octet: u8| {
-        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("anonymous"));
+        log.record_unauthenticated([127, 0, 0, last_octet].into(), record("stranger"));
     };
     (0..1_100).for_each(|_| record_unauthenticated(1));
     let newest = log.newest(usize::MAX);
     assert_eq!(newest.len(), MAX_RECORDS + 10, "ten records per address");
     assert_eq!(
         (newest[0].subject.as_str(), newest[10].subject.as_str()),
-        ("anonymous", "999")
+        ("stranger", "999")
     );
     // Requests from many addresses, limited to 30 records in total, do not evict authenticated records either.
     (0..10).for_each(|_| (2..=250).for_each(record_unauthenticated));
@@ -88,7 +90,7 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         directory.path().join("audit.jsonl"),
         directory.path().join("moved"),
     );
-    let log = open_log(&file, 1 << 20, 2);
+    let log = open_log(&file, ONE_MIB, 2);
     log.record(record("a"));
     std::fs::rename(&file, &moved).unwrap();
     log.record(record("b"));
@@ -96,7 +98,7 @@ fn moved_file_is_recreated_and_existing_file_is_appended() {
         (subjects(&moved), subjects(&file)),
         (vec!["a".into()], vec!["b".into()])
     );
-    open_log(&file, 1 << 20, 2).record(record("c"));
+    open_log(&file, ONE_MIB, 2).record(record("c"));
     assert_eq!(subjects(&file), ["b", "c"]);
 }
 

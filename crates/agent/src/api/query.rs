@@ -117,7 +117,9 @@ impl QueryApi {
         options: QueryOptions,
     ) -> GatheredParts {
         let view = self.fleet.view();
-        let members = || queried_members(&view, request.problems);
+        // A witness has no statistics, but it can have security problems.
+        let with_witnesses = request.problems;
+        let members = || queried_members(&view, with_witnesses);
         let parts = members().map(|member| self.fetch_part(member, request, options.node_timeout));
         let mut gathered = empty_result(&view);
         for (member, part) in members().zip(join_all(parts).await) {
@@ -148,7 +150,8 @@ impl QueryApi {
     fn gather_from_gossip(&self) -> GatheredParts {
         let view = self.fleet.view();
         let mut gathered = empty_result(&view);
-        for member in queried_members(&view, false) {
+        let with_witnesses = false;
+        for member in queried_members(&view, with_witnesses) {
             match &member.liveness {
                 Liveness::Dead { reason } => {
                     gathered

@@ -36,7 +36,9 @@ impl DockerConfig {
         let Some(endpoint) = &self.endpoint else {
             return match configured_tls_settings.is_empty() {
                 true => Ok(None),
-                false => Err(format!("{configured_tls_settings}: requires docker.endpoint")),
+                false => Err(format!(
+                    "{configured_tls_settings}: requires docker.endpoint"
+                )),
             };
         };
         let engine = match endpoint.split_once("://") {
@@ -69,9 +71,9 @@ impl DockerConfig {
                 "docker.endpoint: invalid endpoint {endpoint:?}; use unix:///var/run/docker.sock, \
                  https://HOST:PORT with ca, certificate and key, or tcp://127.0.0.1:PORT"
             )),
-            Some(_) if !configured_tls_settings.is_empty() => {
-                Err(format!("{configured_tls_settings}: applies only to an https endpoint"))
-            }
+            Some(_) if !configured_tls_settings.is_empty() => Err(format!(
+                "{configured_tls_settings}: applies only to an https endpoint"
+            )),
             engine => Ok(engine),
         }
     }
@@ -80,6 +82,9 @@ impl DockerConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const WITH_TLS_FILES: bool = true;
+    const WITHOUT_TLS_FILES: bool = false;
 
     fn parse_engine(endpoint: &str, with_tls_files: bool) -> Result<Option<DockerEngine>, String> {
         let file = |name: &str| with_tls_files.then(|| PathBuf::from(name));
@@ -94,21 +99,21 @@ mod tests {
 
     #[test]
     fn endpoint_must_be_local_or_use_tls() {
-        let socket = parse_engine("unix:///var/run/docker.sock", false).unwrap();
+        let socket = parse_engine("unix:///var/run/docker.sock", WITHOUT_TLS_FILES).unwrap();
         assert_eq!(
             socket,
             Some(DockerEngine::Socket("/var/run/docker.sock".into()))
         );
-        assert!(parse_engine("tcp://127.0.0.1:2375", false).is_ok());
+        assert!(parse_engine("tcp://127.0.0.1:2375", WITHOUT_TLS_FILES).is_ok());
         assert!(
-            parse_engine("https://docker.test:2376", true)
+            parse_engine("https://docker.test:2376", WITH_TLS_FILES)
                 .unwrap()
                 .is_some()
         );
         let error = |endpoint, with_files| parse_engine(endpoint, with_files).unwrap_err();
-        assert!(error("tcp://192.0.2.1:2375", false).contains("docker.endpoint"));
-        assert!(error("/var/run/docker.sock", false).contains("unix:///"));
-        assert!(error("https://docker.test:2376", false).contains("docker.key"));
-        assert!(error("unix:///x", true).contains("only to an https endpoint"));
+        assert!(error("tcp://192.0.2.1:2375", WITHOUT_TLS_FILES).contains("docker.endpoint"));
+        assert!(error("/var/run/docker.sock", WITHOUT_TLS_FILES).contains("unix:///"));
+        assert!(error("https://docker.test:2376", WITHOUT_TLS_FILES).contains("docker.key"));
+        assert!(error("unix:///x", WITH_TLS_FILES).contains("only to an https endpoint"));
     }
 }

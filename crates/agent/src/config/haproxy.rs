@@ -107,12 +107,13 @@ impl HaproxyConfig {
 
     /// Reports keys that do not apply to the process mode, and required keys that are missing.
     pub(super) fn check(&self, errors: &mut Vec<String>) {
-        let commands = [&self.reload_command, &self.start_command].map(Option::is_some);
+        let has_reload = self.reload_command.is_some();
+        let has_start = self.start_command.is_some();
         for (key, is_set, required_mode) in [
             ("unit", self.unit.is_some(), ProcessName::Systemd),
             ("script", self.script.is_some(), ProcessName::Sysvinit),
-            ("reload_command", commands[0], ProcessName::Command),
-            ("start_command", commands[1], ProcessName::Command),
+            ("reload_command", has_reload, ProcessName::Command),
+            ("start_command", has_start, ProcessName::Command),
         ] {
             if is_set && self.process != required_mode {
                 let required_mode = format!("{required_mode:?}").to_lowercase();

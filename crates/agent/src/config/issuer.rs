@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 const MAX_VALID_DAYS: u32 = 365;
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The settings of this node's intermediate CA, and of the join listener, where new nodes request their certificates.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -38,7 +39,7 @@ impl IssuerConfig {
 
     /// Returns the validity period of issued node certificates.
     pub fn valid_for(&self) -> Duration {
-        Duration::from_secs(u64::from(self.valid_days) * 86_400)
+        Duration::from_secs(u64::from(self.valid_days) * SECONDS_PER_DAY)
     }
 
     /// Validates the section. The join listener must not use `agent_port`.

@@ -26,7 +26,8 @@ pub async fn check(config: &Config) -> Vec<String> {
         let (token_errors, certificate_errors) = lb_agent.check_files(credentials);
         let file_errors = token_errors.into_iter().chain(certificate_errors);
         file_errors.for_each(|problem| add_problem(Some(format!("lb_agent: {problem}"))));
-        for name in lb_agent.local_users().1 {
+        let (_, unknown_users) = lb_agent.local_users();
+        for name in unknown_users {
             let message = format!(
                 "lb_agent.users: user {name} does not exist on this machine, or can be impersonated by any user"
             );
@@ -78,5 +79,6 @@ fn bind_error(config: &Config, address: SocketAddr) -> Option<String> {
     let error = listen(address).err()?;
     let is_port_in_use = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);
     let is_agent_running = || is_in_use(&config.haproxy.files_in(&config.data_dir));
-    (!is_port_in_use || !is_agent_running()).then(|| error.to_string())
+    let is_used_by_agent = is_port_in_use && is_agent_running();
+    (!is_used_by_agent).then(|| error.to_string())
 }

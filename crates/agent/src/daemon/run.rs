@@ -46,7 +46,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
         let mut open_resources = std::pin::pin!(standalone.run_until_ready(&config, &stop));
         loop {
             tokio::select! {
-                open_resources = &mut open_resources => break open_resources?,
+                opened = &mut open_resources => break opened?,
                 _ = terminate.recv() => stop.cancel(),
                 _ = interrupt.recv() => stop.cancel(),
                 failure = panics.first() => return Err(AgentError::TaskFailed(failure)),

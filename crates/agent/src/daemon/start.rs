@@ -73,6 +73,7 @@ use crate::trust::security::SecurityChecker;
 
 /// The name of the task that owns HAProxy.
 pub(super) const DATA_PLANE: &str = "HAProxy";
+const MAX_CONCURRENT_QUERIES: usize = 2;
 
 /// Starts all components of the agent, which run until `stop` is cancelled. Returns what shutdown needs: the cluster,
 /// the
@@ -141,7 +142,7 @@ pub(super) fn start(
         monitor: Arc::default(),
         credentials: Arc::clone(&credentials),
         security: SecurityChecker::new(config),
-        permits: Permits::new(2, "queries"),
+        permits: Permits::new(MAX_CONCURRENT_QUERIES, "queries"),
     };
     let (statistics, problems) = (Arc::new(queries.clone()), Arc::new(status.clone()));
     let changes = Changes::new(

@@ -198,14 +198,14 @@ mod tests {
     async fn first_failure_reports_task_name_and_cause() {
         let mut tasks = Tasks::default();
         tasks.spawn("pending", std::future::pending());
-        tasks.spawn("short-lived", async {});
+        tasks.spawn("hasty", async {});
         let failure = tasks.next_failure().await;
-        assert_eq!(failure.to_string(), "the task short-lived exited unexpectedly");
-        tasks.spawn("faulty", async { panic!("test panic") });
+        assert_eq!(failure.to_string(), "the task hasty exited unexpectedly");
+        tasks.spawn("clumsy", async { panic!("over the edge") });
         let failure = tasks.next_failure().await;
         assert_eq!(
             failure.to_string(),
-            "the task faulty panicked: test panic"
+            "the task clumsy panicked: over the edge"
         );
     }
 
@@ -236,9 +236,9 @@ mod tests {
     async fn panic_in_named_task_reports_name() {
         let mut panics = PanicWatcher::install();
         let mut tasks = Tasks::default();
-        tasks.spawn("faulty", async { panic!("test panic") });
+        tasks.spawn("clumsy", async { panic!("over the edge") });
         let failure = panics.first().await;
-        assert_eq!(failure.task, "faulty");
-        assert!(failure.description.contains("test panic"), "{failure}");
+        assert_eq!(failure.task, "clumsy");
+        assert!(failure.description.contains("over the edge"), "{failure}");
     }
 }

@@ -35,7 +35,14 @@ struct HistoryState {
     previous_timings: BackendTimings,
 }
 
-type BackendTimings = BTreeMap<String, (u64, u64)>;
+/// The timing of each backend, by name.
+type BackendTimings = BTreeMap<String, BackendTiming>;
+
+#[derive(Debug, Clone, Copy)]
+struct BackendTiming {
+    total_requests: u64,
+    recent_mean_ms: u64,
+}
 
 impl ActivityHistory {
     /// Returns the samples, oldest first.
@@ -48,8 +55,11 @@ impl ActivityHistory {
         let timings = statistics.rows_of_kind(RowKind::Backend).map(|row| {
             let number = |name| row.number(name).unwrap_or_default();
             // HAProxy's mean queue, connect and response times. `stot` is the total number of requests.
-            let mean = ["qtime", "ctime", "rtime"].map(number).iter().sum();
-            (row.proxy().to_owned(), (number("stot"), mean))
+            let timing = BackendTiming {
+                recent_mean_ms: ["qtime", "ctime", "rtime"].map(number).iter().sum(),
+                total_requests: number("stot"),
+            };
+            (row.proxy().to_owned(), timing)
         });
         self.0.lock().timings = timings.collect();
     }
@@ -85,12 +95,13 @@ impl ActivityHistory {
 /// Returns the mean response time of all backends, each weighted by its requests since `before`, or `None` without any.
 fn response_ms(timings: &BackendTimings, before: &BackendTimings) -> Option<f64> {
     let (mut requests, mut total_time_ms) = (0, 0.0);
-    for (name, (total, mean)) in timings {
-        let earlier = before.get(name).map_or(0, |(total, _)| *total);
+    for (name, timing) in timings {
+        let total = timing.total_requests;
+        let earlier = before.get(name).map_or(0, |timing| timing.total_requests);
         // A reload resets the counter, so the whole total is new.
-        let new_requests = total.checked_sub(earlier).unwrap_or(*total);
+        let new_requests = total.checked_sub(earlier).unwrap_or(total);
         requests += new_requests;
-        total_time_ms += saturating_f64(new_requests) * saturating_f64(*mean);
+        total_time_ms += saturating_f64(new_requests) * saturating_f64(timing.recent_mean_ms);
     }
     (requests > 0).then(|| total_time_ms / saturating_f64(requests))
 }
@@ -155,7 +166,10 @@ mod tests {
             activity.record_sample(totals, start + SAMPLE_INTERVAL * index);
         }
         let samples = activity.samples();
-        let rates: Vec<_> = samples.iter().map(|sample| (sample.requests, sample.errors)).collect();
+        let rates: Vec<_> = samples
+            .iter()
+            .map(|sample| (sample.requests, sample.errors))
+            .collect();
         assert_eq!(rates, [(20.0, 2.0), (0.0, 0.0), (1.0, 0.0)]);
         let times: Vec<_> = samples.iter().map(|sample| sample.response_ms).collect();
         let weighted_mean = (150.0 * 10.0 + 50.0 * 100.0) / 200.0;

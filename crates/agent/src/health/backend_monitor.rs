@@ -33,6 +33,7 @@ const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS: &str = "The backend has no servers";
 const MAX_CAUSE_CHARS: usize = 160;
+const PROXY_ID_COLUMN: &str = "iid";
 
 pub(crate) struct BackendMonitor {
     inspector: Inspector,
@@ -105,7 +106,8 @@ impl BackendMonitor {
 
     /// Fetches the rows selected by `mask`. Returns `None` if HAProxy is down or unresponsive.
     async fn fetch_stats(&self, mask: u8) -> Option<Statistics> {
-        let output = self.inspector.raw_stats(mask, false).await.ok()??;
+        let with_info = false;
+        let output = self.inspector.raw_stats(mask, with_info).await.ok()??;
         block_in_place(|| Statistics::parse(&output.stat)).ok()
     }
 
@@ -114,8 +116,8 @@ impl BackendMonitor {
         let mask = RowKind::Frontend.mask() | RowKind::Backend.mask();
         let statistics = self.fetch_stats(mask).await?;
         self.activity.record_timings(&statistics);
-        self.traffic
-            .observe(&statistics, self.running.0, self.running.2);
+        let (spec_revision, _, pid, _) = self.running;
+        self.traffic.observe(&statistics, spec_revision, pid);
         self.poll_count = self.poll_count.wrapping_add(1);
         let backends = || statistics.rows_of_kind(RowKind::Backend);
         let (healthy, degraded): (Vec<_>, Vec<_>) =
@@ -150,7 +152,7 @@ impl BackendMonitor {
             for row in &to_refresh {
                 pages.push(
                     self.inspector
-                        .server_stats(row.number("iid")?)
+                        .server_stats(row.number(PROXY_ID_COLUMN)?)
                         .await
                         .ok()??,
                 );
@@ -299,8 +301,9 @@ fn backend_failure(
             .filter(move |(row, _)| is_backup(*row) == backups);
         tier.filter(|(_, state)| is_serving(*state) || is_down(*state))
     };
+    let active_servers = || enabled_servers(false);
     // `up` counts the active servers that are up or, if there are none, the backup servers that are up.
-    let is_active_up = enabled_servers(false).any(|(_, state)| is_serving(*state));
+    let is_active_up = active_servers().any(|(_, state)| is_serving(*state));
     let up = enabled_servers(!is_active_up).filter(|(_, state)| is_serving(*state));
     let state_age_s = |row: Row<'_>| row.number("lastchg").unwrap_or_default();
     let failing_for_s = match serving {
@@ -318,7 +321,7 @@ fn backend_failure(
         backend: backend.proxy().to_owned(),
         is_down: serving == 0,
         up: saturating_u32(up.count()),
-        wanted: saturating_u32(enabled_servers(false).count()),
+        wanted: saturating_u32(active_servers().count()),
         cause: match down.first() {
             Some((row, _)) => last_check_result(*row),
             None if is_empty => NO_SERVERS.to_owned(),
@@ -429,7 +432,11 @@ mod tests {
         };
         assert_eq!(record("site", &["s1"], 5_000), 5_000);
         assert_eq!(record("site", &["s1", "s3"], 9_000), 5_000);
-        assert_eq!(record("site", &["s4"], 9_500), 9_500, "a different server is a new failure");
+        assert_eq!(
+            record("site", &["s4"], 9_500),
+            9_500,
+            "a different server is a new failure"
+        );
         assert_eq!(record("dead", &["s1"], 7_000), 7_000);
         assert_eq!(
             record("dead", &["s2"], 9_000),
@@ -444,7 +451,14 @@ mod tests {
     fn full_count_requires_all_servers_serving() {
         let page = Statistics::parse(PAGE).unwrap();
         let capacity_of = |name| all_serving(page.backend(name).unwrap(), &servers(&page, name));
-        assert_eq!((capacity_of("site"), capacity_of("spare"), capacity_of("well")), (None, None, None));
+        assert_eq!(
+            (
+                capacity_of("site"),
+                capacity_of("spare"),
+                capacity_of("well")
+            ),
+            (None, None, None)
+        );
         let page = PAGE
             .replace("DRAIN", "UP")
             .replace("well,BACKEND,UP,1,1", "well,BACKEND,UP,2,2");

@@ -23,6 +23,8 @@ use super::*;
 use crate::health::overrides::STALE_OVERRIDE_MS;
 
 const NOW: i64 = 1_800_000_000_000;
+const ALL_DOWN: bool = true;
+const SOME_DOWN: bool = false;
 
 fn revision(sequence: u64) -> Revision {
     Revision::new(Term(4), sequence)
@@ -115,7 +117,7 @@ fn ids_and_sentences(view: &View, spec: &Header) -> Vec<(String, String)> {
     pairs.collect()
 }
 
-/// Returns a failure of a backend with two servers: none is up if `is_down`, and otherwise one. `down` names servers.
+/// Returns a failure of a backend with two servers: both are down (`ALL_DOWN`), or only one is (`SOME_DOWN`).
 fn backend_failure(backend: &str, is_down: bool, down: &[&str], since_ms: i64) -> DegradedBackend {
     DegradedBackend {
         backend: backend.into(),
@@ -148,7 +150,7 @@ fn healthy_fleet_has_no_problems() {
 #[test]
 fn outage_after_spec_change_suggests_rollback() {
     let (mut view, spec) = fleet();
-    let down = backend_failure("site", true, &["s1", "s2"], NOW - 146_000);
+    let down = backend_failure("site", ALL_DOWN, &["s1", "s2"], NOW - 146_000);
     report_failure(&mut view, &[0, 1, 2], &down);
     let problems = detect(&view, &spec, &Overrides::default());
     let [problem] = problems.as_slice() else {
@@ -179,7 +181,7 @@ fn outage_after_spec_change_suggests_rollback() {
     assert_eq!(problems[0].next, "hafleet server list site");
     assert!(!problems[0].cause.contains("after spec"), "{problems:?}");
     // An outage that starts long after the change does not suggest a rollback.
-    let later_outage = backend_failure("site", true, &["s1", "s2"], NOW);
+    let later_outage = backend_failure("site", ALL_DOWN, &["s1", "s2"], NOW);
     report_failure(&mut view, &[0, 1, 2], &later_outage);
     let problems = detect(&view, &spec, &Overrides::default());
     assert_eq!(problems[0].next, "hafleet server list site");
@@ -188,7 +190,11 @@ fn outage_after_spec_change_suggests_rollback() {
 #[test]
 fn local_and_fleet_wide_server_failures_are_distinguished() {
     let (mut view, spec) = fleet();
-    report_failure(&mut view, &[2], &backend_failure("site", false, &["s1"], 0));
+    report_failure(
+        &mut view,
+        &[2],
+        &backend_failure("site", SOME_DOWN, &["s1"], 0),
+    );
     let on_one_node = (
         "lb-differs".into(),
         "s1 of site is DOWN on lb3 only (1 of 2 up)".into(),
@@ -197,7 +203,7 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
     report_failure(
         &mut view,
         &[0, 1],
-        &backend_failure("site", false, &["s1"], 0),
+        &backend_failure("site", SOME_DOWN, &["s1"], 0),
     );
     let on_all_nodes = "s1 of site is DOWN on all load balancers (1 of 2 up)";
     assert_eq!(
@@ -207,7 +213,7 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
     report_failure(
         &mut view,
         &[2],
-        &backend_failure("site", true, &["s1", "s2"], 0),
+        &backend_failure("site", ALL_DOWN, &["s1", "s2"], 0),
     );
     let first = ids_and_sentences(&view, &spec).swap_remove(0);
     assert_eq!(
@@ -222,7 +228,11 @@ fn local_and_fleet_wide_server_failures_are_distinguished() {
 #[test]
 fn dead_node_and_lost_quorum_are_one_problem_each() {
     let (mut view, spec) = fleet();
-    report_failure(&mut view, &[2], &backend_failure("site", true, &["s1"], 0));
+    report_failure(
+        &mut view,
+        &[2],
+        &backend_failure("site", ALL_DOWN, &["s1"], 0),
+    );
     // The dead node's backend failure is stale, so it is not reported.
     view.members[2].liveness = Liveness::Dead {
         reason: "nothing listens on its port".into(),
@@ -331,6 +341,7 @@ fn problems_sort_by_severity_and_stale_drains_warn() {
 #[test]
 fn rollback_is_reported_for_a_day_or_until_next_spec() {
     let (view, mut spec) = fleet();
+    let (just_now, regression, no_regression) = (NOW - 9, true, false);
     let rollback = |at_ms, is_regression| RollbackRecord {
         spec: Digest::of("candidate"),
         nodes: [NodeId::new("lb3").unwrap()].into(),
@@ -356,16 +367,22 @@ fn rollback_is_reported_for_a_day_or_until_next_spec() {
     spec.written_at_ms = NOW - 2 * STALE_OVERRIDE_MS;
     let expected = "The canary spec by ada on lb3 was rolled back";
     assert_eq!(
-        reported_sentence(&spec, rollback(NOW - 9, true)).as_deref(),
+        reported_sentence(&spec, rollback(just_now, regression)).as_deref(),
         Some(expected)
     );
-    assert_eq!(reported_sentence(&spec, rollback(NOW - 9, false)), None);
     assert_eq!(
-        reported_sentence(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, true)),
+        reported_sentence(&spec, rollback(just_now, no_regression)),
+        None
+    );
+    assert_eq!(
+        reported_sentence(&spec, rollback(NOW - STALE_OVERRIDE_MS - 1, regression)),
         None
     );
     spec.written_at_ms = NOW - 1;
-    assert_eq!(reported_sentence(&spec, rollback(NOW - 9, true)), None);
+    assert_eq!(
+        reported_sentence(&spec, rollback(just_now, regression)),
+        None
+    );
 }
 
 #[test]
