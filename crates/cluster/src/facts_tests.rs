@@ -64,7 +64,7 @@ fn full_facts() -> Facts {
             author: "ada (admin)".into(),
             comment: "POST /reloadHaproxy".into(),
             since_ms: 5,
-            error: Some("a port is taken".into()),
+            error: Some("a port is in use".into()),
         }),
         tries: Some(CanaryState {
             spec: Digest::of(b"y"),
@@ -110,7 +110,7 @@ fn full_facts() -> Facts {
             ahead_s: -7_200,
         }),
         unsent_figures: Some("stats:8125: no such name".into()),
-        unsent_traces: Some("http://otel:4317: it does not answer".into()),
+        unsent_traces: Some("http://otel:4317: no response".into()),
         backends: DegradedBackends {
             worst: vec![DegradedBackend {
                 backend: "site".into(),
@@ -291,8 +291,8 @@ fn out_of_range_term_is_rejected() {
 #[test]
 fn unknown_keys_are_ignored() {
     let mut values = to_gossip(&full_facts());
-    values.insert("held.dreams".into(), "?".into());
-    values.insert("mood".into(), "good".into());
+    values.insert("held.unknown_kind".into(), "?".into());
+    values.insert("unknown_key".into(), "good".into());
     assert_eq!(decode(&values).unwrap(), full_facts());
 }
 

@@ -206,12 +206,12 @@ fn unreachable_leader_is_replaced_sooner_with_a_majority() {
     assert_eq!(
         with_unreachable_leader(28_000).run_until(60_000),
         Some((34_000, Decision::Claim(Term(4)))),
-        "six intervals after its connection broke"
+        "6 s after the connection to the leader broke"
     );
     assert_eq!(
         with_unreachable_leader(1_000).run_until(60_000),
         Some((33_100, Decision::Claim(Term(4)))),
-        "an old connection failure is weak evidence"
+        "after an old connection failure, the vacancy must still last 3 s"
     );
 }
 

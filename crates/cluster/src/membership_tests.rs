@@ -202,7 +202,7 @@ fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
     let directory = tempfile::tempdir().unwrap();
     let broken = |since| LinkState::Unreachable {
         since,
-        reason: "no answer".to_owned(),
+        reason: "no response".to_owned(),
         rejected_by: None,
     };
     let (mut membership, documents, inputs, _) = with_failed_leader_link(&directory, broken, false);

@@ -300,7 +300,7 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
         &self,
         _: Request<Streaming<proto::Frame>>,
     ) -> Result<Response<proto::GossipEnd>, Status> {
-        Err(Status::invalid_argument("no"))
+        Err(Status::invalid_argument("gossip is rejected"))
     }
 
     type GossipBothWaysStream = ReceiverStream<Result<proto::Frame, Status>>;
@@ -391,7 +391,7 @@ impl GossipRejectingPeer {
 #[tokio::test]
 async fn rpcs_work_after_the_gossip_stream_closes() {
     let ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
-    let address = GossipRejectingPeer::start(&ca, "terse").await.0;
+    let address = GossipRejectingPeer::start(&ca, "rejecting").await.0;
     let local_credentials = credentials(&ca, &IssueRequest::node(node("me"), Vec::new()));
     let links = Links::new(
         TlsNetwork::new(local_credentials),
@@ -408,7 +408,7 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
         }
     });
     disconnected.await.unwrap();
-    let channel = links.channel(&node("terse")).unwrap();
+    let channel = links.channel(&node("rejecting")).unwrap();
     let mut client = peer_client(channel);
     client.heads(heads_request(1)).await.unwrap();
 }

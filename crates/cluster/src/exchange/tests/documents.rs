@@ -52,7 +52,7 @@ async fn invalid_pushes_are_rejected() {
         body: String::new(),
     };
     let mut unknown_kind = document(5, 1, "one");
-    unknown_kind.header.as_mut().unwrap().kind = "dreams".into();
+    unknown_kind.header.as_mut().unwrap().kind = "unknown".into();
     // In order: no header, wrong digest, sequence 0, a term above the leader's, a term out of range, an unknown kind.
     let cases = [
         push_request(5, without_header),
@@ -142,7 +142,7 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     // The terms are far apart because the node soon claims the term above each promise.
     for (term, kinds, expected) in [
         (1_000, vec![], vec!["spec"]),
-        (2_000, vec!["blocks", "dreams"], vec!["blocks"]),
+        (2_000, vec!["blocks", "unknown"], vec!["blocks"]),
         (3_000, vec!["spec", "blocks"], vec!["spec", "blocks"]),
     ] {
         let request = proto::HeadsRequest {
@@ -188,13 +188,13 @@ async fn leader_learns_a_higher_term_from_a_follower() {
     leader
         .wait_for_view(|view| view.leadership.is_leader())
         .await;
-    let follower = leader.join("you").await;
+    let follower = leader.join("follower").await;
     follower
         .wait_for_view(|view| view.leadership.leader == Some(node("me")))
         .await;
     leader.wait_for_view(|view| view.live_count() == 2).await;
     // A candidate obtained only the follower's promise for term 50, and then disappeared.
-    let candidate = credentials(&leader.ca, &IssueRequest::node(node("gone"), Vec::new()));
+    let candidate = credentials(&leader.ca, &IssueRequest::node(node("candidate"), Vec::new()));
     let connection = connect(
         &candidate,
         &follower.address.to_string(),
@@ -219,7 +219,7 @@ async fn write_waits_for_a_starting_node_needed_for_quorum() {
     leader
         .wait_for_view(|view| view.leadership.is_leader())
         .await;
-    let follower = leader.join("you").await;
+    let follower = leader.join("follower").await;
     // On a busy machine the leader may have stalled, and resumes only after refreshing its view.
     leader
         .wait_for_view(|view| view.live_count() == 2 && view.leadership.is_leader())
