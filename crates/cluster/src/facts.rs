@@ -1,4 +1,4 @@
-//! Encodes a node's report as small gossip key-value pairs, and decodes it.
+//! Encodes a node's [`Facts`] (its report and cluster metadata) as small gossip key-value pairs, and decodes them.
 //!
 //! This is the only place that parses the gossip state of peers. One invalid value invalidates the whole report, which
 //! is then treated as absent. Unknown keys are ignored for forward compatibility.
@@ -16,7 +16,7 @@ use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The maximum length of a value, in bytes. A larger value could starve the node's other keys.
+/// The maximum length of a value, in bytes. A larger value could crowd the node's other keys out of gossip messages.
 pub(crate) const MAX_VALUE_LEN: usize = 1024;
 /// The highest valid term. A higher term must be forged, and could leave no room for its successors.
 pub(crate) const MAX_TERM: Term = Term(1 << 53);
@@ -27,7 +27,7 @@ const MAX_CONDITION_LEN: usize = 240;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
-// Gossip keys are released names. Where a constant's name differs from its key, the name gives the meaning.
+// Gossip keys and report fields keep their released names, such as `paces`. The constant's name gives the meaning.
 const DATA_ADDRESS: &str = "data_address";
 const ADDRESSES: &str = "addresses";
 const WEIGHT: &str = "weight";
@@ -98,8 +98,8 @@ pub struct Facts {
     /// The nodes that recently became unreachable from this node, with their generations. Peers treat this only as a
     /// hint to check for themselves.
     pub gone: BTreeMap<NodeId, u64>,
-    /// The new nodes that this node admits, as an established leader with a quorum. They become established when they
-    /// see this.
+    /// The new nodes that this node admits to the fleet, if it is an established leader with a quorum. A new node
+    /// becomes established (a confirmed member) when it sees its ID here.
     pub admitted: BTreeSet<NodeId>,
     /// The node that should take over, if this node is a leader that is shutting down.
     pub successor: Option<NodeId>,
@@ -170,18 +170,18 @@ pub fn blank_report(id: NodeId, generation: u64, address: SocketAddr) -> NodeRep
 
 /// Encodes `facts` as key-value pairs, truncating long strings.
 ///
-/// An absent field gets an empty value so that no key is ever deleted: deletion in chitchat needs a grace period, and
-/// resets the peers that missed it.
+/// An absent field gets an empty value so that no key is ever deleted. In chitchat, the gossip library, a deletion
+/// needs a grace period, and resets the peers that missed it.
 pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     let report = &facts.report;
     let certificate = report.certificate.as_ref().map(truncate_certificate);
-    let own_configuration = report
+    let local_configuration = report
         .own_configuration
         .as_ref()
         .map(truncate_local_configuration);
-    let served = json_to_fit(&report.served, CertificateWarnings::drop_last);
-    let paces = json_to_fit(&report.paces, |paces| paces.pop().is_some());
-    let required = [
+    let certificate_warnings = json_to_fit(&report.served, CertificateWarnings::drop_last);
+    let backend_performance = json_to_fit(&report.paces, |backend_performance| backend_performance.pop().is_some());
+    let always_set = [
         (DATA_ADDRESS, report.data_address.to_string()),
         (ADDRESSES, json(&report.addresses)),
         (WEIGHT, report.weight.to_string()),
@@ -197,13 +197,13 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
             json_to_fit(&report.elastic_ips, shorten_elastic_ips),
         ),
         (APPLY, json(&truncate_apply(&report.apply))),
-        (LOCAL_CONFIGURATION, json(&own_configuration)),
+        (LOCAL_CONFIGURATION, json(&local_configuration)),
         (ENDPOINTS, json(&truncate_endpoints(&report.endpoints))),
         (DATA_PLANE, json(&truncate_data_plane(&report.data_plane))),
         (BACKENDS, encode_backends(&report.backends)),
-        (CERTIFICATE_WARNINGS, served),
+        (CERTIFICATE_WARNINGS, certificate_warnings),
         (CONDITIONS, encode_conditions(&report.troubles)),
-        (BACKEND_PERFORMANCE, paces),
+        (BACKEND_PERFORMANCE, backend_performance),
         (CAPABILITIES, json(&report.capabilities)),
     ];
     let optional = [
@@ -234,12 +234,12 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
     ];
     let optional = optional.map(|(key, value)| (key, value.unwrap_or_default()));
-    let values = required.into_iter().chain(optional);
+    let values = always_set.into_iter().chain(optional);
     let mut values: BTreeMap<_, _> = values.map(|(key, value)| (key.to_owned(), value)).collect();
     // The mere presence of the next two keys tells peers that this agent supports the feature.
     if report.knows_origins {
-        let origin = report.origin.map(|origin| origin.to_string());
-        values.insert(FLEET_ID.to_owned(), origin.unwrap_or_default());
+        let fleet_id = report.origin.map(|fleet_id| fleet_id.to_string());
+        values.insert(FLEET_ID.to_owned(), fleet_id.unwrap_or_default());
     }
     if report.knows_rollouts {
         values.insert(CANARY.to_owned(), json(&report.tries));
@@ -250,9 +250,9 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     if let Some(ports) = &report.ports {
         values.insert(PORTS.to_owned(), json(ports));
     }
-    if let Some(answers) = &report.answers {
-        let text = json_to_fit(answers, |answers| {
-            (answers.failing.pop().or_else(|| answers.unanswered.pop())).is_some()
+    if let Some(traffic_failures) = &report.answers {
+        let text = json_to_fit(traffic_failures, |traffic_failures| {
+            (traffic_failures.failing.pop().or_else(|| traffic_failures.unanswered.pop())).is_some()
         });
         values.insert(TRAFFIC_FAILURES.to_owned(), text);
     }
@@ -394,7 +394,7 @@ fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool
     }
 }
 
-/// Drops the last alarm, or else the end of the longest text. The first alarm stays, because it may fail the change.
+/// Drops the last alarm, or else shortens the longest text. The first alarm stays, because it may fail the change.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
         return analysis.alarms.pop().is_some();
@@ -437,7 +437,7 @@ fn limit_addresses(addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
 }
 
 fn encode_conditions(conditions: &BTreeMap<NodeCondition, String>) -> String {
-    // All conditions share one value.
+    // All conditions are encoded in a single value, so each gets an equal part of the size limit.
     let budget = MAX_VALUE_LEN / conditions.len().max(1);
     let limit = budget
         .saturating_sub(CONDITION_OVERHEAD)

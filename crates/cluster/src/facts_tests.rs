@@ -1,4 +1,4 @@
-//! Tests of the gossip encoding of node reports.
+//! Tests of the gossip encoding of node reports. [`NodeReport`] explains the released field names, such as `paces`.
 
 use hafleet_model::report::{
     ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,
@@ -210,13 +210,13 @@ fn values_stay_within_the_size_limit() {
     let long_addresses =
         (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
     report.machine = long_addresses.collect();
-    let assignment = VipOwnership {
+    let ownership = VipOwnership {
         since_ms: 9_999_999_999_999,
         cause: "\u{1}".repeat(40),
     };
     let vips = report.machine.iter().take(MovingAddress::MAX_VIPS);
     report.moving = vips
-        .map(|address| (*address, Some(assignment.clone())))
+        .map(|address| (*address, Some(ownership.clone())))
         .collect();
     for condition in [
         NodeCondition::Disk,
@@ -269,8 +269,8 @@ fn values_stay_within_the_size_limit() {
     let report = Arc::make_mut(&mut facts.report);
     report.backends.worst = vec![long_backend; 8];
     report.paces = vec![report.paces[0].clone(); 99];
-    let answers = report.answers.as_mut().unwrap();
-    answers.unanswered = vec![answers.unanswered[0].clone(); 99];
+    let traffic_failures = report.answers.as_mut().unwrap();
+    traffic_failures.unanswered = vec![traffic_failures.unanswered[0].clone(); 99];
     for (key, value) in to_gossip(&facts) {
         assert!(
             value.len() <= MAX_VALUE_LEN,

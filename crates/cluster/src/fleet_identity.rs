@@ -34,7 +34,7 @@ pub(crate) enum FleetIdDecision {
     Keep,
     /// Record this fleet ID, because the local documents belong to it.
     Adopt(FleetId),
-    /// Give up the local documents for those of this fleet, if the decision persists. `None` is a fleet without an ID.
+    /// Switch to this fleet's documents, if the decision stays the same for a while. `None` is a fleet without an ID.
     Switch(Option<FleetId>),
 }
 
@@ -50,12 +50,12 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         count * 2 > self.member_count
     }
 
-    /// Returns the fleet ID that a majority holds without counting this node.
+    /// Returns the fleet ID that enough peers hold to form a majority without this node.
     fn majority_fleet_id(&self) -> Option<FleetId> {
         let mut fleet_ids = self.peers.iter().filter_map(|peer| peer.fleet_id);
         fleet_ids.find(|fleet_id| {
-            let has_origin = |peer: &&NodeFleetState| peer.fleet_id == Some(*fleet_id);
-            self.is_majority(self.peers.iter().filter(has_origin).count())
+            let has_same_id = |peer: &&NodeFleetState| peer.fleet_id == Some(*fleet_id);
+            self.is_majority(self.peers.iter().filter(has_same_id).count())
         })
     }
 
@@ -94,7 +94,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
     }
 
     fn decide_without_fleet_id(&self) -> FleetIdDecision {
-        let agrees = |peer: &&NodeFleetState| {
+        let shares_local_documents = |peer: &&NodeFleetState| {
             peer.fleet_id.is_some()
                 && (peer.fleet_id == self.spec_fleet_id
                     || (self.local.spec.is_some() && peer.spec == self.local.spec))
@@ -102,7 +102,7 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         if let Some(fleet_id) = self
             .peers
             .iter()
-            .find(agrees)
+            .find(shares_local_documents)
             .and_then(|peer| peer.fleet_id)
         {
             return FleetIdDecision::Adopt(fleet_id);
@@ -120,8 +120,8 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
                 None => FleetIdDecision::Keep,
             };
         };
-        // If peers hold a newer spec, repair fetches it, and its ancestry shows whether it descends from the local
-        // spec. That does not apply if the local spec carries a different ID that was never committed.
+        // If that fleet has a newer spec, wait: `Repairer` fetches the spec, whose ancestry shows whether it descends
+        // from the local spec. Waiting is pointless if the local spec carries a different ID that was never committed.
         let holders = self
             .peers
             .iter()
@@ -139,13 +139,13 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
     /// A fleet without an ID then yields to one that has an ID.
     fn highest_peer_fleet_id(&self) -> Option<FleetId> {
         let are_all_live = self.peers.len() + 1 == self.member_count;
-        let same_fleet = self.peers.iter().filter(|peer| {
+        let peers_sharing_history = self.peers.iter().filter(|peer| {
             let spec = peer.spec;
             peer.fleet_id.is_none() && spec.is_some_and(|spec| (self.is_in_history)(spec))
         });
-        let is_majority = self.is_majority(same_fleet.count() + 1);
+        let has_local_majority = self.is_majority(peers_sharing_history.count() + 1);
         let fleet_ids = self.peers.iter().filter_map(|peer| peer.fleet_id);
-        fleet_ids.max().filter(|_| are_all_live && !is_majority)
+        fleet_ids.max().filter(|_| are_all_live && !has_local_majority)
     }
 }
 
@@ -171,8 +171,7 @@ mod tests {
         NodeFleetState { fleet_id, spec }
     }
 
-    /// Returns the decision of a node with the given spec `history` and live `peers`, in a fleet of `member_count`
-    /// nodes.
+    /// Returns the decision of the node `local`. Peers that are in `member_count` but not in `peers` are down.
     fn decide(
         local: NodeFleetState,
         history: &[Option<RevisionId>],
@@ -191,27 +190,27 @@ mod tests {
 
     #[test]
     fn standalone_node_yields_only_to_a_majority() {
-        let (a, b) = two_fleet_ids();
-        let fleet = node(Some(a), spec(1, 5));
-        let standalone = node(Some(b), spec(3, 3));
-        let decision = decide(standalone, &[], &[fleet, fleet, fleet], 4);
-        assert_eq!(decision, FleetIdDecision::Switch(Some(a)));
+        let (fleet_id, standalone_id) = two_fleet_ids();
+        let member = node(Some(fleet_id), spec(1, 5));
+        let standalone = node(Some(standalone_id), spec(3, 3));
+        let decision = decide(standalone, &[], &[member, member, member], 4);
+        assert_eq!(decision, FleetIdDecision::Switch(Some(fleet_id)));
         assert_eq!(
-            decide(fleet, &[], &[fleet, fleet, standalone], 4),
+            decide(member, &[], &[member, member, standalone], 4),
             FleetIdDecision::Keep
         );
         // Two of the fleet's nodes are down and may return.
-        assert_eq!(decide(fleet, &[], &[standalone], 4), FleetIdDecision::Keep);
-        assert_eq!(decide(standalone, &[], &[fleet], 4), FleetIdDecision::Keep);
+        assert_eq!(decide(member, &[], &[standalone], 4), FleetIdDecision::Keep);
+        assert_eq!(decide(standalone, &[], &[member], 4), FleetIdDecision::Keep);
     }
 
     #[test]
-    fn higher_identity_wins_a_tie_when_all_nodes_are_live() {
-        let (a, b) = two_fleet_ids();
-        let (lower, higher) = (node(Some(a), spec(9, 9)), node(Some(b), spec(1, 1)));
+    fn higher_fleet_id_wins_a_tie_when_all_nodes_are_live() {
+        let (lower_id, higher_id) = two_fleet_ids();
+        let (lower, higher) = (node(Some(lower_id), spec(9, 9)), node(Some(higher_id), spec(1, 1)));
         assert_eq!(
             decide(lower, &[], &[lower, higher, higher], 4),
-            FleetIdDecision::Switch(Some(b))
+            FleetIdDecision::Switch(Some(higher_id))
         );
         assert_eq!(
             decide(higher, &[], &[higher, lower, lower], 4),
@@ -225,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn identity_is_adopted_with_its_documents() {
-        let (a, _) = two_fleet_ids();
-        let with_fleet_id = node(Some(a), spec(1, 5));
+    fn fleet_id_is_adopted_with_its_documents() {
+        let (fleet_id, _) = two_fleet_ids();
+        let with_fleet_id = node(Some(fleet_id), spec(1, 5));
         let up_to_date = node(None, spec(1, 5));
         assert_eq!(
             decide(up_to_date, &[], &[with_fleet_id], 3),
-            FleetIdDecision::Adopt(a)
+            FleetIdDecision::Adopt(fleet_id)
         );
         let behind = node(None, spec(1, 4));
         assert_eq!(
@@ -246,19 +245,19 @@ mod tests {
         );
         assert_eq!(
             decide(empty, &[], &[with_fleet_id, with_fleet_id], 3),
-            FleetIdDecision::Adopt(a)
+            FleetIdDecision::Adopt(fleet_id)
         );
         let diverged = node(None, spec(3, 3));
         assert_eq!(
             decide(diverged, &[], &[with_fleet_id, with_fleet_id], 3),
-            FleetIdDecision::Switch(Some(a))
+            FleetIdDecision::Switch(Some(fleet_id))
         );
     }
 
     #[test]
     fn lagging_peers_are_not_mistaken_for_another_fleet() {
-        let (a, _) = two_fleet_ids();
-        let local = node(Some(a), spec(1, 5));
+        let (fleet_id, _) = two_fleet_ids();
+        let local = node(Some(fleet_id), spec(1, 5));
         let history = [spec(1, 4), spec(1, 5)];
         let lagging = node(None, spec(1, 4));
         assert_eq!(
@@ -277,8 +276,8 @@ mod tests {
     }
 
     #[test]
-    fn uncommitted_identity_yields_to_the_committed_one() {
-        let (a, b) = two_fleet_ids();
+    fn uncommitted_fleet_id_yields_to_the_committed_one() {
+        let (uncommitted_id, committed_id) = two_fleet_ids();
         let decide_for = |spec_fleet_id, local_spec, peers: &[NodeFleetState], member_count| {
             let inputs = FleetIdInputs {
                 local: node(None, local_spec),
@@ -290,23 +289,23 @@ mod tests {
             inputs.decide()
         };
         // No other node stored the first leader's only write, and the next leader generated a new ID.
-        let later = node(Some(b), spec(2, 1));
-        let decision = decide_for(Some(a), spec(1, 1), &[later, later], 3);
-        assert_eq!(decision, FleetIdDecision::Switch(Some(b)));
+        let committed_peer = node(Some(committed_id), spec(2, 1));
+        let decision = decide_for(Some(uncommitted_id), spec(1, 1), &[committed_peer, committed_peer], 3);
+        assert_eq!(decision, FleetIdDecision::Switch(Some(committed_id)));
         // A two-node fleet converges regardless of which node has the higher revision.
         for local_spec in [spec(1, 1), spec(9, 9)] {
-            let decision = decide_for(Some(a), local_spec, &[later], 2);
-            assert_eq!(decision, FleetIdDecision::Switch(Some(b)));
+            let decision = decide_for(Some(uncommitted_id), local_spec, &[committed_peer], 2);
+            assert_eq!(decision, FleetIdDecision::Switch(Some(committed_id)));
         }
         assert_eq!(
-            decide_for(None, spec(9, 9), &[later], 3),
+            decide_for(None, spec(9, 9), &[committed_peer], 3),
             FleetIdDecision::Keep,
             "one node is down"
         );
         // A majority holds the same spec, but no node has recorded its ID as committed yet.
-        let same = node(None, spec(1, 1));
+        let peer_with_same_spec = node(None, spec(1, 1));
         assert_eq!(
-            decide_for(Some(a), spec(1, 1), &[same, later], 3),
+            decide_for(Some(uncommitted_id), spec(1, 1), &[peer_with_same_spec, committed_peer], 3),
             FleetIdDecision::Keep
         );
     }

@@ -1,4 +1,4 @@
-//! Converts chitchat's state into a [`GossipState`] snapshot.
+//! Converts the state of chitchat, the gossip library, into a [`GossipState`] snapshot.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -19,11 +19,9 @@ use crate::roster::{GossipNode, GossipState};
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,
-    /// Each node's last parsed version and its facts, or `None` if they were invalid.
     parsed: HashMap<ChitchatId, (u64, Option<Arc<Facts>>)>,
     /// The fingerprint of chitchat's state at the last read.
     last_fingerprint: u64,
-    /// The nodes and generations that live peers advertise as gone.
     gone: BTreeSet<(NodeId, u64)>,
 }
 
@@ -48,7 +46,7 @@ impl GossipReader {
         fingerprint(chitchat) != self.last_fingerprint
     }
 
-    /// Returns the nodes and generations that live peers advertised as gone at the last read.
+    /// Returns the ID and generation of each node that a live peer reported as unreachable at the last read.
     pub(crate) fn gone(&self) -> &BTreeSet<(NodeId, u64)> {
         &self.gone
     }
@@ -87,8 +85,8 @@ impl GossipReader {
                 facts,
             });
         }
-        // Prune departed nodes. The states include this node but the cache does not, so an equal length means a stale
-        // entry.
+        // Remove departed nodes from the cache. Chitchat's states include this node but the cache does not, so even an
+        // equal length means that the cache has a stale entry.
         if self.parsed.len() >= chitchat.node_states().len() {
             let states = chitchat.node_states();
             self.parsed.retain(|id, _| states.contains_key(id));
@@ -110,7 +108,7 @@ impl GossipReader {
             id.gossip_advertise_addr,
             state.key_values(),
         );
-        // Parsing normally fails for a node of which only the heartbeat has arrived so far.
+        // A failure is normal for a new node whose heartbeat has arrived before its key-value pairs.
         let facts = facts.inspect_err(
             |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );

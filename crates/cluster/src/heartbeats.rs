@@ -10,16 +10,17 @@ use std::time::{Duration, Instant};
 
 use chitchat::{Chitchat, ChitchatId, Heartbeat};
 
-/// The number of intervals without a heartbeat after which an unreachable peer is considered dead.
+/// The number of gossip intervals without a heartbeat after which an unreachable peer is considered dead.
 const SILENT_INTERVALS: u32 = 4;
-/// The number of intervals without a heartbeat that justifies querying other peers. A one-second pause can cause this
-/// much silence, but does not break a connection.
+/// The number of gossip intervals for which a heartbeat counts as recent. A longer silence only justifies querying
+/// other peers, because a one-second pause, which breaks no connection, can also cause it.
 const QUIET_INTERVALS: u32 = 2;
 
 /// Tracks when each peer's heartbeat last advanced.
 #[derive(Debug)]
 pub(crate) struct HeartbeatMonitor {
     interval: Duration,
+    /// Each node's latest heartbeat counter, and the time at which that value first arrived.
     last_heartbeats: HashMap<ChitchatId, (Heartbeat, Instant)>,
     /// The last time at which this node was known to be running.
     active_at: Option<Instant>,
@@ -62,7 +63,6 @@ impl HeartbeatMonitor {
         self.record_activity(now);
         for (id, heartbeat) in heartbeats {
             match self.last_heartbeats.get_mut(id) {
-                // An unchanged heartbeat keeps the time at which it first arrived.
                 Some((last, _)) if *last == heartbeat => {}
                 Some(entry) => *entry = (heartbeat, now),
                 None => {

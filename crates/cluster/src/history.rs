@@ -7,8 +7,8 @@
 
 use hafleet_model::RevisionId;
 
-/// The IDs of a document's revisions, oldest first. Each is the parent of the next, and the oldest one's parent may
-/// have been trimmed.
+/// The IDs of a document's revisions, oldest first. Each is the parent of the next, and the last is the *head*. The
+/// parent of the oldest revision may have been trimmed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History {
     revision_ids: Vec<RevisionId>,
@@ -37,7 +37,7 @@ pub enum Classification {
 pub struct Adoption {
     /// The incoming revision's ancestors that the history lacks, oldest first.
     pub between: Vec<RevisionId>,
-    /// The local revisions that are not its ancestors, oldest first: the losing side of a fork.
+    /// The local revisions that are not ancestors of the incoming revision, oldest first. They become conflicts.
     pub lost: Vec<RevisionId>,
 }
 
@@ -135,18 +135,18 @@ impl History {
     }
 
     fn classify_newer(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
-        let common = ancestry
+        let common_ancestor_index = ancestry
             .iter()
             .position(|revision_id| self.contains(*revision_id));
-        if let Some(common) = common {
-            let base = ancestry
+        if let Some(common) = common_ancestor_index {
+            let common_ancestor_position = ancestry
                 .get(common)
                 .and_then(|revision_id| self.position(*revision_id))
                 .unwrap_or_default();
             let between = oldest_first(ancestry.get(..common).unwrap_or_default());
             let lost = self
                 .revision_ids
-                .get(base + 1..)
+                .get(common_ancestor_position + 1..)
                 .unwrap_or_default()
                 .to_vec();
             return Classification::Adopt(Adoption { between, lost });
@@ -182,7 +182,7 @@ impl History {
         self.revision_ids.push(incoming);
     }
 
-    /// Removes and returns the oldest revisions beyond `limit`.
+    /// Keeps the newest `limit` revisions, but at least one. Returns the removed revisions.
     pub fn trim(&mut self, limit: usize) -> Vec<RevisionId> {
         let excess = self.revision_ids.len().saturating_sub(limit.max(1));
         self.revision_ids.drain(..excess).collect()

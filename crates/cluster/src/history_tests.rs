@@ -127,7 +127,6 @@ fn revision_below_the_head_is_known_lost_or_older() {
 #[test]
 fn invalid_ancestries_are_rejected() {
     assert!(check_ancestry(id(2, 3), &[id(2, 2), id(1, 1)]).is_ok());
-    // In order: sequence 0, a parent in a later term, a skipped sequence, a root with a parent, wraparound.
     assert!(check_ancestry(id(1, 0), &[]).is_err());
     assert!(check_ancestry(id(1, 3), &[id(2, 2)]).is_err());
     assert!(check_ancestry(id(1, 3), &[id(1, 1)]).is_err());
@@ -135,12 +134,12 @@ fn invalid_ancestries_are_rejected() {
     assert!(check_ancestry(id(1, u64::MAX), &[id(1, 0)]).is_err());
 }
 
-/// Generates a tree of revisions. Each entry is the index of its parent and a term increment from 0 to 2.
+/// Generates revision trees. Each revision is a `(parent index, term increment)` pair, which `paths_of` expands.
 fn trees() -> impl Strategy<Value = Vec<(usize, u64)>> {
     prop::collection::vec((0..20_usize, 0..3_u64), 1..20)
 }
 
-/// Returns the path from the root to each revision in `tree`.
+/// Returns the path from the root to each revision in `tree`. Parent indexes wrap around, and 0 starts a new root.
 fn paths_of(tree: &[(usize, u64)]) -> Vec<Vec<RevisionId>> {
     let mut paths: Vec<Vec<RevisionId>> = vec![Vec::new()];
     for (number, (parent, term_increment)) in tree.iter().enumerate() {

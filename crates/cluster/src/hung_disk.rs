@@ -30,8 +30,8 @@ pub fn degraded_facts(last_facts: &Facts) -> Facts {
     facts
 }
 
-/// Returns the leadership status in the meantime, which follows any leader seen in gossip. `term` is the last known
-/// term.
+/// Returns this node's leadership status while its disk is unresponsive. The node follows any leader that it sees in
+/// gossip. `term` is the last known term.
 pub fn leadership_status(
     gossip_state: &GossipState,
     local_id: &NodeId,

@@ -8,8 +8,8 @@
 //! code may assume a single leader. The guarantee is that terms only increase (invariant I1): a term is durable before
 //! it is claimed, and each claim exceeds every term seen so far, including those of dead nodes.
 //!
-//! A node skips the delay if a quorum confirms that no leader is reachable (see `succession`), or if a stopping leader
-//! names it as successor.
+//! A node skips the delay if a stopping leader names it as successor, or after a *succession attempt* in which a quorum
+//! confirms that no leader is reachable. A node has *stalled* if it did not run for a while, such as in a paused VM.
 //!
 //! This module performs no I/O. The caller supplies the time and carries out the returned decisions.
 
@@ -20,7 +20,7 @@ use hafleet_model::{NodeId, Term};
 use crate::config::Timing;
 use crate::succession::SuccessionTimer;
 
-/// The settling reason of a node that is about to become the leader.
+/// The reason in [`Role::Settling`] for a node that is about to become the leader.
 const CLAIMING: &str = "claiming a new term";
 
 /// The evidence about whether a peer is running.
@@ -62,19 +62,17 @@ pub struct Observation {
     /// The highest term seen anywhere, including the persisted term.
     pub highest_term: Term,
     /// Whether every seed and known member is connected and has reported its claim, so that there is no reason to wait
-    /// longer. Vacuously true without seeds and members.
+    /// longer. Also true if there are no seeds and members.
     pub have_all_responded: bool,
     /// Whether more than half of the known nodes, including this one, are connected and have reported their claims. If
-    /// so, gossip would relay any heartbeat that they receive.
+    /// so, this node would learn through gossip of any heartbeat that those nodes receive from the leader.
     pub is_majority_connected: bool,
 }
 
 /// A node's role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
-    /// This node leads the given term.
     Leader(Term),
-    /// The given node leads the given term.
     Follower(NodeId, Term),
     /// No leader is known yet, or this node is about to claim or resume leadership.
     Settling { reason: &'static str },
@@ -107,7 +105,7 @@ pub struct Leadership {
     vacant_since: Option<Instant>,
     /// The time from which this node has been up long enough to replace a leader quickly.
     settled_at: Instant,
-    /// The time until which observations may predate a stall.
+    /// After a stall, the time until which this node distrusts its observations, because they may predate the stall.
     stale_until: Option<Instant>,
     last_observed: Instant,
 }
@@ -151,20 +149,20 @@ impl Leadership {
     /// stall of this node.
     pub fn observe(&mut self, now: Instant, observation: &Observation) -> Decision {
         self.record_activity(now);
-        let claimant = winning_claim(&observation.peers);
+        let winning_peer_claim = winning_claim(&observation.peers);
         let elected = self.elected.take();
         if let Some(reason) = &observation.unfit {
-            return self.step_ineligible(reason, claimant);
+            return self.step_ineligible(reason, winning_peer_claim);
         }
         if self.claim.is_none()
-            && let Some(term) = self.immediate_claim(elected, claimant.as_ref(), observation)
+            && let Some(term) = self.immediate_claim(elected, winning_peer_claim.as_ref(), observation)
         {
             self.role = Role::Settling { reason: CLAIMING };
             return Decision::Claim(term);
         }
         match self.claim {
-            Some(term) => self.step_with_claim(term, claimant, observation),
-            None => self.step_without_claim(now, claimant, observation),
+            Some(term) => self.step_with_claim(term, winning_peer_claim, observation),
+            None => self.step_without_claim(now, winning_peer_claim, observation),
         }
     }
 
@@ -173,7 +171,7 @@ impl Leadership {
     fn immediate_claim(
         &self,
         elected: Option<Term>,
-        claimant: Option<&(Term, NodeId)>,
+        winning_peer_claim: Option<&(Term, NodeId)>,
         observation: &Observation,
     ) -> Option<Term> {
         if self.stale_until.is_some() {
@@ -181,18 +179,19 @@ impl Leadership {
         }
         let names_this_node = |peer: &Candidate| {
             peer.successor.as_ref() == Some(&self.local_id)
-                && claimant.is_some_and(|(_, id)| *id == peer.id)
+                && winning_peer_claim.is_some_and(|(_, id)| *id == peer.id)
         };
         if observation.peers.iter().any(names_this_node) {
             return Some(observation.highest_term.next());
         }
-        // Another node became leader during the election. It will claim a term above the promised one.
+        // Another node became leader during the election. Follow that node, which will claim a term above the promised
+        // one.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
         elected.filter(|term| {
             *term == observation.highest_term
-                && claimant.is_none_or(|(claimed_term, _)| claimed_term < term)
+                && winning_peer_claim.is_none_or(|(claimed_term, _)| claimed_term < term)
         })
     }
 
@@ -270,12 +269,13 @@ impl Leadership {
         if gap <= self.timing.stall_threshold {
             return;
         }
-        // No replacement can be elected within two intervals, so a leader continues.
+        // After a stall of under two gossip intervals, a leader continues, because no replacement can have been
+        // elected.
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
         }
-        // Within three intervals, no failure detector can have declared this node dead. A short wait is enough to learn
-        // of any leader elected in that time.
+        // After a stall of under three gossip intervals, no failure detector can have declared this node dead. A short
+        // wait is then enough to learn of any leader that was elected during the stall.
         let is_short = gap < self.timing.gossip_interval * 3;
         let recovery_delay = if is_short {
             self.timing.fast_election_delay
@@ -286,9 +286,9 @@ impl Leadership {
         self.vacant_since = self.vacant_since.map(|_| now);
     }
 
-    fn step_ineligible(&mut self, reason: &str, claimant: Option<(Term, NodeId)>) -> Decision {
+    fn step_ineligible(&mut self, reason: &str, winning_peer_claim: Option<(Term, NodeId)>) -> Decision {
         let had_claim = self.claim.take().is_some();
-        match claimant {
+        match winning_peer_claim {
             Some((term, id)) => self.follow(term, id),
             None => {
                 self.role = Role::Unfit {
@@ -306,10 +306,10 @@ impl Leadership {
     fn step_with_claim(
         &mut self,
         term: Term,
-        claimant: Option<(Term, NodeId)>,
+        winning_peer_claim: Option<(Term, NodeId)>,
         observation: &Observation,
     ) -> Decision {
-        if let Some((rival_term, id)) = claimant
+        if let Some((rival_term, id)) = winning_peer_claim
             && (rival_term > term || (rival_term == term && id < self.local_id))
         {
             self.claim = None;
@@ -335,10 +335,10 @@ impl Leadership {
     fn step_without_claim(
         &mut self,
         now: Instant,
-        claimant: Option<(Term, NodeId)>,
+        winning_peer_claim: Option<(Term, NodeId)>,
         observation: &Observation,
     ) -> Decision {
-        if let Some((term, id)) = claimant {
+        if let Some((term, id)) = winning_peer_claim {
             self.follow(term, id);
             return Decision::NoChange;
         }
@@ -348,9 +348,10 @@ impl Leadership {
             self.role = Role::Settling { reason };
             return Decision::NoChange;
         }
-        // The node with the lowest ID claims first. Each other node waits one delay per node ahead of it, in case those
-        // do not see the vacancy. A settling node would not use its slot and is skipped, unless all nodes have
-        // responded, which ends settling. In a newly started fleet all nodes settle together, so each keeps its slot.
+        // Nodes claim in ID order: each waits one extra delay per node with a lower ID, in case those nodes miss the
+        // vacancy. A settling peer would not claim in its turn, so this node does not wait for it. There are two
+        // exceptions: all nodes have responded, which ends settling, or this node was settling too, as in a newly
+        // started fleet.
         let was_settled = !self.is_settling(now) && vacant_since >= self.settled_at;
         let skip_settling = was_settled && !observation.have_all_responded;
         let contenders = observation.peers.iter().filter(|peer| {
@@ -382,13 +383,14 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // An old connection failure says little about the present, so the vacancy must also last for half the delay.
+        // The connection may have failed long ago, which is weak evidence, so the vacancy must also last half the
+        // delay.
         let unreachable_delay = self.timing.unreachable_election_delay;
-        let sooner =
+        let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);
-        match sooner < due {
+        match early_due < due {
             true => (
-                sooner,
+                early_due,
                 "a majority cannot reach the leader; electing a new leader",
             ),
             false => (due, reason),
@@ -444,7 +446,7 @@ impl Leadership {
         if last_leader.is_some_and(|last_leader| {
             last_leader.presence == Presence::Gone || last_leader.presence == Presence::Live
         }) {
-            // The leader has either exited or stepped down, so it cannot merely be slow.
+            // The leader has exited (`Gone`) or stepped down (`Live` without a claim), so it cannot merely be slow.
             return (
                 self.timing.fast_election_delay,
                 "the leader is gone; electing a new leader",

@@ -1,5 +1,6 @@
-//! Tests of the election state machine with simulated time. The default timing has a gossip interval of 1 s and
-//! election delays of 10 s (full), 6 s (unreachable) and 1.5 s (fast). A change is noticed at the next 100 ms step.
+//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The election delay is 10 s in
+//! *full*, 6 s for an unreachable leader, and 1.5 s (*fast*) for a leader that has exited or once all nodes have
+//! responded. A change is noticed at the next 100 ms step, so a leader that exits at 30,000 ms is replaced at 31,600.
 
 use super::*;
 
@@ -333,6 +334,7 @@ fn leader_claims_above_a_dead_nodes_higher_term() {
 fn unpersisted_claim_is_retried() {
     let mut fixture = Fixture::new("a", &[]);
     fixture.observation.have_all_responded = true;
+    // Call `observe` directly, because `step` would confirm the claim. Short steps avoid a stall.
     fixture.now += Duration::from_millis(900);
     fixture
         .leadership
@@ -391,7 +393,7 @@ fn settling_peers_are_skipped_during_failover() {
 }
 
 #[test]
-fn settling_peers_keep_their_slot_in_a_new_fleet() {
+fn settling_peers_are_not_skipped_in_a_new_fleet() {
     let mut fixture = Fixture::new("b", &[]);
     let lower = Candidate {
         is_settling: true,
@@ -404,7 +406,7 @@ fn settling_peers_keep_their_slot_in_a_new_fleet() {
         Some((11_500, Decision::Claim(Term(1))))
     );
     assert!(!fixture.leadership.is_settling(fixture.now));
-    // Once all nodes have responded, settling ends, so the lower ID keeps its slot.
+    // Once all nodes have responded, settling ends, so `b` waits one extra fast delay for the lower ID `a`.
     let mut fixture = Fixture::new("b", &[]);
     fixture.set_peer(peer("c", Presence::Live, Some(3)));
     assert_eq!(fixture.run_until(30_000), None);
@@ -438,12 +440,12 @@ fn stalled_leader_waits_before_resuming() {
     fixture.now += Duration::from_secs(8);
     assert_eq!(fixture.step(), Decision::NoChange);
     assert!(matches!(fixture.leadership.role(), Role::Settling { .. }));
-    let stalled_at = fixture.now;
+    let stall_ended_at = fixture.now;
     while !matches!(fixture.leadership.role(), Role::Leader(_)) {
         fixture.now += Duration::from_millis(100);
         assert_eq!(fixture.step(), Decision::NoChange);
     }
-    assert_eq!(fixture.now - stalled_at, Duration::from_secs(10));
+    assert_eq!(fixture.now - stall_ended_at, Duration::from_secs(10));
 }
 
 #[test]
@@ -460,12 +462,12 @@ fn short_stall_needs_only_a_short_wait() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_millis(2_500);
     fixture.step();
-    let stalled_at = fixture.now;
+    let stall_ended_at = fixture.now;
     while !matches!(fixture.leadership.role(), Role::Leader(_)) {
         fixture.now += Duration::from_millis(100);
         fixture.step();
     }
-    assert_eq!(fixture.now - stalled_at, Duration::from_millis(1_500));
+    assert_eq!(fixture.now - stall_ended_at, Duration::from_millis(1_500));
 }
 
 #[test]
@@ -601,7 +603,7 @@ fn succession_attempts_back_off() {
 #[test]
 fn succession_attempts_are_staggered_by_id() {
     let mut fixture = with_unresponsive_leader(Presence::Gone);
-    // "a0" sorts before the local ID "b", which delays the attempt by one stagger of 250 ms.
+    // "a0" sorts before the local ID "b", and each node with a lower ID delays the attempt by 250 ms.
     fixture.set_peer(peer("a0", Presence::Live, None));
     fixture.step();
     assert!(

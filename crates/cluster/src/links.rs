@@ -1,7 +1,7 @@
-//! Persistent connections to peers, one per address.
+//! Persistent outgoing connections to peers, called *links*, one per address.
 //!
 //! Each link carries gossip and shares its channel with all other RPCs to the peer. Links also detect a process exit
-//! immediately: the stream closes, and the reconnection is refused.
+//! immediately: the stream closes, and the reconnection is refused. See `peer_set` for the links of a large fleet.
 
 mod runner;
 
@@ -39,7 +39,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
 /// later.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between *introductions*: gossip sent to a connected peer that chitchat does not know yet.
+/// The initial delay between *introductions*: gossip sent to a connected peer that the gossip library does not know
+/// yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 /// The maximum number of introductions started at one time.
@@ -52,7 +53,7 @@ pub struct LinkStatus {
     pub state: LinkState,
     /// The node that last responded at this address.
     pub peer: Option<NodeId>,
-    /// Available from the first connection until a reconnection fails.
+    /// The channel for RPCs, which is available from the first connection until a reconnection fails.
     pub(crate) channel: Option<Channel>,
 }
 
@@ -90,11 +91,12 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     directory: HashMap<NodeId, SocketAddr>,
-    /// The peers that receive the next gossip frame regardless of sampling.
+    /// The peers marked for a *push*: they receive the next gossip frame even if a large fleet's sampling would drop
+    /// it.
     pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node but have no outgoing link.
     unlinked_peers: HashSet<SocketAddr>,
-    /// The response streams of incoming gossip connections.
+    /// The *reverse streams*: response streams on which this node gossips over connections that its peers opened.
     reverse_streams: HashMap<SocketAddr, ReverseSender>,
 }
 
@@ -105,7 +107,6 @@ struct Link {
     /// The last time at which either end needed the link.
     last_needed_at: Instant,
     created_at: Instant,
-    /// The time of the next introduction and the number of attempts, while chitchat does not know the peer.
     introduction: Option<(Instant, u32)>,
     /// Interrupts the reconnection backoff.
     retry_now: Arc<Notify>,
@@ -141,7 +142,6 @@ impl Links {
         self.network.identity().node_id() == Some(node)
     }
 
-    /// Sets the inbox for the gossip that peers send on outgoing connections.
     pub(crate) fn set_inbox(&self, inbox: Inbox) {
         // Each agent has one inbox, so a second call can be ignored.
         let _ = self.inbox.set(inbox);
@@ -160,7 +160,6 @@ impl Links {
         (sender, ReceiverStream::new(stream))
     }
 
-    /// Unregisters a reverse stream after its connection has closed.
     pub(crate) fn close_reverse_stream(&self, address: SocketAddr, sender: &ReverseSender) {
         let mut table = self.table.lock();
         // A newer connection may have replaced it.
@@ -221,14 +220,14 @@ impl Links {
         }
     }
 
-    /// Closes the links to all other addresses, except those that are connecting or connected. Outside a full mesh,
-    /// these are closed too after [`IDLE_TIMEOUT`].
+    /// Closes the links to addresses that are not in `addresses`. A link that is connecting or connected is kept
+    /// anyway: in a full mesh indefinitely, and otherwise until it has been unneeded for [`IDLE_TIMEOUT`].
     pub(crate) fn retain(&self, addresses: &HashSet<SocketAddr>) {
         let mut table = self.table.lock();
         let is_full_mesh = table.peers.is_all();
         let now = Instant::now();
         table.links.retain(|address, link| {
-            // A peer that has just opened its stream is not in gossip yet, and needs this link to get there.
+            // A peer that has just connected is not a known member yet, and needs this link to become one.
             let is_in_use = matches!(
                 link.status.state,
                 LinkState::Connecting | LinkState::Connected
@@ -368,10 +367,10 @@ impl LinkTable {
         link.is_some_and(|link| link.status.state == LinkState::Connected)
     }
 
-    /// Returns the actual recipient of a frame that chitchat addressed to `to`, or `None` to drop the frame.
+    /// Returns the actual recipient of a frame that the gossip library addressed to `to`, or `None` to drop the frame.
     ///
-    /// An opening message suits any peer, so a neighbour receives it if there is no link to the chosen peer. In a very
-    /// large fleet only a fraction of these messages is sent, because their size grows with the fleet.
+    /// A frame that opens an exchange (`is_opening`) suits any peer, so a neighbour receives it if there is no link to
+    /// `to`. A very large fleet sends only a sample of these frames, because their size grows with the fleet.
     fn destination(&mut self, to: SocketAddr, is_opening: bool) -> Option<SocketAddr> {
         let PeerSet::Partial { neighbours, .. } = &self.peers else {
             return Some(to);
@@ -423,7 +422,6 @@ impl FrameSender for Links {
     }
 }
 
-/// Sends gossip to a peer over its own incoming connection.
 pub(crate) type ReverseSender = mpsc::Sender<Result<proto::Frame, Status>>;
 pub(crate) type ReverseStream = ReceiverStream<Result<proto::Frame, Status>>;
 

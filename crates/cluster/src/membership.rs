@@ -1,5 +1,8 @@
-//! The membership state machine, which derives the members, the term, the leader and this node's gossip state from its
-//! observations.
+//! The membership state machine. Each [`Membership::refresh`] derives the members, the term, the leader and this node's
+//! gossip state from its observations of the peers.
+//!
+//! A node is *new* until it becomes *established* as a member, in one of two ways: a leader *admits* it, or it *founds*
+//! a fleet together with most of its seeds. Until then, seeds that it has never reached count as dead members.
 //!
 //! The invariants depend on the order within a refresh: a new term is durable before any decision uses it, and a claim
 //! is durable before it is published. Methods may block on an fsync.
@@ -94,17 +97,15 @@ pub struct Membership {
     leader_evidence: LeaderEvidence,
     /// How long a condition must persist before this node acts on it, such as switching fleets or admitting a node.
     settle_delay: Duration,
-    /// When this node established itself through its seeds, until that is confirmed (see [`Membership::confirm_founding`]).
+    /// When this node founded a fleet. `None` once [`Membership::confirm_founding`] has confirmed the founding.
     founded_at: Option<Instant>,
     /// When each live peer that is still new was first seen.
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
     started_at_ms: i64,
-    /// The time and message of the last failure to persist a term.
     store_error: Option<(Instant, String)>,
     /// The reason why this node currently defers leadership to its peers.
     deferral_reason: Option<&'static str>,
-    /// The fleet ID to which this node is about to switch, and the time of that decision.
     pending_switch: Option<(Option<FleetId>, Instant)>,
     throttle: LogThrottle,
 }
@@ -274,9 +275,10 @@ impl Membership {
             .map(|(id, _)| id.clone())
     }
 
-    /// Returns the new nodes that this node admits, as an established leader with a quorum.
+    /// Returns the new nodes that this node admits, if it is an established leader with a quorum.
     ///
-    /// A node is admitted only after the failure detector's delay, because the leader may just have been partitioned from its quorum.
+    /// A node must have been live for `settle_delay` first, which gives the leader time to notice that it has lost its
+    /// quorum.
     fn admitted_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         let joining = view
@@ -322,16 +324,17 @@ impl Membership {
         (is_new && observations.iter().any(can_lead)).then_some(UNFIT_NOT_ADMITTED)
     }
 
-    /// Decides which fleet the local documents belong to. Switches fleets only after the decision has been stable for a
-    /// while, because gossip takes time to propagate.
+    /// Decides which fleet the local documents belong to, and adopts that fleet's ID or switches to its documents. A
+    /// switch waits until the decision has been stable for `settle_delay`, because gossip takes time to propagate.
     fn reconcile_fleet_id(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
         unreached_seeds: usize,
     ) {
         let removed = self.removed.nodes();
-        // When two halves have removed each other, only the half that leads can readmit the other. The half that follows has to
-        // count the removed nodes, or it would keep its own documents, and with them the removals, forever.
+        // Two sides of a partition may have removed each other's nodes, and only the side with the leader can readmit
+        // nodes. So if the leader is a removed node, count live removed nodes too, or this side would keep its
+        // documents forever.
         let leader = self
             .reachable_leader
             .as_ref()
@@ -433,18 +436,18 @@ impl Membership {
             terms.push(local_term);
         }
         let majority_term = terms::majority_term(terms);
-        let known = local_term.max(majority_term);
+        let known_term = local_term.max(majority_term);
         if terms::is_far_above(majority_term, local_term) {
             self.raise_term(majority_term);
         }
         for (id, observation) in &mut *observations {
             let reported_term = terms::highest_reported(&observation.report);
-            if terms::strip_implausible(&mut observation.report, known)
+            if terms::strip_implausible(&mut observation.report, known_term)
                 && self
                     .throttle
                     .should_log(self.clock.now(), "far term", id.as_str())
             {
-                tracing::warn!(node = %id, term = %reported_term, %known, "ignoring an implausibly high term reported by a peer");
+                tracing::warn!(node = %id, term = %reported_term, known = %known_term, "ignoring an implausibly high term reported by a peer");
             }
         }
         if has_peers {
@@ -460,8 +463,8 @@ impl Membership {
             && terms::is_far_above(local_term, written_term.unwrap_or_default())
     }
 
-    /// Returns the effect of the seeds on the quorum. They have none once this node has been part of a quorum that
-    /// included them.
+    /// Returns the effect of the seeds on the quorum, and establishes this node if it was admitted or can found a
+    /// fleet. The seeds have no effect once this node has been part of a quorum that included them.
     fn evaluate_seeds(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -474,7 +477,7 @@ impl Membership {
         if inputs.gossip.has_admitted(&self.local_id) {
             return self.establish(seed_status);
         }
-        // A running fleet admits its new nodes itself. Its seeds may be on the minority side of a partition.
+        // If a fleet is running, wait for admission: the live seeds could be on the minority side of a partition.
         let is_running = |peer: &PeerObservation| {
             let report = &peer.report;
             peer.liveness().is_live()
@@ -488,18 +491,19 @@ impl Membership {
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
-        let known = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
+        let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
         let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        if (local_count + live.count()) * 2 <= known || seed_status.seed_shortfall.is_some() {
+        if (local_count + live.count()) * 2 <= known_count || seed_status.seed_shortfall.is_some() {
             return seed_status;
         }
         self.founded_at = Some(self.clock.now());
         self.establish(seed_status)
     }
 
-    /// Keeps requiring a majority of the seeds until they have outlived the failure detector's delay, or the fleet has stored a change.
+    /// Keeps requiring a majority of live seeds until `settle_delay` after the founding, or until a change is stored.
     ///
-    /// If the network is partitioned while a fleet forms, nodes on both sides may have seen the same seed for a moment.
+    /// If the network is partitioned while a fleet forms, both sides may briefly see the same seed and found a fleet
+    /// each.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -589,7 +593,7 @@ impl Membership {
         let removed = self.removed.nodes();
         let counted = observations.iter().filter(|(id, _)| !removed.contains(*id));
         let local_count = usize::from(!removed.contains(&self.local_id));
-        let known = local_count + counted.clone().count() + unreached_seeds;
+        let known_count = local_count + counted.clone().count() + unreached_seeds;
         let connected = counted.filter(|(_, observation)| observation.is_connected());
         let connected = local_count + connected.count();
         Observation {
@@ -600,7 +604,7 @@ impl Membership {
             unfit: self.unfit_reason(),
             highest_term: highest,
             have_all_responded: self.have_all_responded(observations, inputs),
-            is_majority_connected: connected * 2 > known,
+            is_majority_connected: connected * 2 > known_count,
         }
     }
 

@@ -21,7 +21,7 @@ fn address(last_octet: u8) -> SocketAddr {
     SocketAddr::from(([192, 0, 2, last_octet], 7400))
 }
 
-/// Starts the node `me` on the store in `directory`.
+/// Starts the node `me`, at `address(1)`, on the store in `directory`.
 fn start(directory: &TempDir) -> (Membership, Arc<Documents>) {
     start_with_clock(directory, Clock::system())
 }
@@ -41,7 +41,7 @@ fn start_with_clock(directory: &TempDir, clock: Clock) -> (Membership, Arc<Docum
     (membership.unwrap(), documents)
 }
 
-/// Returns inputs in which `peers` are alive. Of the three seeds, only the first (address 2) can be among them.
+/// Returns inputs in which `peers` are alive. There are three seeds: `address(2)`, and two that are never reached.
 fn inputs_with(peers: &[Facts]) -> MembershipInputs {
     let mut gossip_state = GossipState::default();
     for facts in peers {
@@ -144,11 +144,11 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     assert_eq!(update.view.leadership.leader, Some(id("a")));
 }
 
-/// Returns a node that has followed `a`, and whose link to `a` is now in the state `link`. The returned counter sets
-/// the clock, in milliseconds.
+/// Returns a node that followed `a` until its link to `a` failed at 900 ms. `link_state` builds the link's state from
+/// the failure time. The result ends with the inputs after the failure, and the test's clock in milliseconds.
 fn with_failed_leader_link(
     directory: &TempDir,
-    link: impl Fn(Instant) -> LinkState,
+    link_state: impl Fn(Instant) -> LinkState,
     has_recent_heartbeat: bool,
 ) -> (Membership, Arc<Documents>, MembershipInputs, Arc<AtomicU64>) {
     let (start_time, elapsed_ms) = (Instant::now(), Arc::new(AtomicU64::new(0)));
@@ -169,8 +169,8 @@ fn with_failed_leader_link(
         has_recent_heartbeat,
         is_expiring: false,
     });
-    let link = LinkStatus::new(link(start_time + Duration::from_millis(900)), None);
-    inputs.links.insert(address(2), link);
+    let link_state = LinkStatus::new(link_state(start_time + Duration::from_millis(900)), None);
+    inputs.links.insert(address(2), link_state);
     (membership, documents, inputs, elapsed_ms)
 }
 
@@ -183,9 +183,9 @@ fn leader_is_kept_if_only_this_node_is_refused() {
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
     assert!(!membership.on_succession_finished(reachable()).is_zero());
-    // The first report is not trusted, because the peer may not have noticed the leader's exit yet.
+    // The peer's first response is not trusted, because the peer may not have noticed the leader's exit yet.
     assert_eq!(membership.reachable_leader().unwrap(), None);
-    // Once the loss has lasted for more than one stagger (250 ms), the same report outweighs the refusal.
+    // After more than `succession_stagger` (250 ms), the same response outweighs the refused connection.
     elapsed_ms.store(1_300, Ordering::Relaxed);
     assert!(membership.refresh(&inputs).should_start_succession);
     membership.on_succession_finished(reachable());

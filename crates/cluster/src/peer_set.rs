@@ -21,7 +21,7 @@ pub(crate) const MAX_FULL_MESH_NODES: usize = 32;
 const DEGREE: u64 = 16;
 /// The fleet size above which each node opens proportionally fewer gossip exchanges.
 const MAX_FULL_GOSSIP_NODES: usize = 200;
-/// The number of hubs chosen by election order. The leader is a hub too, whether or not it is among them.
+/// The number of eligible nodes with the lowest IDs that are hubs. The leader is always a hub too.
 const HUB_COUNT: usize = 3;
 
 /// A member, as far as it affects the topology.
@@ -58,8 +58,8 @@ impl PeerSet {
         }
         let eligible = peers.iter().chain([local]).filter(|node| node.can_lead);
         let order: BTreeSet<&NodeId> = eligible.map(|node| &node.id).collect();
-        let first = order.into_iter().take(HUB_COUNT);
-        let hubs: HashSet<&NodeId> = first.chain(leader).collect();
+        let lowest_ids = order.into_iter().take(HUB_COUNT);
+        let hubs: HashSet<&NodeId> = lowest_ids.chain(leader).collect();
         if hubs.contains(&local.id) {
             return Self::All;
         }
@@ -103,12 +103,12 @@ pub(crate) fn gossip_sample_rate(nodes: usize) -> f64 {
     f64::from(full) / f64::from(nodes)
 }
 
-/// Returns the hash below which a pair is connected. It changes only at powers of two, so nodes with slightly different
-/// member counts nearly always agree.
+/// Returns the `pair_hash` below which two nodes are neighbours. The threshold changes only when `nodes` passes a power
+/// of two, so nodes with slightly different member counts nearly always agree.
 fn neighbour_threshold(nodes: usize) -> u64 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
-    let step = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);
-    (u64::MAX / step).saturating_mul(DEGREE)
+    let rounded_nodes = nodes.checked_next_power_of_two().unwrap_or(u64::MAX);
+    (u64::MAX / rounded_nodes).saturating_mul(DEGREE)
 }
 
 /// Hashes a pair of addresses. The result must be the same at both ends and in every release.
@@ -152,7 +152,7 @@ mod tests {
             .collect()
     }
 
-    /// Returns the peers of the node at `index`, given the index of the `leader`.
+    /// Returns the peers of the node at `index`. `leader` is the leader's index.
     fn peers_of(fleet: &[TopologyNode], index: usize, leader: usize) -> PeerSet {
         let other_nodes: Vec<_> = fleet
             .iter()
@@ -184,7 +184,7 @@ mod tests {
                 }
             }
             assert!(links / size < 40, "{size}: {links}");
-            // Traverse the neighbour links only, without the hubs.
+            // Starting from one node, follow only the links between neighbours, without the hubs.
             let mut reached = HashSet::from([30]);
             for _ in 0..6 {
                 let next_hop = reached

@@ -1,4 +1,5 @@
-//! The client side of the peer protocol.
+//! The client side of the peer protocol. In its messages, `stamp` is a revision ID, `origin` a fleet ID, `text` an
+//! attachment, and `lacking` lists the attachments that the peer is missing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,8 +132,8 @@ impl PeerHandle {
         Ok(Some(leader))
     }
 
-    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`, followed by any attachments (*texts* in the
-    /// protocol) that the peer is missing. The timeout grows with the amount of data.
+    /// Pushes a revision as the leader of `term` in the fleet `fleet_id`. If the peer is missing attachments, pushes
+    /// the revision again together with those attachments. The timeout grows with the amount of data.
     pub(crate) async fn store(
         &mut self,
         (term, fleet_id): (Term, Option<FleetId>),
@@ -184,7 +185,7 @@ impl PeerHandle {
         Ok(wire::revision_ids(&reply.stamps)?)
     }
 
-    /// Fetches a revision, or else the newest, together with its full known ancestry.
+    /// Fetches the revision `revision_id`, or the newest revision if it is `None`, with its full known ancestry.
     pub(crate) async fn fetch(
         &mut self,
         kind: DocumentKind,
@@ -228,13 +229,14 @@ impl PeerHandle {
         Ok(attachments)
     }
 
+    /// Requests the document encryption key `key_id`, sealed to the public key `recipient`.
     pub(crate) async fn share_key(
         &mut self,
-        id: &str,
+        key_id: &str,
         recipient: &str,
     ) -> Result<String, PeerCallError> {
         let request = proto::ShareKeyRequest {
-            key: id.to_owned(),
+            key: key_id.to_owned(),
             recipient: recipient.to_owned(),
         };
         let reply = call_with_timeout(self.timeout, self.client.share_key(request)).await?;

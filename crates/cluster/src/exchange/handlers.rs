@@ -30,7 +30,7 @@ pub enum HandlerError {
     Store(#[from] StoreError),
 }
 
-/// Rejects requests, including those for promises, until this node has the revocation lists.
+/// Rejects the request until this node has fetched the revocation lists, because the caller might be revoked.
 fn require_revocation_check(documents: &Documents) -> Result<(), HandlerError> {
     match documents.revocation_check().is_finished() {
         true => Ok(()),
@@ -111,7 +111,7 @@ fn check_term(documents: &Documents, term: Term) -> Result<(), HandlerError> {
     }
 }
 
-/// Returns the requested revision, or else the newest, together with its ancestry. The revision may be a conflict.
+/// Returns the revision `revision_id` (the newest if `None`), which may be a conflict, and its ancestry.
 ///
 /// A revision in the history is labelled with this fleet's ID, even if it was adopted from another fleet before this
 /// fleet had an ID.

@@ -1,5 +1,5 @@
-//! The server side of the peer protocol, in which `stamp` is a revision ID, `origin` a fleet ID and `text` an
-//! attachment.
+//! The server side of the peer protocol. In its messages, `stamp` is a revision ID, `origin` a fleet ID, `text` an
+//! attachment, and `lacking` lists the attachments that this node is missing.
 //!
 //! A fleet certificate does not prove that the sender is correct. Every message is validated before use, and no message
 //! may cause a panic (invariant I6).
@@ -78,14 +78,14 @@ impl Peer for PeerService {
         Ok(Response::new(stream))
     }
 
-    /// Promises the term to the calling leader, and returns the newest revision ID of each document that it knows.
+    /// Promises the term to the calling leader. Returns the newest revision ID of each document kind the caller knows.
     async fn heads(
         &self,
         request: Request<proto::HeadsRequest>,
     ) -> Result<Response<proto::HeadsReply>, Status> {
         let (leader, _) = calling_node(&request)?;
         let term = wire::term(request.get_ref().term).map_err(invalid_message)?;
-        let known = wire::known_kinds(&request.get_ref().kinds);
+        let caller_kinds = wire::known_kinds(&request.get_ref().kinds);
         let heads = self
             .run_handler(move |documents| handlers::heads(documents, &leader, term))
             .await?;
@@ -96,7 +96,7 @@ impl Peer for PeerService {
         Ok(Response::new(proto::HeadsReply {
             heads: heads
                 .into_iter()
-                .filter(|(kind, _)| known.contains(kind))
+                .filter(|(kind, _)| caller_kinds.contains(kind))
                 .map(head)
                 .collect(),
         }))
@@ -289,7 +289,7 @@ impl PeerService {
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<(Streaming<proto::Frame>, FrameReceiver, SocketAddr), Status> {
-        let (caller, addresses) = calling_node(&request)?;
+        let (caller, permitted_ips) = calling_node(&request)?;
         let mut frames = request.into_inner();
         let Some(proto::Frame {
             content: Some(proto::frame::Content::Opening(opening)),
@@ -303,7 +303,7 @@ impl PeerService {
             .address
             .parse()
             .map_err(|_| Status::invalid_argument("the opening's address is not IP:PORT"))?;
-        if !addresses.is_empty() && !addresses.contains(&address.ip()) {
+        if !permitted_ips.is_empty() && !permitted_ips.contains(&address.ip()) {
             return Err(Status::permission_denied(
                 "the opening's address is not in the certificate",
             ));

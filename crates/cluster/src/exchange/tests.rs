@@ -56,7 +56,7 @@ fn credentials(ca: &RootCa, request: &IssueRequest) -> Arc<Credentials> {
     Arc::new(Credentials::from_pem(pem, &files, SystemTime::now()).unwrap())
 }
 
-/// Builds the heads request that an older agent sends as the leader of `term`.
+/// Builds a request for a promise of `term`. Like an older agent's request, it lists no document kinds.
 fn heads_request(term: u64) -> proto::HeadsRequest {
     proto::HeadsRequest {
         term,
@@ -169,7 +169,7 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
     }
 }
 
-/// Returns `first`, followed by 8 copies of `frame`, which is the limit of consecutive rejections.
+/// Returns `first`, then 8 copies of `frame`. A node closes the stream after 8 consecutive rejected frames.
 fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
     frames[0] = first;
@@ -178,7 +178,7 @@ fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> 
 
 #[tokio::test]
 async fn malformed_gossip_is_rejected_without_harming_the_node() {
-    let fixture = TestNode::new().await;
+    let server = TestNode::new().await;
     let peer_address = "10.9.9.9:4433";
     let cases = [
         (
@@ -223,7 +223,7 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
         ),
     ];
     for (frames, code, expected) in cases {
-        let status = fixture.gossip_error(frames).await;
+        let status = server.gossip_error(frames).await;
         assert_eq!(status.code(), code, "{status:?}");
         assert!(
             status.message().contains(expected),
@@ -231,47 +231,47 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
         );
     }
     // The last four cases each had 8 frames rejected. The others failed before any frame was counted.
-    assert_eq!(fixture.cluster.rejected_frames(), 4 * 8);
-    fixture.assert_healthy().await;
+    assert_eq!(server.cluster.rejected_frames(), 4 * 8);
+    server.assert_healthy().await;
 }
 
 #[tokio::test]
 async fn single_rejected_frame_keeps_the_stream_open() {
-    let fixture = TestNode::new().await;
+    let server = TestNode::new().await;
     let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
-    let result = fixture
+    let result = server
         .peer()
         .await
         .gossip(tokio_stream::iter(frames))
         .await;
     result.unwrap();
-    assert_eq!(fixture.cluster.rejected_frames(), 1);
+    assert_eq!(server.cluster.rejected_frames(), 1);
 }
 
 /// Peers may know a higher generation if the store was lost and the clock was set back. They ignore the current run, so
 /// it must exit and restart with a higher generation.
 #[tokio::test]
 async fn newer_generation_is_fatal_and_raises_the_next_generation() {
-    let fixture = TestNode::new().await;
-    let generation = fixture.cluster.view().borrow().members[0].report.generation;
+    let server = TestNode::new().await;
+    let generation = server.cluster.view().borrow().members[0].report.generation;
     let newer_generation = generation + 1_000_000;
     let frames = vec![
         opening("10.9.9.9:4433"),
         gossip(syn_listing("me", newer_generation)),
     ];
-    let result = fixture
+    let result = server
         .peer()
         .await
         .gossip(tokio_stream::iter(frames))
         .await;
     result.unwrap();
-    let failed = tokio::time::timeout(Duration::from_secs(20), fixture.cluster.failed()).await;
+    let failed = tokio::time::timeout(Duration::from_secs(20), server.cluster.failed()).await;
     let error = failed.unwrap();
     assert!(
         matches!(*error, ClusterError::NewerGeneration { found, .. } if found == newer_generation),
         "{error}"
     );
-    let next = fixture.store.begin_generation(&node("me"), 0).unwrap();
+    let next = server.store.begin_generation(&node("me"), 0).unwrap();
     assert_eq!(next, newer_generation + 1);
 }
 
@@ -415,12 +415,12 @@ async fn rpcs_work_after_the_gossip_stream_closes() {
 
 #[tokio::test]
 async fn user_certificate_cannot_use_the_peer_protocol() {
-    let fixture = TestNode::new().await;
+    let server = TestNode::new().await;
     let user = Principal::User {
         name: UserName::new("ada").unwrap(),
         role: hafleet_identity::Role::Admin,
     };
-    let mut client = fixture.client(&IssueRequest::new(user)).await;
+    let mut client = server.client(&IssueRequest::new(user)).await;
     let status = client.heads(heads_request(1)).await.unwrap_err();
     assert_eq!(status.code(), Code::PermissionDenied);
     let status = client

@@ -51,7 +51,7 @@ pub(crate) fn kind(text: &str) -> Result<DocumentKind, WireError> {
     text.parse().map_err(|error| invalid_field("kind", error))
 }
 
-/// Returns the document kinds that both the caller and this version support. Older agents send an empty list.
+/// Returns the document kinds that both sides support. An empty list comes from an older agent with the legacy kinds.
 pub(crate) fn known_kinds(kinds: &[String]) -> Vec<DocumentKind> {
     match kinds.is_empty() {
         true => DocumentKind::LEGACY.into(),
@@ -125,12 +125,12 @@ pub(crate) fn revision_id_message(revision_id: RevisionId) -> proto::Stamp {
 /// Parses a fleet ID. An empty string means that there is none.
 pub(crate) fn fleet_id(text: &str) -> Result<Option<FleetId>, WireError> {
     let text = Some(text).filter(|text| !text.is_empty());
-    let origin = text.map(str::parse).transpose();
-    origin.map_err(|error| invalid_field("origin", error))
+    let fleet_id = text.map(str::parse).transpose();
+    fleet_id.map_err(|error| invalid_field("origin", error))
 }
 
-pub(crate) fn fleet_id_message(origin: Option<FleetId>) -> String {
-    origin.map(|origin| origin.to_string()).unwrap_or_default()
+pub(crate) fn fleet_id_message(fleet_id: Option<FleetId>) -> String {
+    fleet_id.map(|fleet_id| fleet_id.to_string()).unwrap_or_default()
 }
 
 pub(crate) fn revision_ids(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, WireError> {
@@ -188,11 +188,11 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
 }
 
 fn header(message: &proto::Header) -> Result<Header, WireError> {
-    let text = |field: &'static str, text: &String| {
-        if text.len() > MAX_COMMENT_LEN {
+    let check_length = |field: &'static str, check_length: &String| {
+        if check_length.len() > MAX_COMMENT_LEN {
             Err(invalid_field(field, "too long"))
         } else {
-            Ok(text.clone())
+            Ok(check_length.clone())
         }
     };
     Ok(Header {
@@ -204,8 +204,8 @@ fn header(message: &proto::Header) -> Result<Header, WireError> {
                 .ok_or(WireError::Missing { field: "stamp" })?,
         )?,
         parent: message.parent.as_ref().map(revision_id).transpose()?,
-        author: text("author", &message.author)?,
-        comment: text("comment", &message.comment)?,
+        author: check_length("author", &message.author)?,
+        comment: check_length("comment", &message.comment)?,
         written_at_ms: message.written_at_ms,
         origin: fleet_id(&message.origin)?,
         kept: digests(&message.kept)?,

@@ -1,5 +1,5 @@
-//! Conflict replication. Every node eventually stores every conflict, so any node can list and restore it, and it
-//! survives the loss of the node that found it (invariant I4).
+//! Conflict replication, or *gathering*. Every node eventually stores every conflict, so any node can list and restore
+//! a conflict, even after the loss of the node that found it (invariant I4).
 //!
 //! Each node gossips a digest of its conflicts. If a peer's digest differs from the local one, this node lists the
 //! peer's conflicts and fetches those that it lacks. [`rules`] contains the logic, and [`ConflictGatherer`] performs
@@ -94,7 +94,8 @@ impl ConflictGatherer {
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };
-            // `on_fetched` handles RPC errors, because a conflict that is not found is merely skipped.
+            // RPC errors go to `on_fetched`, which skips a conflict that the peer no longer has. Other errors end the
+            // sync.
             let fetched = match fetched {
                 Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),

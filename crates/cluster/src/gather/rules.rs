@@ -15,7 +15,7 @@ use crate::view::View;
 pub enum GatherAction {
     /// Perform this sync, then call [`GatherState::on_sync_finished`].
     Sync(ConflictSync),
-    /// Wait until the view changes or the duration elapses.
+    /// Wait until the view changes or the next retry is due. The duration is `None` if no retry is pending.
     Wait(Option<Duration>),
 }
 
@@ -27,6 +27,7 @@ pub enum GatherAction {
 pub struct ConflictSync {
     peer: NodeId,
     kind: DocumentKind,
+    /// The digest of its conflicts that the peer gossiped when this sync started.
     digest: Digest,
     pending: VecDeque<RevisionId>,
 }
@@ -92,7 +93,6 @@ pub struct GatherState {
 }
 
 impl GatherState {
-    /// Creates the initial state. A peer is retried `retry_delay` after a failure.
     pub fn new(retry_delay: Duration) -> Self {
         Self {
             retry_delay,

@@ -94,9 +94,8 @@ pub(crate) struct FrameRules {
     known: Arc<Mutex<HashSet<Box<[u8]>>>>,
     /// The version of this node's latest change to its own keys.
     local_version: Arc<AtomicU64>,
-    /// The highest generation of this node that a peer has reported, if it is above the current one.
+    /// The highest generation of this node that a peer has reported, or 0 if none was above the current generation.
     newer_generation: Arc<AtomicU64>,
-    /// Whether a peer has sent a version of this node's current generation that this node never published.
     saw_forged_state: Arc<AtomicBool>,
 }
 
@@ -130,8 +129,8 @@ impl FrameRules {
         self.saw_forged_state.load(Ordering::SeqCst)
     }
 
-    /// Replaces the known nodes with chitchat's current set, which frees the digest space of nodes that it has
-    /// forgotten.
+    /// Replaces the known nodes with chitchat's current set, so that forgotten nodes no longer count towards the
+    /// digest.
     pub(crate) fn set_known<'a>(&self, ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone) {
         let mut known = self.known.lock();
         let mut serialized = Vec::new();
@@ -163,7 +162,7 @@ impl FrameRules {
             .get(PREAMBLE_LEN - 1)
             .ok_or_else(|| malformed("too short"))?;
         let mut input = bytes.get(PREAMBLE_LEN..).unwrap_or_default();
-        // Chitchat checks the rest of the preamble and handles the other message types, such as BadCluster (3).
+        // Chitchat itself checks the rest of the preamble, and the other message types, which have no digest or delta.
         match kind {
             MESSAGE_SYN => {
                 self.check_digest(&mut input)?;
@@ -207,7 +206,7 @@ impl FrameRules {
                 self.check_generation(&id)?;
             }
         }
-        // This is the common case, and the only one whose speed matters.
+        // The digest usually lists only known nodes. This is the only case whose speed matters.
         if new_ids.is_empty() {
             return Ok(());
         }
@@ -223,37 +222,36 @@ impl FrameRules {
     fn check_delta(&self, input: &mut &[u8]) -> Result<(), FrameError> {
         let decompressed = read_blocks(input)?;
         let mut input = decompressed.as_slice();
-        let mut highest: Option<u64> = None;
-        // A delta lists each node followed by its values. This is the highest acceptable version for the node whose
-        // values are being read.
-        let mut limit = MAX_COUNTER;
+        let mut latest_version: Option<u64> = None;
+        // A delta lists each node followed by its values. Both variables refer to the node whose values are being read.
+        let mut version_limit = MAX_COUNTER;
         while !input.is_empty() {
             match read::<u8>(&mut input)? {
                 OP_NODE => {
                     let id: ChitchatId = read(&mut input)?;
-                    limit = self.version_limit(&id)?;
+                    version_limit = self.version_limit(&id)?;
                     let last_gc_version = check_counter(read(&mut input)?, "a version")?;
                     check_counter(read(&mut input)?, "a version")?;
-                    reject_unpublished_version(last_gc_version, limit)?;
-                    highest = Some(0);
+                    reject_unpublished_version(last_gc_version, version_limit)?;
+                    latest_version = Some(0);
                 }
                 OP_KEY_VALUE => {
-                    let previous = highest.ok_or_else(|| malformed("a value precedes its node"))?;
-                    highest = Some(reject_unpublished_version(
+                    let previous = latest_version.ok_or_else(|| malformed("a value precedes its node"))?;
+                    latest_version = Some(reject_unpublished_version(
                         check_value(&mut input, previous)?,
-                        limit,
+                        version_limit,
                     )?);
                 }
                 OP_SET_MAX_VERSION => {
                     let previous =
-                        highest.ok_or_else(|| malformed("a version precedes its node"))?;
+                        latest_version.ok_or_else(|| malformed("a version precedes its node"))?;
                     let version = check_counter(read(&mut input)?, "a version")?;
                     if version < previous {
                         return Err(FrameError::OutOfBounds {
                             what: "a maximum version",
                         });
                     }
-                    highest = Some(reject_unpublished_version(version, limit)?);
+                    latest_version = Some(reject_unpublished_version(version, version_limit)?);
                 }
                 _ => return Err(malformed("unknown operation")),
             }
@@ -305,7 +303,6 @@ fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
     if key.len() > MAX_KEY_LEN || value.len() > MAX_VALUE_LEN {
         return Err(FrameError::OutOfBounds { what: "a value" });
     }
-    // The statuses are Set (0), Deleted (1) and DeleteAfterTtl (2).
     if version <= previous || status > 2 {
         return Err(FrameError::OutOfBounds {
             what: "a value's version",
@@ -334,9 +331,9 @@ fn check_address(address: SocketAddr) -> Result<(), FrameError> {
     }
 }
 
-fn check_counter(count: u64, field: &'static str) -> Result<u64, FrameError> {
-    if count < MAX_COUNTER {
-        Ok(count)
+fn check_counter(counter: u64, field: &'static str) -> Result<u64, FrameError> {
+    if counter < MAX_COUNTER {
+        Ok(counter)
     } else {
         Err(FrameError::OutOfBounds { what: field })
     }
@@ -346,7 +343,6 @@ fn check_counter(count: u64, field: &'static str) -> Result<u64, FrameError> {
 fn take_serialized_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let start = *input;
     let name_len = usize::from(read::<u16>(input)?);
-    // The generation has 8 bytes, and the port that follows the address has 2.
     skip(input, name_len + 8)?;
     let ip_len = match read::<u8>(input)? {
         4 => 4,

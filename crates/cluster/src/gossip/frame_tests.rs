@@ -52,7 +52,6 @@ impl Message {
         self
     }
 
-    /// Appends a delta as one uncompressed block (type 2), followed by the end marker (type 0).
     fn delta(self, operations: &[Operation<'_>]) -> Self {
         let mut block = Vec::new();
         for operation in operations {

@@ -43,10 +43,9 @@ pub(crate) struct Inbox {
     stop: CancellationToken,
 }
 
-/// The receiving half of the inbox.
 #[derive(Debug)]
 pub(crate) struct InboxReceiver {
-    /// Validated messages for chitchat.
+    /// Validated messages for chitchat, each with its sender's advertised address.
     pub(crate) frames: mpsc::Receiver<(SocketAddr, ChitchatMessage)>,
     /// The ID and advertised address of each peer that opens a stream.
     pub(crate) openings: mpsc::Receiver<(NodeId, SocketAddr)>,
@@ -86,7 +85,7 @@ impl Inbox {
         if self.stop.is_cancelled() {
             return None;
         }
-        // If the channel is full, the driver discovers the peer through its gossip instead.
+        // If the channel is full, the membership task (`driver`) discovers the peer later, through its gossip.
         let _ = self.openings.try_send((peer.clone(), address));
         Some(self.receiver_for(peer, address))
     }

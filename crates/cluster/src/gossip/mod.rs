@@ -1,4 +1,4 @@
-//! Runs chitchat over the fleet's mutual TLS connections.
+//! Runs chitchat, the gossip library, over the fleet's mutual TLS connections.
 //!
 //! Chitchat expects datagrams and addresses. Here each message is a frame of the streaming RPC `Peer.Gossip` on the
 //! connection to the peer, so every sender is authenticated by its certificate.

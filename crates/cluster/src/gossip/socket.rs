@@ -1,4 +1,4 @@
-//! Chitchat's transport. Outgoing messages go to a link's queue, and incoming messages come from the inbox.
+//! Chitchat's transport. Outgoing messages are queued on the link to the peer, and incoming ones come from the inbox.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::limits::MAX_FRAME_LEN;
 
 /// Sends frames to peers without blocking. A frame is dropped if the queue is full, as a datagram would be.
 pub(crate) trait FrameSender: Send + Sync + 'static {
-    /// Queues a frame for `to`. A frame that opens an exchange (a `Syn`) may be redirected to another peer.
+    /// Queues a frame for `to`. `is_opening` marks a `Syn`, which starts an exchange and may be sent to another peer.
     fn send_frame(&self, to: SocketAddr, frame: Bytes, is_opening: bool);
 }
 

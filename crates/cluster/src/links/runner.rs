@@ -25,7 +25,7 @@ use crate::view::{ConnectionSide, LinkState};
 /// The disconnection reason if the peer closed the stream cleanly.
 const CLOSED_BY_PEER: &str = "the peer closed the gossip stream";
 
-/// Consecutive connections shorter than this count as failures.
+/// The connection is *flapping* if two consecutive connections are shorter than this. It is then retried with backoff.
 const MIN_STABLE_DURATION: Duration = Duration::from_secs(1);
 
 pub(super) struct LinkRunner {
@@ -49,7 +49,7 @@ impl LinkRunner {
     }
 
     async fn reconnect_loop(&mut self) {
-        let mut was_short = false;
+        let mut previous_was_short = false;
         loop {
             match self.links.network.connect(self.address).await {
                 Ok(connection) => {
@@ -60,16 +60,16 @@ impl LinkRunner {
                     let connected_at = Instant::now();
                     self.run_connection(connection).await;
                     let is_short = connected_at.elapsed() < MIN_STABLE_DURATION;
-                    let is_flapping = std::mem::replace(&mut was_short, is_short) && is_short;
+                    let is_flapping = std::mem::replace(&mut previous_was_short, is_short) && is_short;
                     if !is_flapping {
-                        // The peer may have just exited, even right after starting. An immediate retry detects that.
+                        // The peer may have just exited, even right after starting. Reconnect immediately to find out.
                         self.backoff.reset();
                         continue;
                     }
                 }
                 Err(error) => {
-                    // A refusal means that the process exited, so the next connection starts a new series.
-                    was_short &= !error.is_refused();
+                    // A refusal means that the process exited, so its short connection does not count towards flapping.
+                    previous_was_short &= !error.is_refused();
                     self.record_failure(&error);
                 }
             }
@@ -89,7 +89,7 @@ impl LinkRunner {
         let Connection { channel, peer } = connection;
         let peer = peer.node_id().cloned();
         let peer_id = peer.clone();
-        // This channel is used after the connection closes, and accepts only the same peer.
+        // RPCs use this channel after the connection closes. It reconnects on demand, and accepts only the same peer.
         let lazy_channel = peer
             .clone()
             .and_then(|peer| self.links.network.connect_lazy(self.address, &peer).ok());
@@ -125,7 +125,6 @@ impl LinkRunner {
         });
     }
 
-    /// Creates the outgoing stream, starting with the opening frame, and its sender.
     fn open(&self) -> (mpsc::Sender<proto::Frame>, ReceiverStream<proto::Frame>) {
         let (outgoing, stream) = mpsc::channel(QUEUE_LEN);
         // A new channel always has capacity.

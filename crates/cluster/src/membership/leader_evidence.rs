@@ -1,4 +1,4 @@
-//! The peers' evidence about a leader that this node could not reach.
+//! What this node learned about a leader that it could not reach, by asking its peers in a succession attempt.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,15 +13,15 @@ pub(super) enum LeaderEvidence {
     /// There was no attempt, or it was inconclusive.
     #[default]
     None,
-    /// A peer can reach this node. Until the deadline, a refused connection indicates only a network problem.
+    /// A peer can reach the leader. Until the deadline, a refused connection indicates only a network problem.
     Reachable(NodeId, Instant),
-    /// A quorum cannot reach this node, so it should be treated as dead.
+    /// A quorum cannot reach the leader, so the leader should be treated as dead.
     Unreachable(NodeId),
 }
 
 impl LeaderEvidence {
-    /// Applies the evidence to `observations`. The evidence expires at its deadline, or when the unreachable node
-    /// responds again.
+    /// Applies the evidence to the leader's entry in `observations`. `Reachable` expires at its deadline, and
+    /// `Unreachable` when the leader responds again or is no longer known.
     pub(super) fn apply_to(
         &mut self,
         observations: &mut BTreeMap<NodeId, PeerObservation>,
@@ -29,13 +29,13 @@ impl LeaderEvidence {
     ) {
         let has_expired = match self {
             Self::None => return,
-            Self::Reachable(id, until) => {
-                if let Some(observation) = observations.get_mut(id) {
+            Self::Reachable(leader, deadline) => {
+                if let Some(observation) = observations.get_mut(leader) {
                     observation.is_refusal_outweighed = true;
                 }
-                *until <= now
+                *deadline <= now
             }
-            Self::Unreachable(id) => observations.get_mut(id).is_none_or(|observation| {
+            Self::Unreachable(leader) => observations.get_mut(leader).is_none_or(|observation| {
                 let is_responsive = observation.is_responsive();
                 observation.is_alive_in_gossip &= is_responsive;
                 is_responsive

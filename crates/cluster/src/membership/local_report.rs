@@ -40,7 +40,7 @@ impl LocalReport {
         })
     }
 
-    /// Applies `change` and wakes the driver to publish it.
+    /// Applies `change` and wakes the membership task (`driver`) to publish it.
     pub fn update(&self, change: impl FnOnce(&mut Facts)) {
         change(&mut self.facts.lock());
         self.wake.notify_one();
@@ -50,7 +50,7 @@ impl LocalReport {
         self.update(|facts| Arc::make_mut(&mut facts.report).claim = term);
     }
 
-    /// Makes this node ineligible to lead for `reason`, or eligible again with `None`.
+    /// Makes this node ineligible to lead for `reason`. `None` withdraws the resignation.
     pub fn resign(&self, reason: Option<String>) {
         *self.resigned.lock() = reason;
         self.wake.notify_one();

@@ -11,7 +11,7 @@ use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::{WriteRequest, proto};
 
-/// Builds a spec revision whose digest is always that of "one", so that any other `body` is invalid.
+/// Builds a spec revision whose header always has the digest of `VALID_BODY`, so that any other `body` is invalid.
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     let revision_id = |sequence| proto::Stamp {
         term,
@@ -45,15 +45,14 @@ fn push_request(term: u64, document: proto::Document) -> proto::StoreDocumentReq
 
 #[tokio::test]
 async fn invalid_pushes_are_rejected() {
-    let fixture = TestNode::new().await;
-    let mut peer = fixture.peer().await;
+    let server = TestNode::new().await;
+    let mut peer = server.peer().await;
     let without_header = proto::Document {
         header: None,
         body: String::new(),
     };
     let mut unknown_kind = document(5, 1, "one");
     unknown_kind.header.as_mut().unwrap().kind = "unknown".into();
-    // In order: no header, wrong digest, sequence 0, a term above the leader's, a term out of range, an unknown kind.
     let cases = [
         push_request(5, without_header),
         push_request(5, document(5, 1, "another body")),
@@ -66,7 +65,8 @@ async fn invalid_pushes_are_rejected() {
         let status = peer.store_document(case.clone()).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument, "{case:?}: {status:?}");
     }
-    // The term is checked before the ancestry, and on a busy machine the node may already have claimed a later term.
+    // A revision cannot be its own ancestor. The node checks the term before the ancestry, and on a busy machine it may
+    // already have claimed a later term, so retry with higher terms until the ancestry is checked.
     let mut term = 5;
     let status = loop {
         let revision = document(term, 2, "one");
@@ -82,13 +82,13 @@ async fn invalid_pushes_are_rejected() {
     assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
     let status = peer.heads(heads_request(u64::MAX)).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
-    fixture.assert_healthy().await;
+    server.assert_healthy().await;
 }
 
 #[tokio::test]
 async fn stale_terms_are_rejected() {
-    let fixture = TestNode::new().await;
-    let mut peer = fixture.peer().await;
+    let server = TestNode::new().await;
+    let mut peer = server.peer().await;
     peer.heads(heads_request(9)).await.unwrap();
     let status = peer
         .store_document(push_request(8, document(8, 1, "one")))
@@ -97,8 +97,8 @@ async fn stale_terms_are_rejected() {
     assert_eq!(status.code(), Code::FailedPrecondition);
     let status = peer.heads(heads_request(8)).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
-    // After its election delay, the node claims the next term. On a busy machine that can happen before this fake
-    // leader has stored anything.
+    // The promised term itself is accepted. On a busy machine, however, the node's election delay may pass first and
+    // the node claims the next term. In that case, retry above the term in the rejection.
     let mut term = 9;
     let heads = loop {
         let stored = peer.store_document(push_request(term, document(term, 1, "one")));
@@ -119,7 +119,7 @@ async fn stale_terms_are_rejected() {
     let fetched = peer.fetch_document(request).await.unwrap().into_inner();
     assert_eq!(fetched.document.unwrap().body, "one");
     // The node then leads in a term above the promised one.
-    fixture
+    server
         .wait_for_view(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
         .await;
 }
@@ -127,8 +127,8 @@ async fn stale_terms_are_rejected() {
 /// An older agent could not parse a response that lists an unknown document kind, and would be unable to write.
 #[tokio::test]
 async fn heads_lists_only_kinds_known_to_the_caller() {
-    let fixture = TestNode::new().await;
-    fixture
+    let server = TestNode::new().await;
+    server
         .wait_for_view(|view| view.leadership.is_leader())
         .await;
     for kind in [DocumentKind::Spec, DocumentKind::Blocks] {
@@ -136,10 +136,10 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
             kind,
             ..forced_write("one")
         };
-        fixture.cluster.write(request).await.unwrap();
+        server.cluster.write(request).await.unwrap();
     }
-    let mut peer = fixture.peer().await;
-    // The terms are far apart because the node soon claims the term above each promise.
+    let mut peer = server.peer().await;
+    // The terms are far apart because, after each promise, the node soon claims the next term itself.
     for (term, kinds, expected) in [
         (1_000, vec![], vec!["spec"]),
         (2_000, vec!["blocks", "unknown"], vec!["blocks"]),
@@ -157,9 +157,9 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
 
 #[tokio::test]
 async fn promises_and_pushes_require_the_revocation_check() {
-    let fixture = TestNode::new().await;
-    fixture.cluster.revocation_check().begin();
-    let mut peer = fixture.peer().await;
+    let server = TestNode::new().await;
+    server.cluster.revocation_check().begin();
+    let mut peer = server.peer().await;
     let heads = peer.heads(heads_request(900)).await;
     let stored = peer
         .store_document(push_request(900, document(900, 1, "one")))
@@ -171,10 +171,10 @@ async fn promises_and_pushes_require_the_revocation_check() {
         assert_eq!(status.code(), Code::Unavailable, "{status:?}");
         assert!(status.message().contains("list of revoked certificates"));
     }
-    assert!(fixture.store.highest_term().unwrap().0 < 900);
+    assert!(server.store.highest_term().unwrap().0 < 900);
 
-    // Requests are rejected rather than queued, because a caller that connected earlier could turn out to be revoked.
-    fixture.cluster.revocation_check().finish();
+    // Only a retry succeeds. The first requests were not queued, because their caller could turn out to be revoked.
+    server.cluster.revocation_check().finish();
     let stored = peer
         .store_document(push_request(900, document(900, 1, "one")))
         .await;
