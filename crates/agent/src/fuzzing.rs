@@ -90,8 +90,7 @@ pub fn join_tokens(path: &Path) {
 
 /// Checks that a node's report of its Docker containers survives a protobuf round trip.
 pub fn container_report(request: v1::PublishFoundRequest) {
-    // `said` is the protobuf field with the report. The outer `Err` is a malformed message, the inner one a node's
-    // error.
+    // The protobuf field `said` holds the report. Malformed messages and errors reported by the node are skipped.
     let Some(Ok(Ok(report))) = request.said.map(|message| decode_report(message, "lb2")) else {
         return;
     };

@@ -1,5 +1,4 @@
-//! Connects the ELB gateway ([`hafleet_gateways::elb`]), which emulates the AWS Elastic Load Balancing API, to this
-//! agent.
+//! Connects this agent to [`hafleet_gateways::elb`], the gateway that emulates the AWS Elastic Load Balancing API.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -61,7 +60,6 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Implements [`Elb`] with the administration API.
 struct ElbAdapter {
     api: AdminApi,
     ec2: Arc<dyn Ec2Api>,

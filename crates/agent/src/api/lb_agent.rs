@@ -30,14 +30,12 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The time allowed for this node's HAProxy to apply a spec: two reloads and the delay between them.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Implements [`LbAgent`] with the administration API.
 struct LbAgentAdapter {
     api: AdminApi,
     scope: Scope,
 }
 
-/// Serves the lb-agent listener until `stop` is cancelled. Without a listener it only waits, as a task must not exit
-/// early.
+/// Serves the lb-agent listener until `stop` is cancelled. Without one it only waits, as tasks must not exit early.
 pub(crate) async fn serve(
     configured_listener: Option<(Settings, Port)>,
     api: AdminApi,

@@ -31,7 +31,6 @@ use crate::health::status::{StatusSource, caller_certificate};
 use crate::health::traffic::SharedMonitor;
 use crate::trust::security::SecurityChecker;
 
-/// An HAProxy statistics page without rows.
 const EMPTY_STATS_PAGE: &str = "# pxname,svname,type\n";
 
 /// Evaluates checks and expressions over the parts from this node and its peers.
@@ -365,7 +364,6 @@ fn empty_result(view: &View) -> GatheredParts {
     }
 }
 
-/// Builds a member's part from its gossiped report.
 fn part_from_report(view: &View, member: &Member) -> v1::NodePart {
     let report = &member.report;
     let format_revision = |revision: Option<hafleet_model::Revision>| {

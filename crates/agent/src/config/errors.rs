@@ -122,7 +122,6 @@ fn find_section(name: &str) -> Option<String> {
     Some(format!("[{section}]"))
 }
 
-/// Formats a string or number for an error message.
 fn format_scalar(value: &Value) -> Option<String> {
     match value {
         Value::String(_, text) => Some(text.clone()),

@@ -7,14 +7,12 @@ use hafleet_haproxy::{FirewallChoice, HandoverChoice, ProcessMode};
 use hafleet_model::spec::TimeSpan;
 use serde::Deserialize;
 
-/// The settings of the local HAProxy.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct HaproxyConfig {
     /// The path of the binary. Defaults to a search of `PATH`.
     pub binary: Option<PathBuf>,
-    /// The address that clients connect to, and that a bind with the address `node` listens on. Defaults to the
-    /// agent's.
+    /// The address that clients connect to, and that `node` stands for in a bind. Defaults to the agent's address.
     pub address: IpAddr,
     /// Whether other nodes run on this machine. If so, wildcard binds listen only on `address`.
     #[serde(default)]
@@ -48,8 +46,7 @@ pub struct HaproxyConfig {
     /// The minimum interval between reloads, before jitter. Changes within the interval are batched.
     #[serde(default = "default_reload_min_interval")]
     pub reload_min_interval: TimeSpan,
-    /// The time that pending handshakes get before the old process is stopped. Only some handover methods need this
-    /// delay.
+    /// How long pending handshakes may take before the old process is stopped, if the handover method needs a delay.
     #[serde(default = "default_settle")]
     pub settle: TimeSpan,
 }

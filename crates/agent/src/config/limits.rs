@@ -77,7 +77,6 @@ impl LimitsConfig {
         }
     }
 
-    /// Returns the request limits, with defaults applied.
     pub fn requests(&self) -> RequestLimits {
         let default = RequestLimits::default();
         let streams = self.streams_per_connection.map(NonZeroU32::get);

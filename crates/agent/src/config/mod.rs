@@ -69,8 +69,7 @@ pub struct Config {
     /// serves traffic.
     #[serde(default)]
     pub witness: bool,
-    /// How long a stopping agent waits for its node's removal from DNS. Useful where HAProxy stops together with the
-    /// agent.
+    /// How long a stopping agent waits for its node's removal from DNS. Set it if HAProxy stops with the agent.
     pub drain_on_stop: Option<TimeSpan>,
     member_retention: Option<TimeSpan>,
     /// The ID of the node's EC2 instance.
@@ -187,7 +186,6 @@ impl Config {
         Ok(config)
     }
 
-    /// Returns the files that hold the TSIG secrets.
     pub(crate) fn dns_secret_files(&self) -> impl Iterator<Item = PathBuf> {
         let keys = self.dns_keys_section.values();
         keys.map(|key| key.secret_file.clone())

@@ -13,7 +13,6 @@ use serde::Deserialize;
     bound = "Self: TryFrom<String, Error: std::fmt::Display>"
 )]
 pub enum ValueSource<T> {
-    /// A literal value from the configuration.
     Given(T),
     /// The EC2 instance metadata service, written as `imds`.
     Metadata,

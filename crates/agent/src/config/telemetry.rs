@@ -37,7 +37,6 @@ pub enum LogFormat {
     Json,
 }
 
-/// The location and rotation settings of the audit file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct AuditConfig {
@@ -82,7 +81,6 @@ impl AuditConfig {
     }
 }
 
-/// The settings for pushing metrics to StatsD.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StatsdConfig {

@@ -34,10 +34,8 @@ pub enum AdoptError {
     /// The machine is not ready for an agent.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The configuration is invalid or unsupported.
     #[error("{0}")]
     Invalid(Diagnostics),
-    /// The configuration could not be applied to HAProxy.
     #[error("{}", with_causes(.0))]
     Apply(#[from] ApplyError),
     /// HAProxy runs the configuration, but it could not be saved as the node's local configuration.
@@ -72,8 +70,7 @@ impl From<CheckError> for AdoptError {
 /// # Errors
 /// Returns HAProxy's diagnostics with their line numbers, or the reason why HAProxy could not be run.
 pub async fn check_adoption(config: &Config, text: &str) -> Result<String, AdoptError> {
-    // Work in a temporary directory, because the agent's directory may be locked by a running agent or may not exist
-    // yet.
+    // Use a temporary directory: the agent's directory may be locked by a running agent, or may not exist yet.
     let temp_dir = tempfile::tempdir().map_err(AgentError::System)?;
     let configured = haproxy_settings(config);
     let mut temporary = configured.clone();

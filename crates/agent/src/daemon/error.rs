@@ -25,7 +25,6 @@ pub enum AgentError {
         path: String,
         source: std::io::Error,
     },
-    /// Another machine already runs a node with this ID.
     #[error(
         "node {node} is already running at {address}, and this machine at {own} looks like its \
          clone; give this machine its own node_id and certificate (`hafleet pki issue --node NAME \
@@ -73,7 +72,6 @@ pub enum AgentError {
     TaskFailed(TaskFailure),
     #[error("failed to start the gRPC server: {0}")]
     Server(String),
-    /// An essential system call failed.
     #[error(transparent)]
     System(#[from] std::io::Error),
 }

@@ -37,8 +37,7 @@ pub(crate) fn init(config: &LogConfig) -> Result<FlushGuard, String> {
     Ok(flush)
 }
 
-/// Copies each `hafleet_agent` directive for the crates split off in 0.4.0, so that older filters still cover their
-/// logs.
+/// Repeats each `hafleet_agent` directive for the crates split off in 0.4.0, so that older filters still cover them.
 fn with_agent_crates(filter: &str) -> String {
     let directives = filter.split(',').map(str::trim);
     let suffixes = directives.filter_map(|directive| directive.strip_prefix("hafleet_agent"));

@@ -1,8 +1,7 @@
 //! Startup, supervision and shutdown of the agent.
 //!
-//! - [`run`] is the entry point. [`resources`] opens the certificates, ports and store, retried until they are
-//!   available,
-//!   and [`start`] wires the components together.
+//! - [`run`] is the entry point. [`resources`] opens the certificates, ports and store, and [`start`] wires the
+//!   components together.
 //! - [`settings`] derives component settings from `agent.toml`. [`leader_tasks`] starts the leader's controllers.
 //! - [`standalone`] manages HAProxy until the agent can join its fleet. [`standalone_marker`] reports that state to
 //!   local commands.

@@ -114,8 +114,7 @@ impl AgentResources {
     }
 }
 
-/// Loads the node certificate. If it expired while the agent was down, renews it with an intermediate CA stored
-/// locally.
+/// Loads the node certificate. If it expired while the agent was down, renews it with a stored intermediate CA.
 fn load_or_renew_credentials(config: &Config) -> Result<Credentials, AgentError> {
     let error = match node_certificate::load(config) {
         Err(error) if error.is_fixed_by_renewal() => error,

@@ -62,8 +62,7 @@ pub async fn run(config: Config, features: Features) -> Result<(), AgentError> {
     let status_updates = notify::publish_status(cluster.view(), config.fleet.to_string());
     tasks.spawn("service manager", status_updates);
 
-    // Run until there is a reason to stop. `Ok(None)` means a signal, and `Ok(Some(_))` that the node has left the
-    // fleet.
+    // Wait for a reason to stop. `Ok(None)` means a signal, and `Ok(Some(_))` that the node has left the fleet.
     let result = tokio::select! {
         _ = terminate.recv() => Ok(None),
         _ = interrupt.recv() => Ok(None),

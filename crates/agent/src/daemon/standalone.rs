@@ -130,8 +130,7 @@ impl Standalone {
         }
     }
 
-    /// Restarts HAProxy if it is down. If HAProxy was started with only part of its configuration, retries the whole of
-    /// it.
+    /// Restarts HAProxy if it is down. If HAProxy runs only part of its configuration, retries the omitted parts.
     async fn ensure_haproxy_running(&mut self) {
         let Some(proxy) = &mut self.proxy else {
             return;

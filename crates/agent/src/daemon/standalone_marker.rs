@@ -29,8 +29,7 @@ impl StandaloneMarker {
         marker.process?.is_alive().then_some(marker)
     }
 
-    /// Writes the marker for this process; `since_ms` defaults to now. A failed write is tolerated, as the log has the
-    /// reason.
+    /// Writes the marker. `since_ms` defaults to now. A failed write is tolerated, because the log has the reason too.
     pub(crate) fn write(config: &Config, reason: String, since_ms: Option<i64>) -> Self {
         let now = || jiff::Timestamp::now().as_millisecond();
         let marker = Self {

@@ -308,7 +308,6 @@ async fn reload_on_sighup(mut hangups: Signal, reloads: ReloadLog) {
     std::future::pending::<()>().await;
 }
 
-/// Starts the loops that drive and monitor HAProxy.
 fn spawn_haproxy(
     tasks: &mut Tasks,
     config: &Config,

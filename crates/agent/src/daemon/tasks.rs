@@ -73,7 +73,6 @@ impl Tasks {
         });
     }
 
-    /// Spawns a task that can fail with an error message.
     pub(crate) fn spawn_fallible(
         &mut self,
         name: &'static str,

@@ -64,8 +64,7 @@ impl ActivityHistory {
         self.0.lock().timings = timings.collect();
     }
 
-    /// Appends a sample, computed from the cumulative counters of all HAProxy processes. The first call only stores
-    /// them.
+    /// Appends a sample computed from the cumulative `counters` of all processes. The first call only stores them.
     fn record_sample(&self, counters: TrafficTotals, now: Instant) {
         let mut state = self.0.lock();
         let last = state.last_counters.replace((now, counters));

@@ -62,8 +62,7 @@ struct BackendSnapshot {
 struct FailureStarts(BTreeMap<String, DegradedBackend>);
 
 impl FailureStarts {
-    /// Records `failure`. It inherits the previous start time if the backend is still down or shares a failed server
-    /// with it.
+    /// Records `failure`. It keeps the previous start time if the backend, or one of the same servers, is still down.
     fn record(&mut self, failure: &mut DegradedBackend) {
         if let Some(previous) = self.0.get(&failure.backend) {
             let mut down = previous.down.iter();
@@ -131,8 +130,7 @@ impl BackendMonitor {
             };
             self.backends.insert(row.proxy().to_owned(), snapshot);
         }
-        // Fetch the servers of degraded backends: one query per backend if there are few, otherwise a single query for
-        // all.
+        // Fetch the servers of degraded backends: one query per backend if there are few, otherwise one for all.
         let is_refresh_due = degraded.len() <= MAX_PER_BACKEND_QUERIES
             || self.poll_count.is_multiple_of(POLLS_PER_FULL_REFRESH);
         let has_changed = |row: &Row<'_>| {
@@ -224,8 +222,7 @@ impl BackendMonitor {
     }
 }
 
-/// Returns the columns that change with a server's state: status, active and backup server counts, and DOWN
-/// transitions.
+/// Returns the columns that change with a server's state: status, active and backup counts, and DOWN transitions.
 fn backend_fingerprint(backend: Row<'_>) -> [String; 4] {
     ["status", "act", "bck", "chkdown"]
         .map(|name| backend.field(name).unwrap_or_default().to_owned())

@@ -43,8 +43,7 @@ pub(super) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
 }
 
 impl BackendState<'_> {
-    /// Returns a critical problem if the backend has no server up on some node, and otherwise a warning about failed
-    /// servers.
+    /// Returns a critical problem if some node has no server up, and otherwise a warning about the failed servers.
     fn to_problem(&self, snapshot: &HealthSnapshot<'_>) -> Problem {
         let outages: Vec<_> = self
             .reports

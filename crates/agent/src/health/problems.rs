@@ -60,8 +60,7 @@ pub(crate) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     problems
 }
 
-/// Creates a problem with only its ID, severity and `sentence` (the symptom). Callers add `cause` and `next` (the
-/// remedy).
+/// Creates a problem with its ID, severity and `sentence` (the symptom). Callers add `cause` and `next` (the remedy).
 pub(super) fn problem(id: &str, level: Level, sentence: String) -> Problem {
     Problem {
         id: id.to_owned(),

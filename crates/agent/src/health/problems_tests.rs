@@ -450,7 +450,6 @@ fn failed_or_lagging_node_shows_running_revision() {
     assert_eq!(sentences, expected);
 }
 
-/// Returns the ID, severity and summary of each problem.
 fn summaries(problems: &[Problem]) -> Vec<(&str, Level, &str)> {
     let problems = problems.iter();
     problems

@@ -11,8 +11,7 @@ use super::problems::{
 
 /// The time that a node has to apply a new spec before it is reported as lagging.
 const MAX_APPLY_LAG_MS: i64 = 60_000;
-/// The number of draining processes, left from earlier reloads, at which a warning is raised. Fewer may be just slow
-/// clients.
+/// Warn once this many old processes, left from reloads, are draining. A few slow clients can explain fewer.
 const OLD_PROCESS_THRESHOLD: u32 = 5;
 
 /// Reports that HAProxy is not serving. The agent cannot replace a suspended or hung process, so an operator must act.

@@ -35,7 +35,6 @@ pub(super) struct LogWriter {
 #[derive(Debug)]
 pub(crate) struct FlushGuard(SyncSender<Message>);
 
-/// Spawns the thread that writes log lines to `output`.
 pub(super) fn spawn(output: impl Write + Send + 'static) -> (LogWriter, FlushGuard) {
     let (queue, receiver) = sync_channel(MAX_QUEUED_LINES);
     let dropped = Arc::new(AtomicU64::new(0));
