@@ -137,7 +137,8 @@ impl Elb for ElbAdapter {
             },
         };
         if let Some(newest_revision) = newest_revision {
-            self.wait_for_revision(DocumentKind::Spec, newest_revision).await;
+            self.wait_for_revision(DocumentKind::Spec, newest_revision)
+                .await;
         }
         Ok(is_written)
     }

@@ -1,6 +1,5 @@
 //! Connects the lb-agent gateway ([`hafleet_gateways::lb_agent`]) to this agent. A client posts a whole haproxy.cfg,
-//! which
-//! becomes the fleet's spec or only this node's local configuration, depending on the configured [`Scope`].
+//! which becomes the fleet's spec or only this node's local configuration, depending on the configured [`Scope`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -223,7 +222,9 @@ impl LbAgentAdapter {
         let mut view = self.api.fleet.cluster.view();
         // Returns `None` until this node has either applied the revision or failed to apply it.
         let apply_outcome = |view: &View| {
-            let apply = view.local_member().map(|member| member.report.apply.clone())?;
+            let apply = view
+                .local_member()
+                .map(|member| member.report.apply.clone())?;
             match apply {
                 apply if apply.running().is_some_and(|running| running >= revision) => Some(Ok(())),
                 ApplyState::Failed {

@@ -302,8 +302,8 @@ impl QueryApi {
         let mut expiries: Vec<_> = served.collect();
         let node_certificate = self.credentials.certificate_details();
         // The node renews its own certificate until the intermediate CA expires, so the CA's validity period is
-        // reported.
-        // The node certificate's own period is reported only if its renewal is overdue or there is no such CA.
+        // reported. The node certificate's own period is reported only if its renewal is overdue or there is no such
+        // CA.
         let is_renewal_on_schedule = Timestamp::now() < node_certificate.renewable_from();
         let ca = self
             .status

@@ -1,6 +1,5 @@
 //! The `GetTrace` handler. Each node records a *part*, the timed steps in which it processed a revision, and the
-//! handler
-//! combines the parts of all nodes into one trace.
+//! handler combines the parts of all nodes into one trace.
 
 use hafleet_api::call::{RpcResult, optional};
 use hafleet_api::v1;

@@ -234,7 +234,10 @@ fn audit_and_issuer_defaults_and_bounds() {
     assert_eq!((audit.max_bytes(), audit.keep()), (10_000_000, 5));
     let issuer = "[issuer]\ncertificate = \"/i.pem\"\nkey = \"/k.pem\"\n";
     let with_local_ca = load_with(issuer).unwrap();
-    assert_eq!(with_local_ca.issuer_address(), "192.0.2.1:7441".parse().unwrap());
+    assert_eq!(
+        with_local_ca.issuer_address(),
+        "192.0.2.1:7441".parse().unwrap()
+    );
     assert_eq!(with_local_ca.issuer.valid_for().as_secs(), 30 * 86_400);
     let default = load(VALID_CONFIG).unwrap();
     assert_eq!(default.issuer.local_ca_files(), None);

@@ -19,8 +19,7 @@ fn default_algorithm() -> String {
 }
 
 /// Reads each key's secret file and returns the keys by name. A name must match the key's name on the DNS server. Adds
-/// a
-/// message to `errors` for each unreadable or invalid key.
+/// a message to `errors` for each unreadable or invalid key.
 pub(super) fn load(
     sections: &BTreeMap<String, DnsKeySection>,
     errors: &mut Vec<String>,

@@ -26,7 +26,8 @@ pub(super) fn format_error(path: &Path, figment: &Figment, error: &figment::Erro
     let problem = match &error.kind {
         Kind::UnknownField(unknown_key, valid_keys) => {
             let nearest = valid_keys.iter().max_by(|a, b| {
-                strsim::jaro_winkler(unknown_key, a).total_cmp(&strsim::jaro_winkler(unknown_key, b))
+                strsim::jaro_winkler(unknown_key, a)
+                    .total_cmp(&strsim::jaro_winkler(unknown_key, b))
             });
             let hint = match find_section(unknown_key) {
                 Some(section) => format!("move it to {section}; "),

@@ -241,8 +241,13 @@ impl Config {
             self.elb.as_ref().map(|elb| elb.listen),
             self.http.as_ref().map(|http| http.listen),
         ];
-        let optional_listeners = optional_listeners.into_iter().flatten().map(|address| address.port());
-        optional_listeners.chain([self.port, self.issuer.port]).collect()
+        let optional_listeners = optional_listeners
+            .into_iter()
+            .flatten()
+            .map(|address| address.port());
+        optional_listeners
+            .chain([self.port, self.issuer.port])
+            .collect()
     }
 
     /// Returns the node-specific inputs for rendering HAProxy's configuration.

@@ -93,9 +93,8 @@ pub async fn check_adoption(config: &Config, text: &str) -> Result<String, Adopt
 }
 
 /// Reloads the running HAProxy with the haproxy.cfg `text`, and saves `text` as the node's local configuration,
-/// attributed
-/// to `author`. Servers stay disabled or drained if they are in `out_of_service` or if HAProxy reports them as such. No
-/// agent may be running with `config`.
+/// attributed to `author`. Servers stay disabled or drained if they are in `out_of_service` or if HAProxy reports them
+/// as such. No agent may be running with `config`.
 pub async fn adopt_haproxy(
     config: &Config,
     text: &str,

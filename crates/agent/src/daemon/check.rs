@@ -73,8 +73,7 @@ pub async fn check(config: &Config) -> Vec<String> {
 }
 
 /// Tries to bind `address` and returns the error, if any. "Address in use" is ignored while an agent is running with
-/// the
-/// same data directory, because restarting that agent frees the port.
+/// the same data directory, because restarting that agent frees the port.
 fn bind_error(config: &Config, address: SocketAddr) -> Option<String> {
     let error = listen(address).err()?;
     let is_port_in_use = matches!(&error, AgentError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse);

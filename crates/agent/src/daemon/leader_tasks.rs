@@ -87,7 +87,13 @@ pub(super) fn spawn_leader_tasks(
     let (cluster, required) = (&fleet.cluster, RequiredResources::new(fleet.clone()));
     let access_loop = AccessLoop::new(cluster.clone(), &fitness, required.clone(), ec2, zones);
     tasks.reconcile(access_loop, fitness::SCHEDULE);
-    let fitness_loop = FitnessLoop::new(cluster.clone(), &fitness, host_check, feature_check, required);
+    let fitness_loop = FitnessLoop::new(
+        cluster.clone(),
+        &fitness,
+        host_check,
+        feature_check,
+        required,
+    );
     tasks.reconcile(fitness_loop, fitness::SCHEDULE);
 }
 

@@ -64,8 +64,7 @@ pub(crate) async fn publish_status(mut view: watch::Receiver<Arc<View>>, fleet: 
 }
 
 /// Formats the status text. The CLI's `systemd` module, including that of 0.3.0, treats the prefix "in fleet" as proof
-/// that
-/// the node has joined. The text therefore has another prefix while there is no leader.
+/// that the node has joined. The text therefore has another prefix while there is no leader.
 fn status_text(view: &View, fleet: &str) -> String {
     let Some(local) = view.local_member() else {
         return format!("in fleet {fleet}");

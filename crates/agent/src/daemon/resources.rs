@@ -207,7 +207,11 @@ fn open_revocations(
 ) -> Result<RevocationStore, AgentError> {
     let path = config.data_dir.join("revocations");
     let configured_revocation_lists = config.tls.revocations();
-    let opened = RevocationStore::open(Arc::clone(credentials), path.clone(), &configured_revocation_lists);
+    let opened = RevocationStore::open(
+        Arc::clone(credentials),
+        path.clone(),
+        &configured_revocation_lists,
+    );
     opened.map_err(|source| AgentError::Directory {
         path: path.display().to_string(),
         source,

@@ -161,8 +161,7 @@ impl Standalone {
 }
 
 /// Rewrites the fleet's certificate files from the local store, after the in-memory file system that held them was
-/// cleared.
-/// If this node cannot decrypt a certificate without its peers, HAProxy runs without that certificate.
+/// cleared. If this node cannot decrypt a certificate without its peers, HAProxy runs without that certificate.
 fn restore_certificates(config: &Config, proxy: &Proxy) {
     let restore = || -> Result<(), String> {
         let store = open_store(config).map_err(|error| with_causes(&error))?;

@@ -76,8 +76,7 @@ pub(super) const DATA_PLANE: &str = "HAProxy";
 const MAX_CONCURRENT_QUERIES: usize = 2;
 
 /// Starts all components of the agent, which run until `stop` is cancelled. Returns what shutdown needs: the cluster,
-/// the
-/// signal that the node has left the fleet, the handle that removes the node from DNS, and the running tasks.
+/// the signal that the node has left the fleet, the handle that removes the node from DNS, and the running tasks.
 pub(super) fn start(
     config: &Config,
     features: Features,

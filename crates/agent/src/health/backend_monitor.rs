@@ -27,8 +27,7 @@ const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// With more degraded backends than this, all servers are fetched in one query.
 const MAX_PER_BACKEND_QUERIES: usize = 8;
 /// With many degraded backends, the servers of unchanged backends are fetched only once in this many polls. They are
-/// still
-/// fetched, because the same server counts can hide a different set of failed servers.
+/// still fetched, because the same server counts can hide a different set of failed servers.
 const POLLS_PER_FULL_REFRESH: u32 = 3;
 const MAX_REPORTED_BACKENDS: usize = 8;
 const NO_SERVERS: &str = "The backend has no servers";

@@ -74,7 +74,10 @@ impl BackendState<'_> {
             return self.with_cause(
                 snapshot,
                 base,
-                &outages.iter().map(|(_, failure)| *failure).collect::<Vec<_>>(),
+                &outages
+                    .iter()
+                    .map(|(_, failure)| *failure)
+                    .collect::<Vec<_>>(),
             );
         }
         let nodes: Vec<_> = self.reports.iter().map(|(member, _)| *member).collect();
@@ -137,7 +140,10 @@ impl BackendState<'_> {
                 format_duration_ms(delay_ms),
                 suspect_spec.stamp.revision
             );
-            if let Some(parent) = suspect_spec.parent.filter(|_| base.level == Level::Critical) {
+            if let Some(parent) = suspect_spec
+                .parent
+                .filter(|_| base.level == Level::Critical)
+            {
                 next = format!("hafleet rollback {} --wait 30s", parent.revision);
             }
         }

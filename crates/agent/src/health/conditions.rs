@@ -1,8 +1,7 @@
 //! Turns *conditions*, the faults that nodes report about themselves, into the problems of `hafleet status`.
 //!
 //! A report lists its conditions in `troubles`, each with a detail text. [`NodeCondition`] documents the variants,
-//! whose
-//! released names are terse. In each problem, `sentence` is the symptom and `next` is the remedy.
+//! whose released names are terse. In each problem, `sentence` is the symptom and `next` is the remedy.
 
 use std::collections::BTreeMap;
 
@@ -207,12 +206,17 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
                 ),
                 NodeCondition::Path => {
                     for peer in detail.split(", ") {
-                        reporters_by_peer.entry(peer).or_default().push(id.to_string());
+                        reporters_by_peer
+                            .entry(peer)
+                            .or_default()
+                            .push(id.to_string());
                     }
                     continue;
                 }
                 NodeCondition::Lists | NodeCondition::Lines => {
-                    let nodes = reporters_by_list_error.entry((*condition, detail)).or_default();
+                    let nodes = reporters_by_list_error
+                        .entry((*condition, detail))
+                        .or_default();
                     nodes.push(id.to_string());
                     continue;
                 }
@@ -246,7 +250,8 @@ pub(crate) fn condition_problems<'a>(live: impl Iterator<Item = &'a Member>) -> 
     }
     let reporters_by_list_error = reporters_by_list_error.into_iter();
     problems.extend(
-        reporters_by_list_error.map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)),
+        reporters_by_list_error
+            .map(|((condition, detail), nodes)| address_list_problem(condition, detail, nodes)),
     );
     for (peer, reporters) in reporters_by_peer {
         // `address-lost` already explains why this peer is unreachable.

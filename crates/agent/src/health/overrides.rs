@@ -89,8 +89,7 @@ impl HealthSnapshot<'_> {
     }
 
     /// Reports an automatic rollback for a day, or until the next spec or rollout. In the stored format, `tried` is the
-    /// last
-    /// rollback, and `does_harm` means that a regression caused it.
+    /// last rollback, and `does_harm` means that a regression caused it.
     fn rollback_problem(&self) -> Option<Problem> {
         let rollback = self
             .overrides

@@ -224,7 +224,11 @@ impl<'a> HealthSnapshot<'a> {
     fn agent_problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
         for (id, seconds_ahead) in clocks::skews(self.view) {
-            let direction = if seconds_ahead < 0 { "behind" } else { "ahead of" };
+            let direction = if seconds_ahead < 0 {
+                "behind"
+            } else {
+                "ahead of"
+            };
             let skew = format_duration_ms(
                 i64::try_from(seconds_ahead.unsigned_abs())
                     .unwrap_or(i64::MAX)

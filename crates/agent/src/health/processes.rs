@@ -84,7 +84,10 @@ pub(crate) fn outdated_haproxy_problem<'a>(
     });
     let outdated: Vec<_> = outdated.collect();
     let (_, running, installed) = outdated.first()?;
-    let nodes: Vec<_> = outdated.iter().map(|(outdated, ..)| outdated.id.to_string()).collect();
+    let nodes: Vec<_> = outdated
+        .iter()
+        .map(|(outdated, ..)| outdated.id.to_string())
+        .collect();
     let verb = if nodes.len() == 1 { "runs" } else { "run" };
     let sentence = format!(
         "{} {verb} an older HAProxy than the installed version",
@@ -168,8 +171,7 @@ impl HealthSnapshot<'_> {
     fn stale_config_problem(&self, report: &NodeReport) -> Option<Problem> {
         let id = &report.id;
         let has_failed = matches!(report.apply, ApplyState::Failed { .. });
-        // `tries` is set on a canary, which reports the candidate spec as its `own_configuration` (local
-        // configuration).
+        // `tries` is set on a canary, which reports the candidate spec as its `own_configuration`.
         let local_config = report.own_configuration.as_ref();
         if let Some(local_config) = local_config.filter(|_| report.tries.is_some() && !has_failed) {
             // The `rollout` problem covers healthy canaries, so only a failure is reported here.

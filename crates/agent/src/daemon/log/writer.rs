@@ -67,7 +67,9 @@ fn write_lines(mut output: impl Write, receiver: &Receiver<Message>, dropped: &A
         } else {
             Ok(())
         };
-        last_write_failed = newline_result.and_then(|()| output.write_all(&line)).is_err();
+        last_write_failed = newline_result
+            .and_then(|()| output.write_all(&line))
+            .is_err();
         if last_write_failed {
             dropped.fetch_add(1, Ordering::Relaxed);
             continue;
