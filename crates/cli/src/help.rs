@@ -333,7 +333,10 @@ fn overview_template(command: &Command) -> String {
         for name in names {
             let about = command.find_subcommand(name).and_then(Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
-            let _ = writeln!(text, "  {literal_style}{name:<width$}{literal_style:#}  {about}");
+            let _ = writeln!(
+                text,
+                "  {literal_style}{name:<width$}{literal_style:#}  {about}"
+            );
         }
     }
     let _ = write!(

@@ -80,14 +80,14 @@ pub(crate) fn issue_hint(directory: &Path) -> Option<String> {
     let old_certificate = pem.ok().and_then(|pem| certificate::parse_pem(&pem).ok());
     let is_temporary = old_certificate
         .as_ref()
-        .is_some_and(|previous| previous.is_temporary);
+        .is_some_and(|certificate| certificate.is_temporary);
     let expiry_option = if is_temporary {
         " --expires-in DURATION"
     } else {
         ""
     };
-    let old_identity = old_certificate.and_then(|old_identity| old_identity.identity);
-    let (introduction, options) = match old_identity.map(|previous| previous.principal) {
+    let old_identity = old_certificate.and_then(|certificate| certificate.identity);
+    let (introduction, options) = match old_identity.map(|identity| identity.principal) {
         Some(Principal::User { name, role }) => (
             "An administrator, or root on a load balancer, can issue a new certificate",
             format!("--person {name} --role {role}{expiry_option}"),

@@ -43,8 +43,7 @@ pub(crate) fn table(
             });
             columns.collect()
         };
-        // Each column has up to one space of padding on either side. The last space of a line is trimmed, which frees
-        // one character.
+        // The space that pads the last column is trimmed, so the table may be one character wider than `width`.
         let available = usize::from(width) + 1;
         let unwrapped_width: usize = column_widths(char_count)
             .iter()
@@ -53,8 +52,8 @@ pub(crate) fn table(
         let longest_word_widths =
             column_widths(|text| text.split(' ').map(char_count).max().unwrap_or_default());
         let min_width: usize = longest_word_widths.iter().sum();
-        // Select the widest (left, right) padding with which each column still fits its longest word.
-        let padding = match available {
+        // Select the widest padding with which each column still fits its longest word.
+        let (left_padding, right_padding) = match available {
             available if unwrapped_width <= available => return render_trimmed(&table),
             available if min_width + 2 * longest_word_widths.len() <= available => (1, 1),
             available if min_width + longest_word_widths.len() <= available => (0, 1),
@@ -63,9 +62,9 @@ pub(crate) fn table(
         table.set_content_arrangement(ContentArrangement::Dynamic);
         table.set_width(width.saturating_add(1));
         for (column, word_width) in table.column_iter_mut().zip(longest_word_widths) {
-            let min_width = word_width + usize::from(padding.0 + padding.1);
+            let min_width = word_width + usize::from(left_padding + right_padding);
             let min_width = u16::try_from(min_width).unwrap_or(u16::MAX);
-            column.set_padding(padding);
+            column.set_padding((left_padding, right_padding));
             column.set_constraint(ColumnConstraint::LowerBoundary(Columns::Fixed(min_width)));
         }
     }
@@ -89,7 +88,8 @@ fn key_value_lists(header: &[&str], rows: &[Vec<TonedCell>], width: u16) -> Stri
             .filter(|(_, (text, _))| !text.is_empty());
         let cells = cells.map(|(name, (text, _))| {
             let line = format!(" {:<name_width$}  {text}", name.to_uppercase());
-            wrap(&line, name_width + 3, Some(width))
+            let value_column = " ".len() + name_width + "  ".len();
+            wrap(&line, value_column, Some(width))
         });
         cells.collect::<Vec<_>>().join("\n")
     });
@@ -104,7 +104,9 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
     else {
         return line.to_owned();
     };
-    let (mut text, mut column, mut is_first) = (String::new(), 0, true);
+    let mut text = String::new();
+    let mut column = 0;
+    let mut is_first = true;
     for word in split_words(line) {
         let length = char_count(&word);
         if !is_first && column + 1 + length > width && column > indent {
@@ -124,7 +126,8 @@ pub(crate) fn wrap(line: &str, indent: usize, width: Option<u16>) -> String {
 
 /// Splits `line` at spaces, except inside backticks.
 fn split_words(line: &str) -> Vec<String> {
-    let (mut words, mut in_backticks) = (Vec::<String>::new(), false);
+    let mut words = Vec::<String>::new();
+    let mut in_backticks = false;
     for part in line.split(' ') {
         match words.last_mut().filter(|_| in_backticks) {
             Some(last) => {
@@ -133,7 +136,8 @@ fn split_words(line: &str) -> Vec<String> {
             }
             None => words.push(part.to_owned()),
         }
-        in_backticks ^= part.matches('`').count() % 2 == 1;
+        let has_unpaired_backtick = part.matches('`').count() % 2 == 1;
+        in_backticks ^= has_unpaired_backtick;
     }
     words
 }

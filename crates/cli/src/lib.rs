@@ -142,8 +142,7 @@ async fn run_with_exit_code(cli: Cli, printer: Printer) -> Result<ExitCode, Fail
 async fn run(cli: Cli, printer: Printer) -> Result<(), Failure> {
     let target = &cli.target;
     match cli.command {
-        // These cases never occur: `main` runs the agent, parsing resolves aliases, and `run_with_exit_code` runs the
-        // other three.
+        // Never reached: `main` runs the agent, parsing resolves aliases, and `run_with_exit_code` runs the rest.
         Command::Agent(AgentArgs { command: None, .. })
         | Command::Alias(_)
         | Command::Check(_)

@@ -1,5 +1,4 @@
-//! Prints backtrace offsets on panic. Debug symbols ship in a separate package, so the offsets are resolved later with
-//! `addr2line`.
+//! Prints backtrace offsets on panic, to be resolved later with `addr2line`: debug symbols ship in a separate package.
 
 use std::{fs, panic};
 
@@ -35,6 +34,7 @@ fn return_addresses() -> Vec<usize> {
 /// Converts the `frames` that lie within the executable to offsets from its load address. `maps` is the content of
 /// `/proc/PID/maps`, which lists the executable first.
 fn executable_offsets(frames: &[usize], maps: &str) -> Vec<String> {
+    // Parse each line into its start address, end address and file path.
     let mappings = maps.lines().filter_map(|line| {
         let mut fields = line.split_whitespace();
         let (start, end) = fields.next()?.split_once('-')?;

@@ -27,7 +27,8 @@ impl Log {
         let words = words.filter(|word| !word.bytes().all(|byte| byte.is_ascii_digit()));
         let without_numbers = words.collect::<Vec<_>>().join(" ");
         let previous = self.printed_at.get(&without_numbers);
-        let is_recent = previous.is_some_and(|printed_at| now.duration_since(*printed_at) < UPDATE_INTERVAL);
+        let is_recent =
+            previous.is_some_and(|printed_at| now.duration_since(*printed_at) < UPDATE_INTERVAL);
         if is_recent || !self.lines.insert(line.to_owned()) {
             return false;
         }
@@ -75,8 +76,7 @@ impl Progress {
         }
     }
 
-    /// Updates a detail of the message, such as the remaining nodes. Without a spinner, does nothing if any line was
-    /// printed recently.
+    /// Updates a detail of the message, such as the remaining nodes. Skipped if a plain line was printed recently.
     pub(crate) fn update(&mut self, detail: String) {
         let mut times = self.log.printed_at.values();
         if times.all(|printed_at| printed_at.elapsed() >= UPDATE_INTERVAL) {

@@ -17,6 +17,7 @@ const VRRP_PATH_UNIT: &str = "hafleet-vrrp.path";
 const VRRP_SERVICE: &str = "hafleet-vrrp.service";
 /// The drop-in file that runs the VRRP service as root.
 const VRRP_ROOT_DROP_IN: &str = "root.conf";
+/// The file name and content of each VRRP unit.
 const VRRP_UNITS: [(&str, &str); 2] = [
     (
         VRRP_PATH_UNIT,
@@ -98,8 +99,7 @@ pub(crate) fn binary_for_new_unit() -> Result<Option<String>, Failure> {
     Ok(Some(binary_path.to_owned()))
 }
 
-/// Installs the agent and VRRP units, to run as root, unless the agent unit already exists. Returns whether they were
-/// installed.
+/// Installs the agent and VRRP units, to run as root, unless the agent unit exists. Returns whether it installed them.
 pub(crate) fn install_agent() -> Result<bool, Failure> {
     let Some(binary) = binary_for_new_unit()? else {
         return Ok(false);
@@ -147,8 +147,7 @@ pub(crate) fn agent_user() -> Option<(u32, u32)> {
         .map(|user| (user.uid, user.gid))
 }
 
-/// Makes the agent unit's user, unless it is root, the owner of `directory` and its files, so that the agent can read
-/// and renew them.
+/// Makes the agent unit's user the owner of `directory` and its files, so that the agent can read and renew them.
 pub(crate) fn chown_to_agent(directory: &Path) -> Result<(), Failure> {
     let Some((uid, gid)) = agent_user() else {
         return Ok(());

@@ -60,11 +60,12 @@ fn format_duration(duration: Duration) -> String {
 mod tests {
     use super::*;
 
-    fn absent(minutes_ago: u64) -> AbsentNode {
+    /// Returns the node `lb{number}`, which was last seen `number` minutes ago.
+    fn absent(number: u64) -> AbsentNode {
         AbsentNode {
-            name: format!("lb{minutes_ago}"),
+            name: format!("lb{number}"),
             reason: "it has left".into(),
-            last_seen_ago: Some(Duration::from_secs(60 * minutes_ago)),
+            last_seen_ago: Some(Duration::from_secs(60 * number)),
         }
     }
 

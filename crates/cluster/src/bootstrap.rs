@@ -104,8 +104,7 @@ mod tests {
         };
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2], &[2])), None);
         assert_eq!(shortfall(evaluate_seeds(&[1, 2, 3], &[2, 3], &[])), Some(2));
-        // Live nodes that are not seeds do not count, because the other side of a partition may have the remaining
-        // seeds.
+        // Only live seeds count, because the other side of a partition may have the remaining seeds.
         let live_nodes = [2, 4, 5, 6, 7];
         assert_eq!(
             shortfall(evaluate_seeds(&[2, 3, 8], &live_nodes, &live_nodes)),

@@ -1,5 +1,4 @@
-//! Time sources. The wall clock is used only for displayed timestamps and the generation number, which both tolerate a
-//! wrong clock.
+//! Time sources. Only displayed timestamps and the generation number use the wall clock; both tolerate a wrong clock.
 
 use std::fmt;
 use std::sync::Arc;

@@ -102,8 +102,7 @@ pub struct EraseSummary {
 
 /// A handle to this node's membership in the fleet.
 ///
-/// Cloning is cheap. Dropping the last clone stops the tasks without notifying the peers, which looks like a crash to
-/// them.
+/// Cloning is cheap. Dropping the last clone stops the tasks without notice, which looks like a crash to the peers.
 #[derive(Clone, Debug)]
 pub struct Cluster {
     shared: Arc<Shared>,
@@ -181,8 +180,7 @@ impl Cluster {
 
     /// Updates this node's report and publishes it immediately.
     ///
-    /// Changes to the fields that the cluster manages, such as the ID, address, stored revisions and leadership claim,
-    /// are ignored.
+    /// Changes to the fields that the cluster manages, such as the ID, address, revisions and claim, are ignored.
     pub fn update_report(&self, change: impl FnOnce(&mut NodeReport)) {
         self.shared.local_report.update(|facts| {
             let before = Arc::clone(&facts.report);
@@ -205,8 +203,7 @@ impl Cluster {
         });
     }
 
-    /// Makes this node ineligible to lead for `reason`, typically before it leaves the fleet. `None` makes it eligible
-    /// again.
+    /// Makes this node ineligible to lead for `reason`, typically before it leaves. `None` makes it eligible again.
     pub fn resign(&self, reason: Option<&str>) {
         self.shared.local_report.resign(reason.map(str::to_owned));
     }
@@ -278,8 +275,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the replication status of `newest`, and tries to get it *committed*, that is, durably accepted by a
-    /// quorum.
+    /// Returns the replication status of `newest`, and tries to *commit* it (have it accepted by a quorum) if
+    /// necessary.
     ///
     /// If the revision is not known to be committed, the leader writes the same body again as `author`. While a node is
     /// down, an earlier leader's revision can only be committed by committing a revision of the current term that
@@ -378,8 +375,7 @@ impl Cluster {
         self.shared.documents.revision(kind, revision)
     }
 
-    /// Returns the revisions that lost a conflict anywhere in the fleet, lowest first. Every node replicates them from
-    /// its peers.
+    /// Returns the revisions that lost a conflict anywhere in the fleet, lowest first. They replicate to every node.
     pub fn conflicts(&self, kind: DocumentKind) -> Arc<[Conflict]> {
         self.shared.documents.conflicts(kind)
     }
@@ -445,8 +441,7 @@ impl Cluster {
     ) -> Result<EraseSummary, StoreError> {
         let documents = Arc::clone(&self.shared.documents);
         let erase = move || {
-            // Check for missing bodies first. Otherwise a body could arrive after the erasure, and be neither erased
-            // nor reported.
+            // Check first. Otherwise a body that arrives just after the erasure would be neither erased nor reported.
             let is_backfill_pending = !documents.missing(kind)?.is_empty();
             let bodies = documents.erase_bodies(kind, should_erase)?;
             Ok(EraseSummary {
@@ -498,14 +493,13 @@ impl Cluster {
         tracing::info!(
             "no successor has taken over yet; the other nodes will elect a leader after this node stops"
         );
-        // Step down anyway: a successor may still take over, and a write in the old term would then be stored on this
-        // node alone.
+        // Step down anyway: if a successor takes over late, a write in the old term would stay on this node alone.
         self.resign(Some("its agent is stopping"));
         let _ = view.wait_for(has_stepped_down).await;
     }
 
-    /// Hands over leadership, announces the shutdown so that peers notice immediately, and stops the tasks and the peer
-    /// service.
+    /// Hands over leadership, announces the shutdown so that peers notice immediately, and stops all tasks and
+    /// services.
     pub async fn shutdown(&self) {
         let is_leader = self.shared.view.borrow().leadership.is_leader();
         if is_leader {
@@ -516,8 +510,7 @@ impl Cluster {
             facts.has_left = true;
             Arc::make_mut(&mut facts.report).claim = None;
         });
-        // The announcement is a single gossip push that peers do not acknowledge, so wait a fixed time for it to
-        // arrive.
+        // The announcement is one gossip push that peers do not acknowledge, so wait a fixed time for it to arrive.
         tokio::time::sleep(LEAVE_ANNOUNCEMENT_DELAY).await;
         self.shared.stop.cancel();
         if let Some(driver) = self.shared.driver.lock().await.take() {

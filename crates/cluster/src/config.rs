@@ -73,8 +73,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// Creates a configuration with no seeds and the default timing and limits. HAProxy is assumed to use the IP of
-    /// `address`.
+    /// Creates a configuration with no seeds, the default timing and limits, and HAProxy on the IP of `address`.
     pub fn new(fleet: FleetName, node_id: NodeId, address: SocketAddr) -> Self {
         Self {
             fleet,
@@ -118,8 +117,7 @@ pub struct Timing {
     /// The election delay if the leader is known to be gone, because its port refuses connections or it announced its
     /// shutdown.
     pub fast_election_delay: Duration,
-    /// The delay, per node ahead in the election order, before this node asks a quorum to replace an unreachable
-    /// leader.
+    /// The delay per node ahead in the election order, before this node tries to replace an unreachable leader.
     pub succession_stagger: Duration,
     /// The longest that this node's main loop may be paused before its earlier observations of peers count as stale.
     pub stall_threshold: Duration,

@@ -62,6 +62,7 @@ pub(crate) struct Driver {
     pub(crate) membership: Arc<Mutex<Membership>>,
     pub(crate) succession_runner: SuccessionRunner,
     pub(crate) view: watch::Sender<Arc<View>>,
+    /// The ID and address of each peer that opens a gossip stream.
     pub(crate) openings: mpsc::Receiver<(NodeId, SocketAddr)>,
     pub(crate) wake: Arc<Notify>,
     pub(crate) gossip_processed: Arc<Notify>,
@@ -295,7 +296,8 @@ impl Driver {
             .iter()
             .filter(|_| is_large)
             .map(|node| (node.id.clone(), node.address));
-        self.links.set_peers(peers.clone(), peer_addresses.collect());
+        self.links
+            .set_peers(peers.clone(), peer_addresses.collect());
         let reported_gone = view.others().filter(|member| {
             let id_and_generation = (member.report.id.clone(), member.report.generation);
             is_large && self.gossip_reader.gone().contains(&id_and_generation)
@@ -379,8 +381,7 @@ impl Driver {
         }
     }
 
-    /// Gossips with connected peers that chitchat does not consider live, because chitchat has no other way to discover
-    /// them.
+    /// Gossips with connected peers that chitchat does not consider live, which it cannot discover in any other way.
     async fn introduce_new_peers(&self) {
         let live = self.chitchat.with_chitchat(|chitchat| {
             let addresses = chitchat.live_nodes().map(|id| id.gossip_advertise_addr);

@@ -20,8 +20,7 @@ use crate::exchange::wire;
 
 /// The timeout for resolving a seed, and for probing an address.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How long a duplicate is reported after it was last rejected. A duplicate retries every few seconds for as long as it
-/// exists.
+/// How long a duplicate is reported after it was last rejected. A running duplicate retries every few seconds.
 const REPORT_TTL: Duration = Duration::from_secs(45);
 /// The number of this node's previous addresses that are remembered.
 const MAX_PREVIOUS_ADDRESSES: usize = 4;
@@ -87,8 +86,7 @@ pub async fn find_duplicate_node(
     duplicate
 }
 
-/// Returns whether an agent with this node's identity responds at `address`. If so, notifies that agent of
-/// `local_address`.
+/// Returns whether an agent with this node's identity responds at `address`. If so, sends that agent `local_address`.
 async fn probe(
     credentials: &Arc<Credentials>,
     local_address: SocketAddr,
@@ -101,8 +99,7 @@ async fn probe(
     if connection.peer != *credentials.identity() {
         return false;
     }
-    // The running agent rejects the gossip stream and records the sender as a duplicate, so the result is of no
-    // interest.
+    // The running agent rejects the gossip stream and records the sender as a duplicate, so an error is expected.
     let _ = peer_client(connection.channel)
         .gossip(tokio_stream::iter([wire::opening(local_address)]))
         .await;

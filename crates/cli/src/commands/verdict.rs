@@ -55,9 +55,8 @@ pub(super) fn report(analysis: &v1::TrafficAnalysis, write: &WriteArgs) -> Resul
     Ok(())
 }
 
-/// Waits for the verdict on `revision`, which all nodes already run. The result is inconclusive if `deadline` passes
-/// first.
-/// `excluded_proxies` names the frontends and backends to exclude from the analysis (`--accept`).
+/// Waits until `deadline` for the verdict on `revision`, which all nodes already run. `excluded_proxies` names the
+/// frontends and backends to exclude from the analysis (`--accept`).
 pub(super) async fn wait(
     client: &mut Client,
     revision: Revision,
@@ -79,24 +78,23 @@ pub(super) async fn wait(
             // A leader election may be in progress.
             Err(_) => Some(v1::TrafficAnalysis::default()),
         };
-        let is_final = analysis
-            .as_ref()
-            .is_none_or(|analysis| analysis.verdict() != Verdict::Unspecified);
-        match (analysis, is_final) {
-            (Some(analysis), true) if analysis.verdict() == Verdict::Failed => return analysis,
+        match analysis {
+            // Keep polling until the leader has a verdict.
+            Some(analysis) if analysis.verdict() == Verdict::Unspecified => {}
+            Some(analysis) if analysis.verdict() == Verdict::Failed => return analysis,
             // Even if the leader found no failure, a legacy agent may have.
-            (analysis, true) => match legacy_analysis(client, revision, excluded_proxies).await {
+            analysis => match legacy_analysis(client, revision, excluded_proxies).await {
                 LegacyAnalysis::Failed(reason) => {
                     let verdict = Verdict::Failed.into();
                     return v1::TrafficAnalysis { verdict, reason };
                 }
+                // Keep polling: the legacy agents may not have reported yet.
                 LegacyAnalysis::Pending if Instant::now() < legacy_deadline => {}
                 LegacyAnalysis::Pending | LegacyAnalysis::Done => {
                     let too_old = "the leader is too old to analyse traffic";
                     return analysis.unwrap_or_else(|| inconclusive(too_old));
                 }
             },
-            (_, false) => {}
         }
         if Instant::now() + POLL_INTERVAL >= deadline {
             return inconclusive("--wait expired before the analysis ended");
@@ -111,8 +109,7 @@ enum LegacyAnalysis {
     Done,
 }
 
-/// Checks whether the legacy agents report unanswered requests that started with `revision` and caused a critical
-/// problem.
+/// Checks whether legacy agents report a critical problem about unanswered requests that started with `revision`.
 async fn legacy_analysis(
     client: &mut Client,
     revision: Revision,
@@ -126,8 +123,11 @@ async fn legacy_analysis(
         let is_live = node.liveness() == v1::node_status::Liveness::Live;
         is_live && !node.witness && node.own_configuration.is_none()
     });
+    // In the protobuf, `answers` has a node's request outcomes, and `began_with` the revision at which failures began.
     let mut request_outcomes = nodes.filter_map(|node| node.answers.as_ref());
-    let unanswered = request_outcomes.clone().flat_map(|answers| &answers.unanswered);
+    let unanswered = request_outcomes
+        .clone()
+        .flat_map(|answers| &answers.unanswered);
     let caused_by_revision = unanswered.filter(|proxy| proxy.began_with == revision.to_string());
     let failing_proxies: Vec<_> = caused_by_revision
         .map(|proxy| &proxy.name)
@@ -137,7 +137,9 @@ async fn legacy_analysis(
         .problems
         .iter()
         .filter(|problem| problem.level() == problem::Level::Critical);
-    if let Some(problem) = critical_problems.find(|problem| failing_proxies.contains(&&problem.subject)) {
+    if let Some(problem) =
+        critical_problems.find(|problem| failing_proxies.contains(&&problem.subject))
+    {
         return LegacyAnalysis::Failed(problem.sentence.clone());
     }
     let has_analysed_revision = |answers: &v1::Answers| {

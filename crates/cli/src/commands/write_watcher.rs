@@ -56,8 +56,7 @@ impl WriteWatcher {
     }
 
     /// Waits until every live node has applied the write, and then watches the health checks of the changed backends.
-    /// Finally waits for the traffic analysis, if the leader runs one automatically or an option in `write` needs its
-    /// verdict.
+    /// Finally waits for the traffic analysis, if the leader runs one automatically or `write` needs its verdict.
     pub(crate) async fn watch(
         &self,
         client: &mut Client,
@@ -65,7 +64,10 @@ impl WriteWatcher {
         write: &WriteArgs,
     ) -> Result<(), Failure> {
         let revision_info = response.revision.clone().unwrap_or_default();
-        let revision = revision_info.revision.parse().map_err(anyhow::Error::from)?;
+        let revision = revision_info
+            .revision
+            .parse()
+            .map_err(anyhow::Error::from)?;
         let deadline = Instant::now() + self.timeout;
         wait_for_revision(client, revision, self.timeout).await?;
         if response.unchanged && !write.require_pass {
@@ -94,7 +96,7 @@ impl WriteWatcher {
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let watch_end = (Instant::now() + changes.watch_time).min(deadline);
+        let mut watch_end = (Instant::now() + changes.watch_time).min(deadline);
         let remaining = watch_end.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Ok(());
@@ -107,14 +109,13 @@ impl WriteWatcher {
         let request =
             client.request_with_timeout(v1::WatchStatusRequest {}, remaining + REPORT_DELAY);
         let mut updates = into_message(client.admin.watch_status(request).await)?;
-        let (mut watch_end, mut outage) = (watch_end, None);
+        let mut outage = None;
         while let Ok(Some(Ok(status))) = timeout_at(watch_end, updates.next()).await {
             let new_outage = backend_outages(&status).find(|problem| {
                 let was_down = self.down_before.contains(&problem.subject);
                 !was_down && !changes.added.contains(&problem.subject)
             });
-            // Other load balancers usually report the same outage shortly after the first, so wait only for their
-            // reports.
+            // Wait briefly for the other load balancers, which usually report the same outage soon after the first.
             if new_outage.is_some() && outage.is_none() {
                 watch_end = Instant::now() + REPORT_DELAY;
             }

@@ -11,8 +11,7 @@ use jiff::Timestamp;
 use super::with_path;
 use crate::failure::{Exit, Failure};
 
-/// The file that marks a directory as belonging to a demo. The running demo locks it, and records its PID and addresses
-/// in it.
+/// The file that marks a directory as a demo's. The running demo locks it, and records its PID and addresses in it.
 const MARKER_FILE: &str = ".hafleet-demo";
 
 /// An exclusive lock on a demo directory, released on drop or when the process exits.
@@ -44,7 +43,10 @@ impl DirectoryLock {
             );
             return Err(Failure::invalid(message));
         }
-        let mut marker = with_path(&marker_path, file::open_or_create(&marker_path, file::PUBLIC))?;
+        let mut marker = with_path(
+            &marker_path,
+            file::open_or_create(&marker_path, file::PUBLIC),
+        )?;
         match marker.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(in_use_error(&directory, &mut marker)),

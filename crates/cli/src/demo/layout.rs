@@ -25,6 +25,9 @@ use crate::options::Target;
 const TRAFFIC_PORT: u16 = 8080;
 /// The last octet of the first node's address.
 const FIRST_OCTET: u8 = 11;
+/// The backend servers use 127.0.0.21 to 127.0.0.24, so after 127.0.0.20 the nodes continue at 127.0.0.35.
+const NODES_BEFORE_GAP: u8 = 10;
+const GAP_SIZE: u8 = 14;
 
 pub(super) struct DemoNode {
     pub(super) id: NodeId,
@@ -187,9 +190,12 @@ impl Layout {
 
 /// Returns the address of the node with the zero-based `index`.
 fn node_address(index: u8) -> IpAddr {
-    // The backend servers use 127.0.0.21 to 127.0.0.24, so the nodes after the tenth (127.0.0.20) skip 14 addresses, to
-    // 127.0.0.35.
-    let last_octet = FIRST_OCTET + index + if index >= 10 { 14 } else { 0 };
+    let gap = if index >= NODES_BEFORE_GAP {
+        GAP_SIZE
+    } else {
+        0
+    };
+    let last_octet = FIRST_OCTET + index + gap;
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet))
 }
 

@@ -1,8 +1,6 @@
-//! Reads the spec named on the command line: one YAML or JSON file, or a haproxy.cfg in one file, several files or a
-//! directory.
+//! Reads the spec named on the command line: a YAML or JSON file, or a haproxy.cfg in one or more files or a directory.
 //!
-//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files and
-//! lines.
+//! A haproxy.cfg is wrapped in a spec's `haproxy_cfg` field. Its diagnostics are mapped back to the original files.
 
 mod encoding;
 mod referenced_files;
@@ -94,8 +92,7 @@ impl SpecFile {
         file
     }
 
-    /// Sets `text` to a spec that wraps the joined haproxy.cfg files. The settings that are independent of HAProxy come
-    /// from `current`.
+    /// Sets `text` to a spec with the joined haproxy.cfg files, and the HAProxy-independent settings of `current`.
     fn wrap_in_spec(&mut self, current: &Spec) {
         let mut joined = String::new();
         for part in &self.parts {
@@ -212,11 +209,8 @@ impl SpecFile {
     /// For a syntax error, quotes the offending line and the line before it, which often holds the cause.
     fn excerpt(&self, diagnostic: &Diagnostic) -> String {
         // Only a syntax error has a position but no field path.
-        let (true, Some(line), Some(_)) = (
-            diagnostic.path.is_empty(),
-            diagnostic.line,
-            diagnostic.column,
-        ) else {
+        let is_syntax_error = diagnostic.path.is_empty() && diagnostic.column.is_some();
+        let Some(line) = diagnostic.line.filter(|_| is_syntax_error) else {
             return String::new();
         };
         let line = usize::try_from(line).unwrap_or(usize::MAX);
@@ -258,8 +252,7 @@ impl ConfigPart {
     }
 }
 
-/// Expands a directory to the files that HAProxy would load from it (Management Guide, section 3, `-f`). Returns other
-/// paths as is.
+/// Returns `path`, or for a directory the files that HAProxy would load from it (Management Guide, section 3, `-f`).
 fn expand_path(path: &Path) -> Result<Vec<PathBuf>, Failure> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

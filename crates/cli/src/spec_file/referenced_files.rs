@@ -27,6 +27,7 @@ pub(super) fn read_all(
     let mut contents = HashMap::new();
     let mut total_bytes = 0;
     for (name, file) in &loaded.spec.files {
+        // `Kept` is a file that is stored separately from the spec text. Inline content needs no reading.
         let SpecFile::Kept(KeptFile { from, sha256 }) = file else {
             continue;
         };
@@ -34,7 +35,10 @@ pub(super) fn read_all(
         let source = source.filter(|(_, path)| sha256.is_none() || path.exists());
         let Some((from, path)) = source else {
             let exported_path = directory.join(name);
-            let exported_content = exported_path.is_file().then(|| read(&exported_path).ok()).flatten();
+            let exported_content = exported_path
+                .is_file()
+                .then(|| read(&exported_path).ok())
+                .flatten();
             let matches_digest = |content: &String| Some(Digest::of(content.as_bytes())) == *sha256;
             contents.extend(
                 exported_content
@@ -45,6 +49,7 @@ pub(super) fn read_all(
         };
         let invalid =
             |problem: &str| Failure::invalid(format_args!("files.{name}: {from}: {problem}"));
+        // The placeholder file name "spec" makes `parent_directory` show an empty `directory` as ".".
         let metadata = path.metadata().map_err(|error| {
             invalid(&format!(
                 "{error} (relative to {}, the directory of the spec file)",
@@ -143,7 +148,10 @@ mod tests {
             ("/dev/null", "not a regular file"),
         ] {
             let error = read_entry(directory.path(), &format!("{{from: {from}}}")).unwrap_err();
-            assert!(error.contains(expected_message) && error.contains(from), "{error}");
+            assert!(
+                error.contains(expected_message) && error.contains(from),
+                "{error}"
+            );
             assert!(error.contains("files.a.map"), "{error}");
         }
         // The SHA-256 of an empty file.

@@ -21,12 +21,13 @@ fn log_divergence(kind: DocumentKind, revision_id: RevisionId) {
     }
 }
 
-/// Checks that the header's parent matches the first ancestor, if any was sent, and that only the first revision lacks
-/// a parent.
+/// Checks that the header's parent is the first ancestor, if any was sent, and that only revision 1 has no parent.
 fn check_parent(header: &Header, ancestry: &[RevisionId]) -> Result<(), AdoptError> {
     let first_ancestor = ancestry.first().copied();
     let is_first_revision = header.stamp.revision.sequence == 1;
-    if (first_ancestor.is_some() && header.parent != first_ancestor) || header.parent.is_none() != is_first_revision {
+    if (first_ancestor.is_some() && header.parent != first_ancestor)
+        || header.parent.is_none() != is_first_revision
+    {
         return Err(AdoptError::ParentMismatch {
             header: header.parent,
             ancestry: first_ancestor,
@@ -176,8 +177,7 @@ impl Documents {
         Ok(AdoptOutcome::Known)
     }
 
-    /// Stores a losing revision as a conflict, unless it already is one or the document keeps none. Returns `outcome`
-    /// unchanged.
+    /// Stores a losing revision as a conflict, unless it already is one or the document keeps none. Returns `outcome`.
     fn store_conflict(
         &self,
         document: Document,

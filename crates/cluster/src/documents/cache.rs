@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::retention::RevisionSize;
 use crate::history::History;
 use crate::storage::Storage;
-use crate::store::{Conflict, HistoryRecord, StoreChange, StoreError};
+use crate::store::{Conflict, StoreChange, StoreError};
 
 /// The cached history, newest revision and conflicts of one document kind.
 #[derive(Debug)]
@@ -31,8 +31,7 @@ pub(super) struct DocumentCache {
 }
 
 impl DocumentCache {
-    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may or may not have reached
-    /// the disk.
+    /// Updates [`Self::missing`] after `change`. `None` stands for a failed change, which may have reached the disk.
     pub(super) fn update_missing(&self, change: Option<&StoreChange>) {
         let mut missing = self.missing.lock();
         let simple_change =
@@ -42,8 +41,7 @@ impl DocumentCache {
                 let stored_id = change.put.as_ref().map(Document::revision_id);
                 stored_id != Some(*revision_id) && !change.trimmed.contains(revision_id)
             }),
-            // The change failed, added revisions by ID only (`between`) or resolved a fork (`lost`), so the list must
-            // be read again.
+            // The change failed, added a gap (`between`) or resolved a fork (`lost`), so the list must be read again.
             (_, missing) => *missing = None,
         }
     }
@@ -59,14 +57,7 @@ impl DocumentCache {
         let headers = records.iter().filter_map(|record| record.header.as_ref());
         let headers = headers.chain(conflicts.iter().map(|conflict| &conflict.header));
         let sizes = RevisionSize::read(store, kind, headers)?;
-        let revision_ids = records
-            .iter()
-            .map(
-                |HistoryRecord {
-                     stamp: revision_id, ..
-                 }| *revision_id,
-            )
-            .collect();
+        let revision_ids = records.iter().map(|record| record.stamp).collect();
         Ok(Self {
             kind,
             history: Mutex::new(History::new(revision_ids)),

@@ -154,8 +154,7 @@ impl Documents {
         DocumentKind::ALL.into_iter().filter_map(newest).collect()
     }
 
-    /// Adds the locally available attached files to `document`. Files of the newest revision are shared rather than
-    /// copied.
+    /// Adds the locally available attached files to `document`. Files of the newest revision are shared, not copied.
     pub fn add_attachments(&self, document: Document) -> Result<Document, StoreError> {
         if document.missing_attachments().is_empty() {
             return Ok(document);

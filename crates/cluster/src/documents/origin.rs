@@ -84,8 +84,7 @@ impl Documents {
         Ok(AdoptOutcome::OtherFleet)
     }
 
-    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If it is interrupted, the next call
-    /// resumes the work.
+    /// Turns all local documents into foreign conflicts and adopts `fleet_id`. If interrupted, the next call resumes.
     pub fn switch_fleet(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
         let old_fleet_id = self.effective_fleet_id().unwrap_or(FleetId::NONE);
         for kind in DocumentKind::ALL {

@@ -24,7 +24,9 @@ impl RevisionSize {
         let attachments = document.attachments().iter();
         Self {
             body: document.body().len(),
-            attachments: attachments.map(|(digest, text)| (digest, text.len())).collect(),
+            attachments: attachments
+                .map(|(digest, text)| (digest, text.len()))
+                .collect(),
         }
     }
 
@@ -77,15 +79,18 @@ fn over_limit<'s>(
     let mut counted_files = BTreeSet::new();
     let mut evicted = Vec::new();
     for (age, revision_id) in revision_ids.iter().rev().enumerate() {
+        let is_newest = age == 0;
         let Some(size) = size_of(*revision_id) else {
             continue;
         };
         let files = size.attachments.iter();
         let new_files = files.filter(|(digest, _)| counted_files.insert(*digest));
         let new_file_bytes: usize = new_files.map(|(_, length)| length).sum();
-        let file_bytes = if age > 0 { new_file_bytes } else { 0 };
-        total_bytes = total_bytes.saturating_add(size.body).saturating_add(file_bytes);
-        if age > 0 && total_bytes > limit {
+        let file_bytes = if is_newest { 0 } else { new_file_bytes };
+        total_bytes = total_bytes
+            .saturating_add(size.body)
+            .saturating_add(file_bytes);
+        if !is_newest && total_bytes > limit {
             evicted.push(*revision_id);
         }
     }
@@ -221,8 +226,7 @@ mod tests {
         let size_of = |revision_id: RevisionId| {
             sizes.get(usize::try_from(revision_id.revision.sequence).ok()?)
         };
-        // The total is 104 bytes: four 1-byte bodies and the 100-byte file "old". The newest revision's file does not
-        // count.
+        // The total is four 1-byte bodies and the 100-byte file "old". The newest revision's file does not count.
         assert_eq!(over_limit(&revision_ids, size_of, 103), [revision_id(0)]);
         assert_eq!(over_limit(&revision_ids, size_of, 104), []);
     }

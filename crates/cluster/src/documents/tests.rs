@@ -1,5 +1,4 @@
-//! Tests of appending, adopting and evicting revisions in a real store. `header.stamp` is a revision's ID, and `origin`
-//! its fleet ID.
+//! Tests of appending, adopting and evicting revisions. In a header, `stamp` is the revision ID, `origin` the fleet ID.
 
 use std::collections::BTreeMap;
 
@@ -11,12 +10,17 @@ use super::*;
 use crate::store::{ConflictReason, Store};
 
 const KIND: DocumentKind = DocumentKind::Spec;
+// Values for the `is_final` argument of `Documents::adopt`.
+const FINAL_ANCESTRY: bool = true;
+const EXTENDABLE_ANCESTRY: bool = false;
+const HISTORY_LIMIT: usize = 10;
 
 fn open(directory: &TempDir, history_limit: usize) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     Documents::load(store, Clock::system(), history_limit, Arc::default()).unwrap()
 }
 
+/// Returns the revision that follows `parent` in `term`, or a first revision if `parent` is `None`.
 fn child_of(parent: Option<RevisionId>, term: u64, body: &str) -> Document {
     child_of_kind(KIND, parent, term, body)
 }
@@ -69,11 +73,11 @@ fn bodies(documents: &Documents) -> Vec<String> {
 fn appended_history_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
     {
-        let documents = open(&directory, 10);
+        let documents = open(&directory, HISTORY_LIMIT);
         append(&documents, 1, "one");
         append(&documents, 2, "two");
     }
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     assert_eq!(documents.newest(KIND).unwrap().body(), "two");
     assert_eq!(bodies(&documents), ["two", "one"]);
     assert_eq!(
@@ -106,17 +110,17 @@ fn history_length_is_bounded() {
 #[test]
 fn losing_fork_is_kept_with_its_bodies() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let common = append(&documents, 1, "common");
     append(&documents, 1, "mine");
     let remote = child_of(Some(common.revision_id()), 2, "theirs");
     let outcome = documents
-        .adopt(remote, &[common.revision_id()], false)
+        .adopt(remote, &[common.revision_id()], EXTENDABLE_ANCESTRY)
         .unwrap();
     assert_eq!(outcome, AdoptOutcome::Adopted { lost: 1 });
     drop(documents);
 
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     assert_eq!(bodies(&documents), ["theirs", "common"]);
     let conflicts = documents.conflicts(KIND);
     assert_eq!(conflicts.len(), 1);
@@ -132,7 +136,7 @@ fn losing_fork_is_kept_with_its_bodies() {
 fn losing_fork_of_endpoints_is_dropped() {
     let kind = DocumentKind::Endpoints;
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let append = |body: &str| {
         let appended = documents.append(kind, |newest| {
             Ok::<_, StoreError>(child_of_kind(kind, newest, 1, body))
@@ -141,7 +145,9 @@ fn losing_fork_of_endpoints_is_dropped() {
     };
     let (common, local) = (append("common"), append("mine"));
     let remote = child_of_kind(kind, Some(common), 2, "theirs");
-    let outcome = documents.adopt(remote, &[common], false).unwrap();
+    let outcome = documents
+        .adopt(remote, &[common], EXTENDABLE_ANCESTRY)
+        .unwrap();
     assert_eq!(outcome, AdoptOutcome::Adopted { lost: 0 });
     assert_eq!(documents.newest(kind).unwrap().body(), "theirs");
     assert!(documents.conflicts(kind).is_empty() && documents.conflict_digests().is_empty());
@@ -153,25 +159,33 @@ fn losing_fork_of_endpoints_is_dropped() {
         documents.adopt_conflict(late.clone()).unwrap(),
         GatherOutcome::Known
     );
-    documents.adopt(late, &[common], false).unwrap();
+    documents
+        .adopt(late, &[common], EXTENDABLE_ANCESTRY)
+        .unwrap();
     assert!(documents.conflicts(kind).is_empty());
 }
 
 #[test]
 fn gap_is_adopted_immediately_and_backfilled_later() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let one = append(&documents, 1, "one");
     let two = child_of(Some(one.revision_id()), 1, "two");
     let three = child_of(Some(two.revision_id()), 1, "three");
     let adopted = documents
-        .adopt(three, &[two.revision_id(), one.revision_id()], false)
+        .adopt(
+            three,
+            &[two.revision_id(), one.revision_id()],
+            EXTENDABLE_ANCESTRY,
+        )
         .unwrap();
     assert_eq!(adopted, AdoptOutcome::Adopted { lost: 0 });
     assert_eq!(documents.missing(KIND).unwrap(), [two.revision_id()]);
     assert_eq!(bodies(&documents), ["three", "one"]);
     assert_eq!(
-        documents.adopt(two, &[one.revision_id()], true).unwrap(),
+        documents
+            .adopt(two, &[one.revision_id()], FINAL_ANCESTRY)
+            .unwrap(),
         AdoptOutcome::Known
     );
     assert!(documents.missing(KIND).unwrap().is_empty());
@@ -181,17 +195,21 @@ fn gap_is_adopted_immediately_and_backfilled_later() {
 #[test]
 fn divergent_bodies_are_both_kept() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let local = append(&documents, 1, "ours");
     let remote = child_of(None, 1, "theirs");
     // Of two bodies with the same revision number, the greater digest wins. "ours" has a greater digest than "theirs".
     assert!(remote.revision_id() < local.revision_id());
     assert_eq!(
-        documents.adopt(remote.clone(), &[], false).unwrap(),
+        documents
+            .adopt(remote.clone(), &[], EXTENDABLE_ANCESTRY)
+            .unwrap(),
         AdoptOutcome::Divergent
     );
     assert_eq!(
-        documents.adopt(remote.clone(), &[], false).unwrap(),
+        documents
+            .adopt(remote.clone(), &[], EXTENDABLE_ANCESTRY)
+            .unwrap(),
         AdoptOutcome::Divergent
     );
     assert_eq!(documents.newest(KIND).unwrap().body(), "ours");
@@ -200,7 +218,7 @@ fn divergent_bodies_are_both_kept() {
     let next = child_of(Some(remote.revision_id()), 2, "next");
     assert_eq!(
         documents
-            .adopt(next, &[remote.revision_id()], false)
+            .adopt(next, &[remote.revision_id()], EXTENDABLE_ANCESTRY)
             .unwrap(),
         AdoptOutcome::Adopted { lost: 1 }
     );
@@ -220,7 +238,7 @@ fn divergent_bodies_are_both_kept() {
 #[test]
 fn greater_digest_wins_a_divergent_revision() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let local = append(&documents, 1, "mine");
     // "theirs" has a greater digest than "mine".
     let remote = child_of(None, 1, "theirs");
@@ -230,13 +248,13 @@ fn greater_digest_wins_a_divergent_revision() {
         "the revision should become the head, not a conflict"
     );
     assert_eq!(
-        documents.adopt(remote, &[], false).unwrap(),
+        documents.adopt(remote, &[], EXTENDABLE_ANCESTRY).unwrap(),
         AdoptOutcome::Adopted { lost: 1 }
     );
     assert_eq!(bodies(&documents), ["theirs"]);
     drop(documents);
 
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     assert_eq!(bodies(&documents), ["theirs"]);
     let conflicts = documents.conflicts(KIND);
     let stored: Vec<_> = conflicts
@@ -307,22 +325,26 @@ fn peer_conflicts_are_adopted_and_bounded() {
 #[test]
 fn header_contradicting_its_ancestry_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let one = child_of(None, 1, "one");
     let two = child_of(Some(one.revision_id()), 1, "two");
     let other = child_of(None, 1, "other");
     assert!(
         documents
-            .adopt(two.clone(), &[other.revision_id()], true)
+            .adopt(two.clone(), &[other.revision_id()], FINAL_ANCESTRY)
             .is_err()
     );
-    assert!(documents.adopt(two, &[one.revision_id()], true).is_ok());
+    assert!(
+        documents
+            .adopt(two, &[one.revision_id()], FINAL_ANCESTRY)
+            .is_ok()
+    );
 }
 
 #[test]
 fn watchers_see_new_revisions() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let mut receiver = documents.watch(KIND);
     assert!(receiver.borrow_and_update().is_none());
     append(&documents, 1, "one");
@@ -349,7 +371,7 @@ proptest! {
                 acknowledged[index].insert(written.revision_id(), body);
             } else if let Some(newest) = nodes[1 - index].newest(KIND) {
                 let ancestry = nodes[1 - index].ancestry(KIND, newest.revision_id());
-                nodes[index].adopt((*newest).clone(), &ancestry, true).unwrap();
+                nodes[index].adopt((*newest).clone(), &ancestry, FINAL_ANCESTRY).unwrap();
             }
             for (node, acknowledged) in nodes.iter().zip(&acknowledged) {
                 for (revision_id, body) in acknowledged {
@@ -364,7 +386,7 @@ proptest! {
 #[test]
 fn foreign_revision_becomes_a_conflict_even_if_higher() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let common = append(&documents, 1, "a body that both fleets share");
     let local = append(&documents, 1, "ours");
@@ -377,7 +399,7 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     // An older agent sends no fleet ID, so the ancestry decides.
     let without_fleet_id = child_of(None, 8, "from an old agent");
     let outcome = documents
-        .adopt(without_fleet_id.clone(), &[], false)
+        .adopt(without_fleet_id.clone(), &[], EXTENDABLE_ANCESTRY)
         .unwrap();
     assert_eq!(outcome, AdoptOutcome::OtherFleet);
     assert_eq!(
@@ -386,31 +408,39 @@ fn foreign_revision_becomes_a_conflict_even_if_higher() {
     );
     assert!(documents.is_foreign_conflict(KIND, higher.revision_id()));
     assert!(documents.is_foreign_conflict(KIND, without_fleet_id.revision_id()));
-    let next = child_of(Some(local.revision_id()), 9, "from an old agent of this fleet");
-    let adopted = documents.adopt(next, &[local.revision_id(), common.revision_id()], false);
+    let next = child_of(
+        Some(local.revision_id()),
+        9,
+        "from an old agent of this fleet",
+    );
+    let adopted = documents.adopt(
+        next,
+        &[local.revision_id(), common.revision_id()],
+        EXTENDABLE_ANCESTRY,
+    );
     assert_eq!(adopted.unwrap(), AdoptOutcome::Adopted { lost: 0 });
 }
 
 #[test]
 fn switching_fleets_keeps_old_documents_as_conflicts() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     let (new_fleet_id, old_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let standalone = append(&documents, 7, "standalone");
     documents.set_fleet_id(Some(old_fleet_id)).unwrap();
     let first = child_of(None, 1, "first").with_fleet_id(new_fleet_id);
     assert_eq!(
-        documents.adopt(first.clone(), &[], true).unwrap(),
+        documents.adopt(first.clone(), &[], FINAL_ANCESTRY).unwrap(),
         AdoptOutcome::OtherFleet
     );
     documents.switch_fleet(Some(new_fleet_id)).unwrap();
     assert!(documents.newest(KIND).is_none());
     drop(documents);
 
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     assert_eq!(documents.fleet_id(), Some(new_fleet_id));
     assert_eq!(
-        documents.adopt(first.clone(), &[], true).unwrap(),
+        documents.adopt(first.clone(), &[], FINAL_ANCESTRY).unwrap(),
         AdoptOutcome::Adopted { lost: 0 }
     );
     assert_eq!(bodies(&documents), ["first"]);
@@ -424,8 +454,8 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
     assert_eq!(conflicts[0].header.origin, Some(old_fleet_id));
     // Other nodes adopt the conflict although it is higher than their head.
     let other_directory = tempfile::tempdir().unwrap();
-    let other_node = open(&other_directory, 10);
-    other_node.adopt(first, &[], true).unwrap();
+    let other_node = open(&other_directory, HISTORY_LIMIT);
+    other_node.adopt(first, &[], FINAL_ANCESTRY).unwrap();
     other_node.set_fleet_id(Some(new_fleet_id)).unwrap();
     let standalone = documents
         .revision_by_id(KIND, standalone.revision_id())
@@ -440,7 +470,7 @@ fn switching_fleets_keeps_old_documents_as_conflicts() {
 #[test]
 fn size_limit_evicts_old_bodies_but_never_the_newest() {
     let directory = tempfile::tempdir().unwrap();
-    let documents = open(&directory, 10).with_history_bytes(250);
+    let documents = open(&directory, HISTORY_LIMIT).with_history_bytes(250);
     let long_body = |letter: &str| letter.repeat(100);
     let first = append(&documents, 1, &long_body("a"));
     for letter in ["b", "c"] {
@@ -466,7 +496,7 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     assert!(is_stored(&documents, huge.revision_id()));
     // An unrelated revision turns the whole history into conflicts, of which only the highest keeps its body.
     let remote = child_of(None, 2, "theirs");
-    documents.adopt(remote, &[], true).unwrap();
+    documents.adopt(remote, &[], FINAL_ANCESTRY).unwrap();
     let conflicts = documents.conflicts(KIND);
     let conflict_ids: Vec<_> = conflicts
         .iter()
@@ -481,12 +511,12 @@ fn size_limit_evicts_old_bodies_but_never_the_newest() {
     drop(documents);
 
     // Simulate an older version, which did not enforce the size limit, and then an upgrade.
-    let documents = open(&directory, 10);
+    let documents = open(&directory, HISTORY_LIMIT);
     for letter in ["e", "f", "g"] {
         append(&documents, 3, &long_body(letter));
     }
     drop(documents);
-    let documents = open(&directory, 10).with_history_bytes(250);
+    let documents = open(&directory, HISTORY_LIMIT).with_history_bytes(250);
     documents.enforce_size_limits().unwrap();
     let history = documents.history(KIND).unwrap();
     let stored = history

@@ -91,7 +91,8 @@ impl From<Overview> for Snapshot {
         for server in servers.values() {
             let backend = backends.entry(server.backend.clone()).or_default();
             backend.total += 1;
-            backend.up += u64::from(server.states.keys().eq(["UP"]));
+            let is_up_on_every_node = server.states.keys().eq(["UP"]);
+            backend.up += u64::from(is_up_on_every_node);
         }
         Self {
             nodes,
@@ -135,7 +136,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    fn server(name: &str, status: &str, [sessions, queue, rate, errors]: [u64; 4]) -> ServerView {
+    fn server(name: &str, status: &str, traffic: Traffic) -> ServerView {
         ServerView {
             backend: "app".to_owned(),
             name: name.to_owned(),
@@ -143,12 +144,7 @@ pub(super) mod tests {
             check: "L4CON".to_owned(),
             detail: "Layer4 connection problem: Connection refused".to_owned(),
             seconds: 90,
-            traffic: Traffic {
-                sessions,
-                queue,
-                rate,
-                errors,
-            },
+            traffic,
             ..ServerView::default()
         }
     }
@@ -178,8 +174,26 @@ pub(super) mod tests {
                 },
             }],
             servers: vec![
-                server("s1", "UP", [2, 0, 20, 1]),
-                server("s2", s2_status, [1, 5, 10, 0]),
+                server(
+                    "s1",
+                    "UP",
+                    Traffic {
+                        sessions: 2,
+                        queue: 0,
+                        rate: 20,
+                        errors: 1,
+                    },
+                ),
+                server(
+                    "s2",
+                    s2_status,
+                    Traffic {
+                        sessions: 1,
+                        queue: 5,
+                        rate: 10,
+                        errors: 0,
+                    },
+                ),
             ],
             ..NodeView::default()
         };

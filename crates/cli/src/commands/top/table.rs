@@ -1,5 +1,4 @@
-//! Defines the columns of the node, backend and server views of `hafleet top`, and builds their rows from a snapshot.
-//! Performs no I/O.
+//! Defines the columns of the three views of `hafleet top`, and builds their rows from a snapshot. Performs no I/O.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -136,13 +135,13 @@ pub(super) struct Row {
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Cell {
     Text(String),
-    Number(f64, String),
+    Number { sort_key: f64, text: String },
 }
 
 impl Cell {
     pub(super) fn text(&self) -> &str {
         match self {
-            Self::Text(text) | Self::Number(_, text) => text,
+            Self::Text(text) | Self::Number { text, .. } => text,
         }
     }
 }
@@ -158,7 +157,9 @@ impl Row {
     /// Compares two rows by the column at index `column`, and then by name.
     pub(super) fn compare(&self, other: &Self, column: usize) -> Ordering {
         let order = match (self.cells.get(column), other.cells.get(column)) {
-            (Some(Cell::Number(a, _)), Some(Cell::Number(b, _))) => b.total_cmp(a),
+            (Some(Cell::Number { sort_key: a, .. }), Some(Cell::Number { sort_key: b, .. })) => {
+                b.total_cmp(a)
+            }
             (Some(a), Some(b)) => a.text().cmp(b.text()),
             _ => Ordering::Equal,
         };
@@ -229,23 +230,35 @@ fn text_cell(text: impl Into<String>) -> Cell {
 
 fn count_cell(count: u64) -> Cell {
     let value = u32::try_from(count).unwrap_or(u32::MAX);
-    Cell::Number(f64::from(value), count.to_string())
+    Cell::Number {
+        sort_key: f64::from(value),
+        text: count.to_string(),
+    }
 }
 
 fn rate_cell(rate: Option<f64>) -> Cell {
     match rate {
-        None => Cell::Number(0.0, "-".to_owned()),
-        Some(rate) => Cell::Number(rate, format!("{rate:.1}")),
+        None => Cell::Number {
+            sort_key: 0.0,
+            text: "-".to_owned(),
+        },
+        Some(rate) => Cell::Number {
+            sort_key: rate,
+            text: format!("{rate:.1}"),
+        },
     }
 }
 
 fn node_row(node: &Node, error_rate: Option<f64>, subject: Subject) -> Row {
     let Traffic { sessions, rate, .. } = node.traffic;
-    let (state, tone) = match (&*node.problem, node.drained, node.leader) {
-        ("", false, true) => ("leader", Tone::Good),
-        ("", false, false) => ("serving", Tone::Good),
-        ("", true, _) => ("drained", Tone::Warning),
-        (problem, ..) => (problem, Tone::Bad),
+    let (state, tone) = if !node.problem.is_empty() {
+        (node.problem.as_str(), Tone::Bad)
+    } else if node.drained {
+        ("drained", Tone::Warning)
+    } else if node.leader {
+        ("leader", Tone::Good)
+    } else {
+        ("serving", Tone::Good)
     };
     let cells = vec![
         text_cell(&node.id),
