@@ -47,8 +47,7 @@ fn check_as_service_user() -> Option<ExitCode> {
         return None;
     }
     let (user, group) = systemd::agent_user()?;
-    // Create the state directory, as systemd would before the first start. If the unit has none, `state_dir` is
-    // `/var/lib/`.
+    // Create the state directory, as systemd would. If the unit sets none, `state_dir` is just `/var/lib/`.
     let state_dir =
         Path::new("/var/lib").join(systemd::property(systemd::AGENT_UNIT, "StateDirectory"));
     if state_dir != Path::new("/var/lib/")

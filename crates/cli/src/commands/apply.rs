@@ -41,7 +41,14 @@ pub(crate) async fn apply(
     // `trial` holds the `--canary` options.
     if args.trial.is_requested() {
         let expected_revision = expected_revision.or(inherited_revision).unwrap_or_default();
-        return rollout::start(client, (&file, referenced_files), expected_revision, args, printer).await;
+        return rollout::start(
+            client,
+            (&file, referenced_files),
+            expected_revision,
+            args,
+            printer,
+        )
+        .await;
     }
     let watcher = WriteWatcher::prepare(&mut client, &args.write).await?;
     let mut request = v1::ApplySpecRequest {
@@ -257,8 +264,7 @@ pub(crate) async fn finish(
         }
         let is_change_failure = |failure: &Failure| failure.exit == Exit::Failed;
         if result.as_ref().is_err_and(is_change_failure) {
-            // If the fleet has already rolled the change back, report that instead. A deadline of now checks without
-            // waiting.
+            // If the fleet has already rolled the change back, report that instead. This call does not wait.
             let revision = response.revision.clone().unwrap_or_default();
             waves::wait_for_guard(&mut client, &revision, tokio::time::Instant::now()).await?;
         }

@@ -109,7 +109,8 @@ pub(crate) async fn run(
 }
 
 async fn block(args: &BlockArgs, target: &Target, printer: Printer) -> Result<(), Failure> {
-    let (write, Expiry(ttl)) = (&args.write, args.lasting);
+    let write = &args.write;
+    let Expiry(ttl) = args.lasting;
     let mut client = Client::connect(target).await?;
     let request = client.request(v1::BlockNetworksRequest {
         networks: cidr_strings(&args.networks),

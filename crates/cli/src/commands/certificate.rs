@@ -20,6 +20,7 @@ use crate::options::{BasicWriteArgs, Target};
 use crate::print::{self, Printer, Tone, plain};
 
 const MAX_PASSWORD_BYTES: usize = 4096;
+const SECONDS_PER_DAY: i64 = 86_400;
 
 pub(crate) async fn run(
     command: CertificateCommand,
@@ -132,7 +133,8 @@ async fn replacement_warning(
 fn not_covered(mut names: Vec<String>, certified_names: &[String]) -> Vec<String> {
     names.retain(|name| {
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}"));
-        !(certified_names.contains(name) || wildcard.is_some_and(|name| certified_names.contains(&name)))
+        !(certified_names.contains(name)
+            || wildcard.is_some_and(|name| certified_names.contains(&name)))
     });
     names
 }
@@ -294,11 +296,9 @@ pub(super) fn format_expiry(
         .as_ref()
         .map_or(0, |not_before| not_before.seconds);
     let now = now.as_second();
-    let (remaining_seconds, expires_soon) = (
-        not_after.seconds - now,
-        is_near_expiry(not_before, not_after.seconds, now),
-    );
-    match remaining_seconds.div_euclid(86_400) {
+    let remaining_seconds = not_after.seconds - now;
+    let expires_soon = is_near_expiry(not_before, not_after.seconds, now);
+    match remaining_seconds.div_euclid(SECONDS_PER_DAY) {
         days if days < 0 => (format!("{date} (expired)"), Tone::Bad),
         days if expires_soon => (format!("{date} ({days} days)"), Tone::Warning),
         days => (format!("{date} ({days} days)"), Tone::Plain),
@@ -362,7 +362,7 @@ mod tests {
         let expiry_after_days = |days: i64| {
             let certificate = v1::TrafficCertificate {
                 not_after: Some(pbjson_types::Timestamp {
-                    seconds: now.as_second() + days * 86_400,
+                    seconds: now.as_second() + days * SECONDS_PER_DAY,
                     nanos: 0,
                 }),
                 ..Default::default()
@@ -371,7 +371,10 @@ mod tests {
         };
         assert_eq!(expiry_after_days(-1).1, Tone::Bad);
         assert_eq!(expiry_after_days(20).1, Tone::Warning);
-        assert_eq!(expiry_after_days(90), ("2027-04-15 (90 days)".to_owned(), Tone::Plain));
+        assert_eq!(
+            expiry_after_days(90),
+            ("2027-04-15 (90 days)".to_owned(), Tone::Plain)
+        );
     }
 
     #[test]

@@ -141,12 +141,12 @@ async fn validate_locally(
         loaded,
         &local_node_context(None, DEFAULT_CERTIFICATE_DIR, [127, 0, 0, 1].into())?,
     )?;
-    let skipped_report = |reason, tests, warnings| {
+    let skipped_report = |reason, passed_tests, warnings| {
         Ok(ValidationReport {
             valid: true,
             checked_by: "its form alone",
             warnings: with_locations(loaded, warnings),
-            tests,
+            tests: passed_tests,
             skip_reason: Some(reason),
         })
     };
@@ -376,12 +376,7 @@ fn render_locally(
     context: &NodeContext,
 ) -> Result<RenderedConfig, Failure> {
     render_spec(&loaded.spec, context, &Sandbox::current_exe()).map_err(|error| {
-        let diagnostics = error
-            .0
-            .0
-            .into_iter()
-            .map(|diagnostic| loaded.locate(diagnostic))
-            .collect();
-        file.failure(&Diagnostics(diagnostics))
+        let Diagnostics(diagnostics) = error.0;
+        file.failure(&Diagnostics(with_locations(loaded, diagnostics)))
     })
 }

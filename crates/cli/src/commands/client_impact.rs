@@ -21,7 +21,8 @@ pub(crate) async fn for_spec_change(
     client: &mut Client,
     change: impl FnOnce(&Spec) -> Spec,
 ) -> Option<String> {
-    let current = fetch_parsed_spec(client, "").await?;
+    let latest_revision = "";
+    let current = fetch_parsed_spec(client, latest_revision).await?;
     let changed = change(&current);
     let mut lost = spec::service_losses(&current, &changed);
     lost.extend(

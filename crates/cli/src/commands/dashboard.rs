@@ -29,6 +29,8 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer};
 
+const REDIRECT_FILE_LIFETIME: Duration = Duration::from_secs(60);
+
 /// Options of `dashboard`.
 #[derive(Debug, Args)]
 pub(crate) struct DashboardArgs {
@@ -133,7 +135,9 @@ pub(crate) async fn run(
             Err(_) => print::note("no browser found; open the URL above"),
         }
     }
-    let connections = HttpIncoming::listen(listener, None, ConnectionLimits::default(), None);
+    let (tls_credentials, uid_lookup) = (None, None);
+    let limits = ConnectionLimits::default();
+    let connections = HttpIncoming::listen(listener, tls_credentials, limits, uid_lookup);
     let connections = connections.map_err(Failure::invalid)?;
     let stop = CancellationToken::new();
     let session = Session::new(
@@ -178,7 +182,7 @@ fn open_in_browser(url: &str) -> io::Result<TempDir> {
 
 async fn remove_when_used(redirect_dir: TempDir, logged_in: Arc<Notify>) {
     // After the timeout, the user can still open the printed URL.
-    let _ = tokio::time::timeout(Duration::from_secs(60), logged_in.notified()).await;
+    let _ = tokio::time::timeout(REDIRECT_FILE_LIFETIME, logged_in.notified()).await;
     drop(redirect_dir);
 }
 

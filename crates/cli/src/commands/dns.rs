@@ -195,12 +195,13 @@ fn format_list(list: &v1::ListDnsResponse, now: Timestamp) -> String {
 
 fn name_row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
     let is_up_to_date = records_match(&name.wanted, &name.published);
-    let state = match (is_up_to_date, name.held_back.is_empty()) {
-        (_, false) if name.published.is_empty() => ("not published".to_owned(), Tone::Bad),
-        (true, true) => ("up to date".to_owned(), Tone::Good),
-        (true, false) => ("up to date, see below".to_owned(), Tone::Warning),
-        (false, true) => ("updating".to_owned(), Tone::Warning),
-        (false, false) => ("deferred".to_owned(), Tone::Bad),
+    let has_deferred_changes = !name.held_back.is_empty();
+    let state = match (is_up_to_date, has_deferred_changes) {
+        (_, true) if name.published.is_empty() => ("not published".to_owned(), Tone::Bad),
+        (true, false) => ("up to date".to_owned(), Tone::Good),
+        (true, true) => ("up to date, see below".to_owned(), Tone::Warning),
+        (false, false) => ("updating".to_owned(), Tone::Warning),
+        (false, true) => ("deferred".to_owned(), Tone::Bad),
     };
     let last_change = match (&name.changed_at, &name.in_sync_at) {
         (Some(time), Some(_)) => format!("{}, in sync", format_age(time, now)),
@@ -216,7 +217,7 @@ fn name_row(name: &v1::DnsName, now: Timestamp) -> Vec<(String, Tone)> {
         plain(
             name.read_at
                 .as_ref()
-                .map_or_else(|| "unknown".to_owned(), |at| format_age(at, now)),
+                .map_or_else(|| "unknown".to_owned(), |time| format_age(time, now)),
         ),
         plain(last_change),
         plain(holder),
@@ -372,7 +373,8 @@ mod tests {
             ..v1::DnsName::default()
         };
         let row = name_row(&name, Timestamp::from_second(100).unwrap());
-        assert_eq!(row[6], ("not published".to_owned(), Tone::Bad));
+        let state_column = 6;
+        assert_eq!(row[state_column], ("not published".to_owned(), Tone::Bad));
     }
 
     #[test]

@@ -119,8 +119,7 @@ async fn create(args: CreateArgs, target: &Target, printer: Printer) -> Result<(
     let request = client.request(v1::PutAccessKeyRequest {
         access_key_id: key.access_key_id.clone(),
         secret: key.secret_access_key.clone(),
-        // The certificate only binds the access key to a user and role. Its private key is discarded: clients sign with
-        // the secret.
+        // The certificate only binds the access key to a user and role. Clients sign with the secret.
         certificate: issued.certificate_pem,
         comment: format!("access key of {principal}"),
     });

@@ -186,6 +186,7 @@ mod tests {
         assert_eq!(output.lines().count(), 1 + 5 * 3 + 2);
         assert!(output.contains("and 4 more"), "{output}");
     }
+
     #[test]
     fn lines_wrap_to_terminal_width_except_commands() {
         let long_problem = v1::Problem {

@@ -40,11 +40,12 @@ pub(crate) fn run(args: &ImportArgs, printer: Printer) -> Result<(), Failure> {
         mut spec,
         mut notes,
     } = import(&text, &node, &Sandbox::current_exe());
-    if let (Value::Object(spec), false) = (&mut spec, referenced.files.is_empty()) {
+    if let Value::Object(spec) = &mut spec
+        && !referenced.files.is_empty()
+    {
         spec.insert("files".to_owned(), json!(referenced.files));
     }
-    // Add a note for each skipped file, unless the importer has already reported it, as it does for a bind's
-    // certificate.
+    // Add a note for each skipped file, unless the importer has reported it (such as a bind's certificate).
     let mut skipped = referenced.skipped;
     let mentions = |note: &ImportNote, file: &str| note.message.split(' ').any(|word| word == file);
     skipped.retain(|(file, _)| !notes.iter().any(|note| mentions(note, file)));

@@ -182,7 +182,9 @@ async fn rejoin_fleet(args: &InitArgs, target: &Target, printer: Printer) -> Res
         match hafleet_identity::connect(&current, &with_default_port(&seed), ExpectedPeer::AnyNode)
             .await
         {
-            Ok(_) => return fail_already_initialised(&format!(", and {seed} accepts its certificate")),
+            Ok(_) => {
+                return fail_already_initialised(&format!(", and {seed} accepts its certificate"));
+            }
             // Only a rejected certificate needs to be replaced.
             Err(ConnectError::RejectedLocally { .. } | ConnectError::RejectedByPeer { .. }) => {}
             Err(error) => return Err(connection_failure(&[error])),
@@ -249,19 +251,20 @@ fn create_fleet(fleet: &FleetName, args: &InitArgs) -> Result<NodeSetup, Failure
     let root_ca = RootCa::create(fleet.clone()).map_err(anyhow::Error::from)?;
     create_private_directory(ca_dir)?;
     root_ca.save(ca_dir).map_err(Failure::invalid)?;
-    let issue_identity = |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
-        let request = IssueRequest {
-            addresses,
-            valid_for: ROOT_ISSUED_CERT_LIFETIME,
-            ..IssueRequest::new(principal)
+    let issue_identity =
+        |principal: Principal, addresses: Vec<IpAddr>, out: &Path| -> Result<(), Failure> {
+            let request = IssueRequest {
+                addresses,
+                valid_for: ROOT_ISSUED_CERT_LIFETIME,
+                ..IssueRequest::new(principal)
+            };
+            let (revocations, issued) = issue_and_record(&root_ca, ca_dir, request)?;
+            create_private_directory(out)?;
+            let files = issued
+                .save(root_ca.certificate_pem(), out)
+                .map_err(Failure::invalid)?;
+            crl_files::save_with_identity(&revocations, &files)
         };
-        let (revocations, issued) = issue_and_record(&root_ca, ca_dir, request)?;
-        create_private_directory(out)?;
-        let files = issued
-            .save(root_ca.certificate_pem(), out)
-            .map_err(Failure::invalid)?;
-        crl_files::save_with_identity(&revocations, &files)
-    };
     issue_identity(
         Principal::Node(node.clone()),
         vec![address],
@@ -359,8 +362,7 @@ fn read_or_prompt_token(args: &InitArgs, host: &str) -> Result<JoinToken, Failur
     line.unwrap_or_default().parse().map_err(Failure::invalid)
 }
 
-/// Parses `HOST[:PORT]` into `(seed, join address)`: the host as a peer for `agent.toml`, and the address that accepts
-/// tokens.
+/// Parses `HOST[:PORT]` into `(seed, join address)`: the peer for `agent.toml`, and the address that accepts tokens.
 fn parse_join_host(text: &str) -> (String, String) {
     let is_v6 = text.parse::<std::net::Ipv6Addr>().is_ok();
     match text.rsplit_once(':') {

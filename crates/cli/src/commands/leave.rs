@@ -73,8 +73,7 @@ fn describe_impact(id: &NodeId, detail: &v1::NodeDetail, args: &LeaveArgs) -> St
     format!("{id} will leave the fleet until its agent is restarted: {effect}")
 }
 
-/// Drains the node and waits until cached DNS records have expired. With `--stop-haproxy`, also waits until all clients
-/// have disconnected.
+/// Drains the node. Waits for cached DNS records to expire and, with `--stop-haproxy`, for clients to disconnect.
 async fn drain(client: &mut Client, id: &NodeId, args: &LeaveArgs) -> Result<(), Failure> {
     let request = client.request(v1::ListDnsRequest {});
     let dns = into_message(client.admin.list_dns(request).await)?;

@@ -98,8 +98,7 @@ pub(crate) async fn wait(
     ))
 }
 
-/// Passes each status message of the drain (`words` in the API) to `on_progress`. Returns the message that reports
-/// `stage`.
+/// Passes each status message (`words` in the API) to `on_progress`. Returns the message that reports `stage`.
 async fn watch(
     client: &mut Client,
     node: &NodeId,

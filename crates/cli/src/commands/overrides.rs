@@ -18,8 +18,7 @@ pub(crate) async fn run(target: &Target, printer: Printer) -> Result<(), Failure
     printer.print(&list, |list| format_overrides(list, Timestamp::now()))
 }
 
-/// Prints the result of an override write, and fails if no quorum stored it. `summary` is a phrase such as `lb1 is
-/// drained`.
+/// Prints `summary`, such as `lb1 is drained`, with the result of an override write. Fails if no quorum stored it.
 pub(crate) fn report_override_write(
     response: &v1::WriteOverrideResponse,
     summary: &str,

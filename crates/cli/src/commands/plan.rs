@@ -36,12 +36,8 @@ pub(crate) async fn run(
         .into_inner();
     printer.print(&plan, format_plan)?;
     print_warnings(&plan.warnings, &file);
-    match plan
-        .nodes
-        .iter()
-        .filter(|node| !node.error.is_empty())
-        .count()
-    {
+    let rejecting_nodes = plan.nodes.iter().filter(|node| !node.error.is_empty());
+    match rejecting_nodes.count() {
         0 if args.exit_code && !plan.diff.is_empty() => Ok(EXIT_HAS_CHANGES.into()),
         0 => Ok(ExitCode::SUCCESS),
         failed => Err(Failure::new(
@@ -136,8 +132,14 @@ fn outcome_cells(node: &v1::NodePlan) -> Vec<(String, Tone)> {
         "nothing" | "runtime" => Tone::Good,
         _ => Tone::Warning,
     };
-    let port_conflicts = node.taken_ports.iter().map(|port_conflicts| port_conflicts.message.as_str());
-    let reasons: Vec<_> = [node.reason.as_str()].into_iter().chain(port_conflicts).collect();
+    let port_conflicts = node
+        .taken_ports
+        .iter()
+        .map(|conflict| conflict.message.as_str());
+    let reasons: Vec<_> = [node.reason.as_str()]
+        .into_iter()
+        .chain(port_conflicts)
+        .collect();
     vec![(node.change.clone(), tone), plain(reasons.join("; "))]
 }
 

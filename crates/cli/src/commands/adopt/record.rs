@@ -76,8 +76,7 @@ impl AdoptionRecord {
     /// Restores the original files from their backups, which are kept. Symlinks are only recreated, because their
     /// targets were never modified.
     pub(super) fn restore_files(&self) -> anyhow::Result<()> {
-        // Restore in order: the first file still includes the content of the others, which would otherwise be loaded
-        // twice.
+        // Restore the first file first. It still includes the others, whose content would otherwise appear twice.
         for (path, backup) in &self.files {
             let mut links = self.links.iter();
             if let Some((_, link_target)) = links.find(|(link, _)| link == path) {

@@ -41,9 +41,9 @@ pub(super) fn select(
     if candidates.is_empty() && !remarks.is_empty() {
         return Err(Failure::new(Exit::Refused, remarks.join("\n")));
     }
-    match (candidates.pop(), candidates.len(), managed.is_empty()) {
-        (Some(haproxy), 0, _) => Ok(haproxy),
-        (Some(last), _, _) => {
+    match candidates.pop() {
+        Some(haproxy) if candidates.is_empty() => Ok(haproxy),
+        Some(last) => {
             let choices = candidates.iter().chain([&last]).map(|haproxy| {
                 let pid = haproxy.process.pid;
                 format!(
@@ -57,14 +57,14 @@ pub(super) fn select(
                 choices.collect::<String>()
             )))
         }
-        (None, _, _) if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
+        None if args.unit.is_some() || args.pid.is_some() => Err(Failure::invalid(
             "no running HAProxy matches --unit or --pid; run `hafleet adopt --dry-run` without them \
              to see what is running",
         )),
-        (None, _, false) => Err(Failure::invalid(
+        None if !managed.is_empty() => Err(Failure::invalid(
             "nothing to adopt: hafleet already manages this machine's HAProxy",
         )),
-        (None, _, true) => Err(Failure::invalid(
+        None => Err(Failure::invalid(
             "no HAProxy is running. Start your existing HAProxy (`systemctl start haproxy`) and \
              retry. If you have none, hafleet starts its own once the fleet has a spec",
         )),

@@ -34,19 +34,24 @@ impl ServerStates {
             .servers_stat()
             .await
             .ok()
-            .map(|stat| Self::from_statistics(&stat))
+            .map(|statistics| Self::from_statistics(&statistics))
     }
 
     /// Queries the first stats page that responds.
-    pub(super) async fn from_stats_page(haproxy: &HaproxyInstance, text: &str) -> Option<Self> {
-        for stats_page in haproxy.stats_pages(text) {
+    pub(super) async fn from_stats_page(
+        haproxy: &HaproxyInstance,
+        config_text: &str,
+    ) -> Option<Self> {
+        for stats_page in haproxy.stats_pages(config_text) {
             let stats_page = csv_page(stats_page);
             let https_trust = HttpsTrust::new(None);
-            let text =
-                tokio::time::timeout(STATS_PAGE_TIMEOUT, fetch_stats_page(&stats_page, &https_trust))
-                    .await;
-            if let Ok(Ok(text)) = text
-                && let Ok(statistics) = Statistics::parse(&text)
+            let response = tokio::time::timeout(
+                STATS_PAGE_TIMEOUT,
+                fetch_stats_page(&stats_page, &https_trust),
+            )
+            .await;
+            if let Ok(Ok(csv)) = response
+                && let Ok(statistics) = Statistics::parse(&csv)
             {
                 return Some(Self::from_statistics(&statistics));
             }
@@ -158,9 +163,11 @@ mod tests {
             ("e", "no check"),
         ];
         let header = "# pxname,svname,status,type,\n".to_owned();
-        let page = server_statuses.iter().fold(header, |page, (server, status)| {
-            page + &format!("app,{server},{status},2,\n")
-        });
+        let page = server_statuses
+            .iter()
+            .fold(header, |page, (server, status)| {
+                page + &format!("app,{server},{status},2,\n")
+            });
         let states = ServerStates::from_statistics(&Statistics::parse(&page).unwrap());
         assert_eq!(states.0["app/a"], "UP");
         assert_eq!(states.0["app/e"], "no check");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use hafleet_agent::Config;
 use hafleet_haproxy::instances::HaproxyInstance;
-use hafleet_haproxy::runtime::{AdminState, Command as Words};
+use hafleet_haproxy::runtime::{AdminState, Command as RuntimeCommand};
 use hafleet_haproxy::{ProcessMode, RuntimeSocket};
 use hafleet_kit::file;
 use rustix::process::{Pid, Signal, kill_process};
@@ -30,6 +30,7 @@ const MAX_LOST_LINES: usize = 20;
 /// come from the new HAProxy process.
 const REQUIRED_CONFIRMATIONS: usize = 5;
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The JSON output of `adopt --undo`.
 #[derive(Serialize)]
@@ -45,9 +46,8 @@ pub(super) async fn run(
     printer: Printer,
 ) -> Result<(), Failure> {
     let Some(record) = AdoptionRecord::read(&config.data_dir)? else {
-        return Err(Failure::invalid(
-            "nothing to undo: no HAProxy was adopted on this machine",
-        ));
+        let message = "nothing to undo: no HAProxy was adopted on this machine";
+        return Err(Failure::invalid(message));
     };
     if super::is_unmanaged_agent_running(config) {
         return Err(Failure::new(
@@ -59,7 +59,8 @@ pub(super) async fn run(
     let Some((managed_file, backup)) = record.files.first() else {
         return Err(Failure::invalid("the adoption record lists no files"));
     };
-    let current_config = std::fs::read_to_string(managed_file).with_context(|| managed_file.display().to_string())?;
+    let current_config = std::fs::read_to_string(managed_file)
+        .with_context(|| managed_file.display().to_string())?;
     let lost_lines = added_since_adoption(&record.text, &current_config);
     let haproxy = HaproxyInstance::find()
         .into_iter()
@@ -242,7 +243,7 @@ async fn reload(
                 "HAProxy did not load its original configuration and keeps the current one; see its log",
             ));
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -281,7 +282,7 @@ async fn restore_server_states(
                 return;
             }
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     if confirmations < REQUIRED_CONFIRMATIONS && !desired.is_empty() {
         let names: Vec<_> = desired.into_keys().collect();
@@ -297,7 +298,7 @@ async fn set_server_state(
     server: &str,
     state: &str,
 ) -> Result<(), anyhow::Error> {
-    let command = Words::new(&["set", "server", server, "state", state])?;
+    let command = RuntimeCommand::new(&["set", "server", server, "state", state])?;
     Ok(socket.execute(&command).await?)
 }
 

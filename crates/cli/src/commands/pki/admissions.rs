@@ -242,7 +242,9 @@ fn table(admissions: &[Admission]) -> String {
             .unwrap_or(path)
             .replace('/', " ")
     };
-    let to_timestamp = |timestamp: pbjson_types::Timestamp| Timestamp::from_second(timestamp.seconds).unwrap_or_default();
+    let to_timestamp = |timestamp: pbjson_types::Timestamp| {
+        Timestamp::from_second(timestamp.seconds).unwrap_or_default()
+    };
     let rows = admissions.iter().map(|admission| {
         let access = match admission.expires_at {
             _ if admission.revoked => "revoked".to_owned(),
@@ -276,12 +278,13 @@ mod tests {
             revoked,
             ..Admission::default()
         };
+        let (valid, revoked) = (false, true);
         let record = [
-            admission("person/carol", "person/ada", false),
-            admission("person/backup", "person/bob", true),
-            admission("person/bob", "person/backup", true),
-            admission("node/lb9", "person/backup", false),
-            admission("person/root", "node/lb9", false),
+            admission("person/carol", "person/ada", valid),
+            admission("person/backup", "person/bob", revoked),
+            admission("person/bob", "person/backup", revoked),
+            admission("node/lb9", "person/backup", valid),
+            admission("person/root", "node/lb9", valid),
         ];
         let admitted = admitted_by(&["bob".parse().unwrap()], &record);
         let holders: Vec<_> = admitted

@@ -62,10 +62,11 @@ pub(super) async fn run(
             if has_intermediate && args.replace {
                 args.consent
                     .confirm(REPLACEMENT_WARNING.to_owned(), printer)?;
-                replace((&root_ca, &directory), &mut client, target).await?;
+                replace(&root_ca, &directory, &mut client, target).await?;
             } else if !has_intermediate {
                 let intermediate = create(&root_ca, &directory)?;
-                client.put_intermediate(&intermediate, false).await?;
+                let overwrite = false;
+                client.put_intermediate(&intermediate, overwrite).await?;
             }
             IntermediateCaOutput {
                 fleet,
@@ -73,8 +74,7 @@ pub(super) async fn run(
                 unchanged: has_intermediate && !args.replace,
             }
         }
-        // No leader is reachable. If this is root on a node of the fleet, save the CA for the local agent to store
-        // later.
+        // No leader is reachable. When run as root on a node, save the CA for the local agent to store later.
         Err(failure) => {
             let config = Config::load(Path::new(AGENT_CONFIG_PATH));
             let config = config.ok().filter(|_| rustix::process::geteuid().is_root());
@@ -127,7 +127,8 @@ async fn connect_with_leader(target: &Target) -> Result<(PkiClient, v1::FleetSta
 /// Replaces the fleet's intermediate CA, waits for the live nodes to renew their certificates, and then revokes all
 /// earlier intermediate CAs.
 pub(super) async fn replace(
-    (root_ca, directory): (&RootCa, &Path),
+    root_ca: &RootCa,
+    directory: &Path,
     client: &mut PkiClient,
     target: &Target,
 ) -> Result<(), Failure> {
@@ -135,7 +136,8 @@ pub(super) async fn replace(
     let mut old_serials = ledger::fleet_intermediates(directory)?;
     old_serials.push(status_before.issuer.parse().map_err(Failure::invalid)?);
     let intermediate = create(root_ca, directory)?;
-    client.put_intermediate(&intermediate, true).await?;
+    let overwrite = true;
+    client.put_intermediate(&intermediate, overwrite).await?;
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
     let pending = loop {
         let pending = not_renewed(&status_before, &client.status().await?);
@@ -154,9 +156,9 @@ pub(super) async fn replace(
     let (caller, files) = load_credentials(target.identity.as_deref())?;
     if caller.is_issued_by_intermediate_ca() {
         // Renew the caller's own certificate first, because agents will reject it after the revocation.
-        let ca = (root_ca, directory);
         renew::renew_with_root_ca(
-            ca,
+            root_ca,
+            directory,
             ROOT_ISSUED_CERT_LIFETIME,
             &files,
             &caller.certificate_details(),
@@ -165,13 +167,7 @@ pub(super) async fn replace(
     }
     let local_crls = crl_files::load(root_ca, directory)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
-    revoke::merge_and_publish(
-        (root_ca, directory),
-        &local_crls,
-        &old_serials.into(),
-        client,
-    )
-    .await?;
+    revoke::merge_and_publish(root_ca, directory, &local_crls, &old_serials.into(), client).await?;
     Ok(())
 }
 

@@ -44,7 +44,7 @@ pub(super) async fn renew(
     let new = match args.authority.find() {
         Some(_) => {
             let (root_ca, directory) = args.authority.load()?;
-            renew_with_root_ca((&root_ca, &directory), args.valid_for, &files, &old)?
+            renew_with_root_ca(&root_ca, &directory, args.valid_for, &files, &old)?
         }
         None => {
             let holder_target = Target {
@@ -91,7 +91,8 @@ fn read_certificate_details(files: &IdentityFiles) -> Result<CertificateDetails,
 
 /// Renews the certificate in `files` with the root CA. The new identity is validated before any file is replaced.
 pub(super) fn renew_with_root_ca(
-    (root_ca, directory): (&RootCa, &Path),
+    root_ca: &RootCa,
+    directory: &Path,
     valid_for: Duration,
     files: &IdentityFiles,
     old: &CertificateDetails,

@@ -67,7 +67,7 @@ pub(super) async fn revoke(
     let local_crls = crl_files::load(&root_ca, &directory)?;
     let local_crls: Vec<_> = local_crls.lists().map(|list| (**list).clone()).collect();
     if args.publish {
-        return revoke_in_fleet(args, (&root_ca, &directory), local_crls, target, printer).await;
+        return revoke_in_fleet(args, &root_ca, &directory, local_crls, target, printer).await;
     }
     let request = build_request(args, &directory, None).await?;
     warn_about_node_intermediates(args, &directory, None).await?;
@@ -112,7 +112,8 @@ pub(super) fn describe_impact(args: &RevokeArgs) -> String {
 /// Publishes the revocations, and replaces the fleet's intermediate CA if a node is revoked.
 async fn revoke_in_fleet(
     args: &RevokeArgs,
-    (root_ca, directory): (&RootCa, &Path),
+    root_ca: &RootCa,
+    directory: &Path,
     local_crls: Vec<RevocationList>,
     target: &Target,
     printer: Printer,
@@ -131,20 +132,20 @@ async fn revoke_in_fleet(
         false => describe_impact(args),
     };
     args.consent.confirm(impact, printer)?;
-    let revoked =
-        merge_and_publish((root_ca, directory), &local_crls, &request, &mut fleet).await?;
+    let (published, summary) =
+        merge_and_publish(root_ca, directory, &local_crls, &request, &mut fleet).await?;
     let report = fleet.report(&args.person).await.with_known_users();
     if replaces_intermediate {
-        intermediate_ca::replace((root_ca, directory), &mut fleet, target).await?;
+        intermediate_ca::replace(root_ca, directory, &mut fleet, target).await?;
     }
-    let (published, summary) = revoked;
     report_published(&published, &summary, &report, &mut fleet, printer).await
 }
 
 /// Publishes a CRL that merges the fleet's CRLs, `local_crls` and `request`. Retries until one of the fleet's active
 /// CRLs includes all of those revocations. Returns the fleet's response and a summary of the CRL.
 pub(super) async fn merge_and_publish(
-    (root_ca, directory): (&RootCa, &Path),
+    root_ca: &RootCa,
+    directory: &Path,
     local_crls: &[RevocationList],
     request: &RevokeRequest,
     fleet: &mut PkiClient,

@@ -81,7 +81,7 @@ pub(super) async fn revoke(
     args.consent
         .confirm(revoke::describe_impact(args), printer)?;
     // Revoke the caller last, because agents close the connections of a revoked user.
-    let is_caller = |name: &&UserName| matches!(&client.principal, Principal::User { name: own, .. } if own == *name);
+    let is_caller = |name: &&UserName| matches!(&client.principal, Principal::User { name: caller, .. } if caller == *name);
     let (caller_names, other_users): (Vec<_>, Vec<_>) = args.person.iter().partition(is_caller);
     let mut last_response = v1::PublishRevocationsResponse::default();
     for name in other_users {
@@ -92,7 +92,7 @@ pub(super) async fn revoke(
         match revoke_one(&mut client, name).await {
             Ok(response) => last_response = response,
             Err(failure) => match Client::connect(target).await {
-                // The revocation closed this connection before the response arrived, so it has succeeded.
+                // The response was lost, but the rejected reconnection proves that the revocation succeeded.
                 Err(rejection) if rejection.to_string().contains("has been revoked") => {}
                 _ => return Err(failure),
             },
