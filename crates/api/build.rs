@@ -23,8 +23,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out_dir = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out_dir.join("api.descriptors"), &descriptors)?;
     std::fs::write(out_dir.join("peer.descriptors"), peer_files.encode_to_vec())?;
-    // `hafleet-query` generates the query types. Map the protobuf name of each to its Rust path, to declare it as an
-    // extern type.
+    // `hafleet-query` generates the query types, so map their protobuf names to the Rust paths in that crate.
     let query_files = api_files
         .file
         .iter()

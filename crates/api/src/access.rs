@@ -5,7 +5,6 @@ use hafleet_model::spec::SpecPermission;
 
 use crate::Failure;
 
-/// The callers that may use a method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessRule {
     /// Any holder of a certificate from this fleet.
@@ -98,8 +97,7 @@ const LEADER_DNS: HandledBy = leader("hafleet dns");
 /// The name, access rule and handling node of each method of a service.
 type Methods = &'static [(&'static str, AccessRule, HandledBy)];
 
-/// The access table, by service name. Calls to unlisted methods are rejected. A test compares the table with the proto
-/// files.
+/// The access table, by service. Calls to unlisted methods are rejected. A test compares it with the proto files.
 pub const SERVICES: [(&str, Methods); 6] = [
     ("hafleet.v1.Admin", ADMIN_METHODS),
     ("hafleet.v1.Query", QUERY_METHODS),
@@ -235,8 +233,7 @@ pub const RELOAD_FLEET: Method = Method {
     rule: ADMIN,
     handled_by: LOCAL,
 };
-/// The lb-agent request to reconfigure only this node. Nodes are allowed, because a client on the same machine acts as
-/// the node.
+/// The lb-agent request to reconfigure only this node. Nodes are allowed, because a local client acts as the node.
 pub const RELOAD_NODE: Method = Method {
     name: "POST /reloadHaproxy",
     rule: AccessRule::NodeOrRole(Role::Admin),
@@ -262,7 +259,6 @@ pub const ELB_CHANGE: Method = Method {
     handled_by: LOCAL,
 };
 
-/// An entry of the access table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Method {
     /// The method name, without the service name.
@@ -278,8 +274,7 @@ const SPEC_EVALUATING_METHODS: [&str; 2] = ["CheckSpec", "PlanSpec"];
 const OPTIONAL_SPEC_METHODS: [&str; 2] = ["GetRoute", "RenderSpec"];
 
 impl Method {
-    /// Returns whether an allowed call is audited only if it has an audit subject, which the handler sets if the caller
-    /// sent a spec.
+    /// Returns whether an allowed call is audited only if the caller sent a spec, which sets the audit subject.
     pub fn is_audited_with_subject(self) -> bool {
         OPTIONAL_SPEC_METHODS.contains(&self.name)
     }

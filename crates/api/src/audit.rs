@@ -15,8 +15,7 @@ pub trait Recorder: Send + Sync + 'static {
     /// Stores a record. It must not block for long, because the RPC waits for it.
     fn record(&self, record: v1::AuditRecord);
 
-    /// Stores a record of a rejected, unauthenticated client at `remote`. This may be called thousands of times per
-    /// second.
+    /// Stores a record of a rejected, unauthenticated client. This may be called thousands of times per second.
     fn record_unauthenticated(&self, remote: IpAddr, record: v1::AuditRecord);
 }
 
@@ -81,7 +80,6 @@ impl PendingRecord {
         }
     }
 
-    /// Starts a record for a call by an unauthenticated client at `remote`.
     pub(crate) fn unauthenticated(remote: SocketAddr, path: &str) -> Self {
         Self {
             caller: "nobody known".to_owned(),

@@ -114,8 +114,7 @@ pub fn split_write_request<T>(request: Request<T>) -> Result<(AuditContext, Stri
     ))
 }
 
-/// Rejects a malformed `node_id`. Handlers need no more than that, because [`crate::Relay`] forwards calls that name
-/// another node.
+/// Rejects a malformed `node_id`. A call that names another node is forwarded before it reaches a handler.
 pub fn validate_node_id(node_id: &str) -> Result<(), Failure> {
     optional::<NodeId>("node_id", node_id).map(drop)
 }

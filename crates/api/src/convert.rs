@@ -1,7 +1,6 @@
-//! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID, `Finding` a
-//! diagnostic and `OwnConfiguration` a node-local configuration. `ending` means expiring, `unanswered` counts failed
-//! requests, `watched` is the revision whose traffic has been analysed, and `began_with` is the revision with which the
-//! failures started.
+//! Some released names differ from the glossary: `stamp` is a revision ID, `origin` the fleet ID and `Finding` a
+//! diagnostic. `ending` means expiring, `unanswered` counts failed requests, `watched` is the revision whose traffic
+//! has been analysed, and `began_with` is the revision with which failures started.
 
 use std::time::Duration;
 
@@ -18,8 +17,7 @@ pub use hafleet_query::wire::timestamp;
 use crate::v1;
 
 impl v1::NodeDetail {
-    /// Returns the total client connections of the current and all old HAProxy processes, or `None` if HAProxy did not
-    /// respond.
+    /// Returns the total client connections of the current and old HAProxy processes, if HAProxy responded.
     pub fn connections(&self) -> Option<u64> {
         let old_processes = self.old_processes.iter();
         let old: u64 = old_processes.map(|old| u64::from(old.connections)).sum();

@@ -1,5 +1,4 @@
-//! Calls on behalf of a user. The forwarding agent attaches the user's certificate, and the receiving agent verifies
-//! it.
+//! Calls on behalf of a user. The forwarding agent attaches the user's certificate for the receiver to verify.
 
 use std::sync::Arc;
 

@@ -23,7 +23,6 @@ pub enum Failure {
         /// The invalid value and the allowed values.
         problem: String,
     },
-    /// The caller's role does not permit the call.
     #[error(
         "{caller} may not call {method}: the {needed} role is required. Ask an admin for a certificate with that role"
     )]
@@ -63,7 +62,6 @@ pub enum Failure {
          the node, or set http.dashboard = true in its agent.toml"
     )]
     NoDashboard(NodeId),
-    /// It is too early to renew the caller's certificate.
     #[error(
         "the fleet renews a certificate only in the last third of its lifetime, which starts at \
          {from}; `hafleet pki renew` with the root CA's key works at any time"
@@ -82,8 +80,7 @@ pub enum Failure {
         /// The parts of the spec that refer to the certificate.
         users: Vec<String>,
     },
-    /// The leader is a witness (a node that only counts towards the quorum), and no node with HAProxy can validate the
-    /// spec.
+    /// The leader is a witness (a node without HAProxy), and no other node is available to validate the spec.
     #[error(
         "this node is a witness without HAProxy, and no live node with HAProxy responded to \
          validate the spec: {0}; retry when one is available"
@@ -113,7 +110,6 @@ pub enum Failure {
     NoRollout,
     #[error("the canary was started manually and has no waves: promote it or abort it")]
     NoWaves,
-    /// Another spec is being rolled out.
     #[error(
         "a rollout by {author} is in progress (wave {wave} of {waves}). See `hafleet rollout`, and use --wait to queue behind it or --replace to abort it"
     )]
@@ -131,16 +127,13 @@ pub enum Failure {
     ClientLacksRollouts,
     #[error("this spec was rolled back: {0}; use --again to apply it anyway")]
     PreviouslyRolledBack(String),
-    /// The spec would undo a revision that was written while the caller waited. The string describes what it would
-    /// undo.
+    /// The spec would undo a revision that was written while the caller waited.
     #[error(
         "nothing was applied: this spec {0}, which was written while the command waited; merge that change into your file, or use --overwrite"
     )]
     WouldUndo(String),
-    /// The last live node cannot leave the fleet.
     #[error("no other live node would remain: stop the agent on {0} instead of leaving the fleet")]
     LastNode(NodeId),
-    /// The expected revision is no longer current.
     #[error("the current revision is {}, not {expected}; review `hafleet spec diff {expected}` and \
          apply again with --expect {}", revision_or_none(*.current), revision_or_none(*.current))]
     Conflict {
@@ -179,14 +172,12 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the error for an invalid `field` of a request.
     pub fn invalid(field: &'static str, problem: impl Into<String>) -> Self {
         let problem = problem.into();
         Self::InvalidArgument { field, problem }
     }
 
-    /// Returns whether the call failed because a concurrent write came first, on this node or on the node that handled
-    /// the call.
+    /// Returns whether a concurrent write came first, on this node or on the node that handled the call.
     pub fn is_conflict(&self) -> bool {
         match self {
             Self::Conflict { .. } => true,
@@ -219,7 +210,6 @@ pub mod reason {
     pub const REVISION_CONFLICT: &str = "REVISION_CONFLICT";
     /// There is no quorum. Metadata: `live`, `known`, `needed` and the human-readable `missing`.
     pub const NO_MAJORITY: &str = "NO_MAJORITY";
-    /// There is no reachable leader.
     pub const NO_LEADER: &str = "NO_LEADER";
     /// The node is live, so it cannot be removed.
     pub const NODE_LIVE: &str = "NODE_LIVE";

@@ -33,8 +33,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Creates a gate that verifies certificates with `credentials`, and reports denied and audited calls to
-    /// `recorder`.
+    /// Creates a gate that verifies certificates with `credentials`, and writes audit records to `recorder`.
     pub fn new(credentials: Arc<Credentials>, recorder: Arc<dyn Recorder>) -> Self {
         Self {
             credentials,
@@ -154,7 +153,6 @@ fn legacy_forwarding_error(caller: &Caller, headers: &HeaderMap) -> Option<Statu
     )))
 }
 
-/// A service wrapped by a [`Gate`].
 #[derive(Clone)]
 pub struct Gated<S> {
     gate: Gate,
@@ -224,8 +222,7 @@ impl AuditContext {
         self.0.lock().user = user.into();
     }
 
-    /// Records the item that the call acts on, such as a node ID. The text is truncated, because it may be returned in
-    /// a header.
+    /// Records the item that the call acts on, such as a node ID. It is truncated to fit in a response header.
     pub fn set_subject(&self, subject: impl Into<String>) {
         self.0.lock().subject = subject.into().chars().take(MAX_SUBJECT_LEN).collect();
     }
@@ -314,11 +311,10 @@ where
         Box::pin(async move {
             let is_forwarded = caller.via.is_some();
             let mut response = delegation::on_behalf_of(caller, inner.call(request)).await;
-            if let (true, Ok(response)) = (is_forwarded, &mut response) {
+            if is_forwarded && let Ok(response) = &mut response {
                 audit.write_to_headers(response.headers_mut());
             }
-            // A method with an optional spec is audited only if the caller sent a spec, in which case the handler has
-            // set the subject.
+            // A method with an optional spec is audited only if the caller sent a spec, which sets the subject.
             let record =
                 record.filter(|_| method.is_audited() || !audit.0.lock().subject.is_empty());
             if let (Some(mut record), Ok(response)) = (record, &response) {

@@ -48,6 +48,7 @@ impl Service<Request<Body>> for MockService {
     }
 }
 
+/// A gate on node lb1 of the fleet "shop". It collects the audit `records`, and the `callers` that were let through.
 struct Fixture {
     root_ca: RootCa,
     credentials: Arc<Credentials>,
@@ -176,8 +177,7 @@ async fn gate_enforces_access_table_for_all_callers() {
                 let direct = fixture.call(&path, Some(caller), None).await;
                 assert_eq!(direct, expected, "{principal} {path}");
                 if let Principal::User { role, .. } = principal {
-                    // A forwarded call has the same result as a direct call, except for methods that require
-                    // forwarding.
+                    // Forwarding changes the result only for methods that require forwarding.
                     let expected = match rule {
                         access::AccessRule::NodeOnBehalfOf(min_role) if role >= min_role => {
                             Code::Ok

@@ -15,6 +15,7 @@
 //! - [`relay`]: forwarding to other agents.
 //! - [`delegation`]: propagation of the caller's identity in forwarded requests.
 //! - [`join`]: the service from which a joining node requests its certificate.
+//! - [`http`](mod@crate::http): an HTTP/1.1 server for clients that do not use gRPC.
 //! - [`audit`]: audit log records.
 //! - [`failure`]: errors, and their mapping to and from gRPC statuses.
 

@@ -11,8 +11,7 @@ use crate::call::{WriteIntent, optional, required};
 use crate::convert::timestamp;
 use crate::{Failure, v1};
 
-/// The maximum duration of an override that expires. An override that should last longer must be set without a
-/// duration.
+/// The maximum duration of an override that expires. An override without a duration lasts indefinitely.
 const MAX_DURATION: Duration = Duration::from_secs(366 * 86_400);
 /// HAProxy's maximum server weight (Configuration Manual, section 5.2, `weight`).
 const MAX_WEIGHT: u32 = 256;
@@ -40,7 +39,6 @@ pub enum OverrideChange {
         state: AdminState,
         duration: Option<Duration>,
     },
-    /// Sets a server's weight.
     Weight {
         server: ServerPath,
         /// The weight, from 0 to 256. `None` clears the override.
@@ -158,9 +156,8 @@ impl OverrideWrite {
     pub fn dismiss(author: String, request: v1::DismissConflictRequest) -> Result<Self, Failure> {
         let kind: Option<DocumentKind> = optional("document", &request.document)?;
         let kind = kind.unwrap_or(DocumentKind::Spec);
-        // The endpoints (the only "observed" kind) have no conflicts. The dismissal is stored in the overrides, which
-        // older agents could no longer parse if it named a kind that they do not know, that is, a kind outside
-        // `LEGACY`.
+        // The endpoints (the only "observed" kind) have no conflicts. Dismissals are stored in the overrides, which
+        // older agents could not parse if they named a kind outside `LEGACY`.
         if kind.is_observed() || !DocumentKind::LEGACY.contains(&kind) {
             return Err(invalid_argument(
                 "document",
@@ -197,17 +194,15 @@ pub fn parse_duration(
     let Some(duration) = duration else {
         return Ok(None);
     };
-    let parts = (
-        u64::try_from(duration.seconds),
-        u32::try_from(duration.nanos).map(|nanos| nanos.min(999_999_999)),
-    );
-    match parts {
-        (Ok(secs), Ok(nanos)) => Some(Duration::new(secs, nanos)),
-        _ => None,
+    let out_of_range =
+        || invalid_argument("lasting", "must be greater than zero and at most 366 days");
+    let seconds = u64::try_from(duration.seconds).map_err(|_| out_of_range())?;
+    let nanos = u32::try_from(duration.nanos).map_err(|_| out_of_range())?;
+    let duration = Duration::new(seconds, nanos.min(999_999_999));
+    if duration < Duration::from_millis(1) || duration > MAX_DURATION {
+        return Err(out_of_range());
     }
-    .filter(|duration| *duration >= Duration::from_millis(1) && *duration <= MAX_DURATION)
-    .map(Some)
-    .ok_or_else(|| invalid_argument("lasting", "must be greater than zero and at most 366 days"))
+    Ok(Some(duration))
 }
 
 pub fn state_message(state: AdminState) -> v1::ServerState {
@@ -280,11 +275,11 @@ mod tests {
 
     #[test]
     fn state_request_is_validated() {
-        let validate = |validate: v1::ServerState, server: &str, duration| {
+        let validate = |state: v1::ServerState, server: &str, duration| {
             let request = v1::SetServerStateRequest {
                 backend: "app".into(),
                 server: server.into(),
-                state: validate.into(),
+                state: state.into(),
                 lasting: duration,
                 ..Default::default()
             };

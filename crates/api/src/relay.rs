@@ -2,8 +2,7 @@
 //! forwards the encoded message unchanged and decodes at most a node ID, so fields that this agent does not know are
 //! preserved.
 //!
-//! If a partition makes the destination unreachable, the call takes one *extra hop* through another node, the
-//! *intermediary*.
+//! During a partition, a call may take one *extra hop* through another node, the *intermediary*.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -38,6 +37,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(12);
 /// The timeout for a call that is forwarded to a named node. `LeaveFleet` takes longest: the node steps down, waits for
 /// a new leader, and then waits for that leader's write.
 const NODE_TIMEOUT: Duration = Duration::from_secs(27);
+/// The unused compression flag and the four-byte length that precede a message (gRPC over HTTP/2, "Requests").
+const FRAME_HEADER_BYTES: usize = 5;
 
 /// Resolves the destination of a call from the agent's view of the cluster.
 pub trait NodeLocator: Send + Sync + 'static {
@@ -87,7 +88,6 @@ impl<S> Layer<S> for Relay {
     }
 }
 
-/// A service wrapped by a [`Relay`].
 #[derive(Clone)]
 pub struct Relayed<S> {
     relay: Relay,
@@ -113,9 +113,8 @@ where
         let method = access::method(request.uri().path());
         let handled_by = method.map_or(HandledBy::ThisNode, |method| method.handled_by);
         let caller = request.extensions().get::<Caller>();
-        // A call is already routed if another node forwarded it, or if a node sent it on its own behalf to what it
-        // considers the leader. Forwarding such a call again would loop if two nodes each considered the other the
-        // leader.
+        // A call is already routed if a node forwarded it, or sent it on its own behalf to the presumed leader.
+        // Forwarding it again would loop if two nodes each considered the other the leader.
         let allows_nodes =
             method.is_some_and(|method| matches!(method.rule, AccessRule::NodeOrRole(_)));
         let is_already_routed = caller.is_some_and(|caller| {
@@ -143,7 +142,9 @@ where
                 match destination {
                     None | Some(Ok(CallDestination::Local)) => inner.oneshot(call.request()).await,
                     Some(Ok(CallDestination::Direct(_, channel))) => {
-                        let response = call.forward(channel, NODE_TIMEOUT, false).await;
+                        let response = call
+                            .forward(channel, NODE_TIMEOUT, Receiver::Destination)
+                            .await;
                         Ok(response.unwrap_or_else(Status::into_http))
                     }
                     Some(Ok(CallDestination::Indirect(node, intermediaries))) => {
@@ -158,6 +159,13 @@ where
             HandledBy::Leader { .. } | HandledBy::ThisNode => Box::pin(inner.oneshot(request)),
         }
     }
+}
+
+/// The role of the node to which a call is forwarded. Only an intermediary may forward the call again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Receiver {
+    Destination,
+    Intermediary,
 }
 
 /// A call whose body is buffered, so that it can be retried.
@@ -180,11 +188,9 @@ impl BufferedCall {
         )
     }
 
-    /// Decodes the node ID in protobuf field `field`. Returns `None` if it is absent or invalid; the local handler
-    /// reports any error.
+    /// Decodes the node ID in protobuf field `field`, if it is valid. The local handler reports an invalid ID.
     fn target_node(&self, field: u32) -> Option<NodeId> {
-        // Skip the unused compression flag and the four-byte length (gRPC over HTTP/2, "Requests").
-        let message = self.message.get(5..)?;
+        let message = self.message.get(FRAME_HEADER_BYTES..)?;
         let node_id = match field {
             1 => NodeIdInField1::decode(message).ok()?.node_id,
             _ => NodeIdInField2::decode(message).ok()?.node_id,
@@ -194,8 +200,7 @@ impl BufferedCall {
 
     /// Sends the call to the leader, which may be this node, and waits for an election if necessary.
     ///
-    /// The call is retried only if it cannot have been executed. If its outcome is unknown, the error suggests
-    /// `verify_command`.
+    /// The call is retried only if it cannot have been executed. Otherwise the error suggests `verify_command`.
     async fn send_to_leader<S>(
         &self,
         locator: &dyn NodeLocator,
@@ -210,7 +215,10 @@ impl BufferedCall {
             let response = match locator.leader() {
                 Ok(CallDestination::Local) => local.clone().oneshot(self.request()).await?,
                 Ok(CallDestination::Direct(leader, channel)) => {
-                    match self.forward(channel, LEADER_TIMEOUT, false).await {
+                    match self
+                        .forward(channel, LEADER_TIMEOUT, Receiver::Destination)
+                        .await
+                    {
                         Ok(response) => response,
                         Err(status) => {
                             no_response_status(&leader, &status, verify_command).into_http()
@@ -232,9 +240,9 @@ impl BufferedCall {
                 }
                 Err(failure) => Status::from(failure).into_http(),
             };
-            let is_final =
-                !error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
-            if is_final || Instant::now() >= deadline {
+            let is_leaderless =
+                error_status(&response).is_some_and(|status| failure::is_no_leader(&status));
+            if !is_leaderless || Instant::now() >= deadline {
                 return Ok(response);
             }
             tokio::time::sleep(LEADER_RETRY_DELAY).await;
@@ -263,7 +271,9 @@ impl BufferedCall {
         let allow_extra_hop = !self.head.headers.contains_key(EXTRA_HOP_HEADER)
             && allows_indirect_route(&self.head.uri);
         for intermediary in intermediaries.into_iter().filter(|_| allow_extra_hop) {
-            last_result = self.forward(intermediary, timeout, true).await;
+            last_result = self
+                .forward(intermediary, timeout, Receiver::Intermediary)
+                .await;
             let is_undelivered = match &last_result {
                 Ok(response) => {
                     error_status(response).is_some_and(|status| failure::is_no_leader(&status))
@@ -277,8 +287,7 @@ impl BufferedCall {
         last_result
     }
 
-    /// Forwards the call on behalf of the current caller, and copies the audit details from the response. With
-    /// `allow_extra_hop`, the receiver may forward the call again.
+    /// Forwards the call on behalf of the current caller, and copies the audit details from the response.
     ///
     /// # Errors
     /// Fails if there is no response.
@@ -286,7 +295,7 @@ impl BufferedCall {
         &self,
         channel: Channel,
         timeout: Duration,
-        allow_extra_hop: bool,
+        receiver: Receiver,
     ) -> Result<Response<Body>, Status> {
         let mut request = Request::new(Body::new(Full::new(self.message.clone())));
         *request.method_mut() = http::Method::POST;
@@ -296,7 +305,7 @@ impl BufferedCall {
         headers.extend(delegation::headers());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
-        if allow_extra_hop {
+        if receiver == Receiver::Intermediary {
             headers.insert(EXTRA_HOP_HEADER, HeaderValue::from_static("yes"));
         }
         let timeout = format!("{}m", timeout.as_millis());
@@ -358,7 +367,6 @@ struct NodeIdInField2 {
     node_id: String,
 }
 
-/// An in-process client of the administration API.
 pub type InProcessClient<A> = AdminClient<WithCaller<Relayed<AdminServer<A>>>>;
 
 /// Creates an in-process client of `admin` that acts on behalf of the current task's caller. It uses `locator` to
@@ -386,8 +394,7 @@ impl<S: Service<Request<Body>>> Service<Request<Body>> for WithCaller<S> {
     fn call(&mut self, mut request: Request<Body>) -> S::Future {
         let extensions = request.extensions_mut();
         if let Some(caller) = delegation::current_caller() {
-            // This is a new call from this agent, even if the original call was forwarded. Clear `via` so that the
-            // relay routes it.
+            // This agent makes a new call, so clear `via` to let the relay forward it even a second time.
             extensions.insert(Caller {
                 via: None,
                 ..Caller::clone(&caller)

@@ -175,7 +175,7 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
     assert_eq!(fixture.call("ApplySpec", &message).await, Code::Ok);
     let (path, sent) = requests.lock().unwrap().pop().unwrap();
     assert_eq!(
-        (path.as_str(), &sent[5..]),
+        (path.as_str(), &sent[FRAME_HEADER_BYTES..]),
         ("/hafleet.v1.Admin/ApplySpec", message.as_slice())
     );
     assert_eq!(fixture.local_calls(), 0);
@@ -194,18 +194,23 @@ async fn forwards_message_unchanged_and_copies_audit_details() {
 #[tokio::test(start_paused = true)]
 async fn waits_for_leader_until_timeout() {
     let mut fixture = Fixture::new(
-        &[Err("nobody leads yet"), Err("nobody leads yet"), Ok(None)],
+        &[
+            Err("no leader is elected yet"),
+            Err("no leader is elected yet"),
+            Ok(None),
+        ],
         None,
     );
     // After this node becomes the leader, its handler still rejects two attempts.
     *fixture.local.rejections.lock().unwrap() = 2;
     assert_eq!(fixture.call("DrainNode", &[]).await, Code::Ok);
     assert_eq!(fixture.local_calls(), 3);
-    let mut leaderless = Fixture::new(&[Err("nobody leads yet")], None);
+    // If no leader is ever elected, the call fails after the timeout.
+    let mut leaderless = Fixture::new(&[Err("no leader is elected yet")], None);
     let start = Instant::now();
     let status = leaderless.call_for_error("DrainNode", &[]).await.unwrap();
     assert_eq!(status.code(), Code::Unavailable);
-    let reason = "nobody leads yet".to_owned();
+    let reason = "no leader is elected yet".to_owned();
     let expected = Failure::NoLeader { reason }.to_string();
     assert_eq!(status.message(), expected);
     assert_eq!(leaderless.local_calls(), 0);

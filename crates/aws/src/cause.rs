@@ -16,8 +16,7 @@ const MAX_MESSAGE_LEN: usize = 4000;
 /// The prefix that the SDK repeats for each provider without credentials.
 const NOT_ENABLED_PREFIX: &str = "the credential provider was not enabled: ";
 
-/// The start of the opaque, kilobytes-long suffix of an "access denied" message. Only `DecodeAuthorizationMessage` can
-/// read it.
+/// The start of the opaque, kilobytes-long suffix of a denial, which only `DecodeAuthorizationMessage` can read.
 const ENCODED_MESSAGE_PREFIX: &str = "Encoded authorization failure message";
 
 /// Error codes of the Security Token Service (STS) for a transient failure of the identity provider (AWS STS API
@@ -26,7 +25,6 @@ const TRANSIENT_STS_CODES: &[&str] = &["IDPCommunicationError", "IDPCommunicatio
 
 type AssumeRoleSdkError = SdkError<AssumeRoleError>;
 
-/// A failure to obtain credentials for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NoCredentials {
     /// The likely cause, the remedy and the messages of all credential providers.
@@ -110,8 +108,7 @@ pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
 
 /// Returns the likely cause and remedy of a credentials error, whose formatted text is `details`.
 fn credentials_hint(error: &CredentialsError, details: &str) -> Option<&'static str> {
-    // The instance metadata service (IMDS) is the last provider in the default chain, so the last attempt has its
-    // error.
+    // The last attempt has the error of the instance metadata service (IMDS), the last provider in the default chain.
     let attempts = find_source::<ProviderChainError<CredentialsError>>(error);
     let last_attempt = attempts.and_then(|chain| chain.attempts().last());
     let last_error = last_attempt.map(|attempt| format_error_chain(attempt.error()));
@@ -241,6 +238,7 @@ mod tests {
         );
         let expired = format_service_error("ExpiredToken", "The security token is expired");
         assert!(expired.contains("renew it"), "{expired}");
+        // Truncation counts characters, not bytes, and appends an ellipsis.
         assert_eq!(
             format_service_error("", "é".repeat(5000).as_str())
                 .chars()

@@ -25,8 +25,7 @@ pub async fn loader(
 ) -> ConfigLoader {
     let timeouts = TimeoutConfig::builder()
         .operation_attempt_timeout(timeout)
-        // Covers all retries. This timeout expires before that of service discovery, whose error would not name the
-        // call or region.
+        // Covers all retries. It expires before discovery's own deadline, so the error names the call and its region.
         .operation_timeout(timeout * 5 / 2)
         .build();
     let mut loader = aws_config::defaults(BehaviorVersion::v2026_12_14())

@@ -43,9 +43,8 @@ pub struct PrivateAddress {
 
 /// A client that moves Elastic IPs. A `region` of `None` means the client's default region.
 ///
-/// A move takes two calls, [`disassociate`](ElasticIpApi::disassociate) and [`associate`](ElasticIpApi::associate).
-/// Neither is retried: after a failure, the caller must read the Elastic IP again to learn whether the call took
-/// effect.
+/// A move takes two calls, [`Self::disassociate`] and [`Self::associate`]. Neither is retried: after a failure, the
+/// caller must read the Elastic IP again to learn whether the call took effect.
 #[async_trait]
 pub trait ElasticIpApi: Debug + Send + Sync {
     /// Returns the Elastic IPs among `ids` that the account has in `region`.

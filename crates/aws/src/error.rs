@@ -20,7 +20,6 @@ pub enum SourceError {
     /// The source rejected the credentials, or they lack a permission.
     #[error("{what} denied access: {reason}")]
     Denied { what: String, reason: String },
-    /// The source's rate limit was exceeded.
     #[error("{what} is throttled: {reason}")]
     Throttled { what: String, reason: String },
     /// The response was incomplete or invalid.
@@ -131,8 +130,7 @@ impl SourceError {
         } else if status >= 500 {
             Self::ServerError { what, reason }
         } else if code.is_empty() {
-            // An error without a code is not a valid AWS response. Any remaining code means that the request was
-            // invalid.
+            // Every real AWS error has a code. Any code not matched above means an invalid request.
             Self::Malformed { what, reason }
         } else {
             Self::Unconfigured { what, reason }
@@ -144,6 +142,7 @@ impl SourceError {
 mod tests {
     use super::*;
 
+    /// Classifies a response with the AWS error `code` and the HTTP `status`.
     fn classify(code: &str, status: u16) -> SourceError {
         SourceError::from_response("EC2".into(), code, status, String::new())
     }

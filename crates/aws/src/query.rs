@@ -29,13 +29,11 @@ pub struct InstanceQuery {
     pub roles: BTreeSet<String>,
 }
 
-/// The filters of one `DescribeInstances` call. Each filter name maps to its values, of which an instance must match
-/// one.
+/// The filters of one `DescribeInstances` call, by name. An instance must match one value of each filter.
 pub type Filters = BTreeMap<String, Vec<String>>;
 
 impl InstanceQuery {
-    /// Returns the filters of each `DescribeInstances` call that the query needs. The query matches the union of their
-    /// results.
+    /// Returns the filters of each `DescribeInstances` call that the query needs. Their results must be merged.
     ///
     /// EC2 requires all filters of a call to match, so security group IDs and names need separate calls. A list of
     /// security groups that exceeds the limit for one filter is also split across calls.
@@ -248,6 +246,7 @@ mod tests {
             ..query(&[])
         };
         let many = (0..201).map(|number| number.to_string()).collect();
+        // Each case is a query and a fragment of its error message.
         for (query, fragment) in [
             (
                 with_filter("instance-state-name", BTreeSet::new()),

@@ -10,11 +10,9 @@ use tokio::time::Instant;
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// A lazily loaded value, such as an SDK client, that is loaded again after AWS rejects its credentials, with
-/// exponential backoff.
+/// A lazily loaded value, such as an SDK client, that is reloaded with exponential backoff after a rejection.
 ///
-/// The SDK reads the shared config and credentials files only when a client is created, so rotated keys require a new
-/// client.
+/// The SDK reads the config and credentials files only when it creates a client, so rotated keys need a new client.
 #[derive(Debug)]
 pub struct Reloadable<T> {
     loaded: Mutex<Option<Loaded<T>>>,
@@ -48,8 +46,7 @@ impl<T: Clone> Reloadable<T> {
             if now < cached.earliest_reload || !self.is_rejected.load(Ordering::Relaxed) {
                 return cached.value.clone();
             }
-            // Keep increasing the delay, unless the previous reload was long ago, in which case the backoff starts
-            // again.
+            // Keep increasing the delay, unless the previous reload was long ago.
             if now < cached.earliest_reload + MAX_BACKOFF * 2 {
                 backoff = cached.backoff.clone();
             }

@@ -22,8 +22,7 @@ pub struct Ec2Settings {
     pub region: Option<String>,
     /// An access key to use instead of the SDK's credential providers.
     pub key: Option<StaticKey>,
-    /// Whether to look up Auto Scaling and Spot states. If not, [`Instance::lifecycle`](crate::Instance::lifecycle) is
-    /// `None`.
+    /// Whether to look up the Auto Scaling and Spot states that fill `Instance::lifecycle`.
     pub lifecycle: bool,
 }
 

@@ -108,8 +108,7 @@ impl Changes {
 
     /// Parses and validates a proposal, and then commits it or starts its rollout.
     ///
-    /// [`SpecWriter::commit`] writes up to three documents. The leader may fail between any two writes, so their order
-    /// matters:
+    /// [`SpecWriter::commit`] writes up to three documents. Their order matters, because the leader may fail midway:
     ///
     /// 1. **Overrides.** If the change is an edit, the edited candidate is stored beside the old candidate, so that
     ///    canaries never miss an edit (invariant I19). Otherwise, a stale candidate that would become active again
@@ -184,8 +183,7 @@ impl Changes {
         let mut written = written.await?;
         written.warnings.extend(warnings);
 
-        // A fleet with one load balancer has no canary. The commit is then the last wave, which the rollout controller
-        // monitors.
+        // With only one load balancer there is no canary, so the commit is monitored as the last wave.
         if let Some(plan) = last_wave_plan
             && let Err(failure) = store
                 .start_last_wave(plan, written.header.stamp, intent)

@@ -24,8 +24,7 @@ const MAX_DIFF_LINES: usize = 40;
 pub(crate) struct ResolvedSpec {
     /// The spec text, including the digests of its files.
     pub(crate) text: String,
-    /// The contents of the files that are not inline. The spec cache refers to them weakly, so this field keeps them
-    /// available.
+    /// The contents of the files that are not inline. The spec cache keeps them only while this value exists.
     pub(crate) attachments: Attachments,
 }
 
@@ -35,8 +34,7 @@ pub(crate) struct SpecFiles {
 }
 
 impl SpecFiles {
-    /// Runs [`Self::resolve`] for a caller's spec on another thread, and fails if that exceeds the timeout for parsing
-    /// a spec.
+    /// Runs [`Self::resolve`] for a caller's spec on another thread, with the timeout for parsing a spec.
     pub(crate) async fn resolve_proposal(
         &self,
         text: &str,
@@ -62,8 +60,7 @@ impl SpecFiles {
         };
         let mut text = text.to_owned();
         for (name, list) in block_in_place(|| self.converted_lists(&loaded, &contents))? {
-            // A converted inline list becomes an attachment, so that the stored spec has only lists that every agent
-            // version can read.
+            // A converted inline list becomes an attachment, so that every agent version can read the stored spec.
             if let Some(entry @ SpecFile::Text(_)) = file_entries.get_mut(&name) {
                 *entry = SpecFile::Kept(KeptFile::default());
                 text = with_entry(&text, &name)?;
@@ -126,8 +123,7 @@ impl SpecFiles {
         Ok(ResolvedSpec { text, attachments })
     }
 
-    /// Applies `edits` to the spec `text` on another thread. The outer error is a timeout, and the inner error means
-    /// invalid edits.
+    /// Applies `edits` to `text` on another thread. The outer error is a timeout; the inner one means invalid edits.
     pub(crate) async fn edit(
         &self,
         text: &str,
@@ -160,6 +156,7 @@ impl SpecFiles {
         for name in loaded.spec.address_lists() {
             let file = loaded.spec.files.get(name);
             let stored = newest.and_then(|newest| newest.files.get(name));
+            // A file needs conversion if its content has changed, or if it was not used as an address list before.
             let changed = file.filter(|_| !stored_lists.contains(name) || file != stored);
             let changed = changed.and_then(SpecFile::text).map(AsRef::as_ref);
             let Some(content) = contents.get(name).map(String::as_str).or(changed) else {
@@ -174,8 +171,7 @@ impl SpecFiles {
         Ok(converted)
     }
 
-    /// Returns the contents, by name, of the attachments that the spec `text` adds to the current spec. Other nodes may
-    /// lack them.
+    /// Returns the attachments, by name, that the spec `text` adds to the current spec. Other nodes may lack them.
     pub(crate) fn new_files(&self, text: &str) -> HashMap<String, String> {
         let specs = &self.specs;
         let newest = specs.document();
@@ -189,14 +185,14 @@ impl SpecFiles {
         let digests = entries.into_iter().flatten();
         let digests = digests.filter_map(|(name, entry)| Some((name, entry.attachment_digest()?)));
         let new_digests = digests.filter(|(_, digest)| !is_known(*digest));
-        new_digests.filter_map(|(name, digest)| {
-            Some((name, specs.file_content(digest)?.as_ref().to_owned()))
-        })
-        .collect()
+        new_digests
+            .filter_map(|(name, digest)| {
+                Some((name, specs.file_content(digest)?.as_ref().to_owned()))
+            })
+            .collect()
     }
 
-    /// Returns a unified diff from the spec text `old` to `new`, followed by diffs of their attachments. The names
-    /// label the two sides.
+    /// Returns a unified diff from the spec text `old` to `new`, followed by the diffs of their attachments.
     pub(crate) fn diff(
         &self,
         (old_name, old): (&str, &str),

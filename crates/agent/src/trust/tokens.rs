@@ -1,5 +1,4 @@
-//! Persistent storage of the join tokens that this node created. A new node presents a join token to obtain its
-//! certificate.
+//! Persistent storage of the join tokens that this node created. New nodes exchange them for certificates.
 //!
 //! A token is valid only at the node that created it, so single use can be enforced without consensus.
 
@@ -17,10 +16,8 @@ use serde::{Deserialize, Serialize};
 
 /// The time for which a token is kept after its expiry, so that a rejection can state the reason.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// The maximum number of tokens that are valid at the same time.
 const MAX_VALID_TOKENS: usize = 1_000;
 
-/// A join token as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredToken {
     /// The public part of the token.
@@ -141,12 +138,10 @@ impl TokenStore {
         find_valid(&self.tokens.lock(), id, secret, node, now).cloned()
     }
 
-    /// Marks the token `id` as used by `node`, and saves the file before returning. Only one of several concurrent
-    /// callers succeeds.
+    /// Marks the token `id` as used by `node`, and saves the file. Only one of several concurrent callers succeeds.
     ///
     /// # Errors
-    /// The inner error says why the token is invalid, and the outer error is a failed write. In both cases the token is
-    /// unchanged.
+    /// The inner error says why the token is invalid; the outer error is a failed write. Neither changes the token.
     pub(crate) fn redeem(
         &self,
         id: &str,
@@ -198,6 +193,7 @@ impl TokenStore {
             .any(|token| token.used_by.as_ref() == Some(node))
     }
 
+    /// Writes `updated` to the file, and replaces the in-memory `tokens` only if that succeeds.
     fn persist(
         &self,
         tokens: &mut Vec<StoredToken>,

@@ -12,8 +12,7 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_800_000_000_000 + ms).unwrap()
 }
 
-/// Returns a token with the secret "secret" that expires after 60 s. If `node` is given, only that node may use the
-/// token.
+/// Returns a token with the secret "secret" that expires after 60 s, optionally restricted to `node`.
 fn token(id: &str, node: Option<&str>) -> StoredToken {
     StoredToken {
         id: id.into(),
@@ -113,7 +112,7 @@ fn valid_tokens_are_limited_and_expired_tokens_are_pruned() {
     }
     assert!(tokens.add(token("more", None), at(0)).is_err());
     assert_eq!(tokens.list(at(61_000)).len(), MAX_VALID_TOKENS);
-    let after_retention = at(86_400_000 + 60_000);
+    let after_retention = at(i64::try_from(RETENTION.as_millis()).unwrap() + 60_000);
     tokens
         .add(
             StoredToken {
@@ -131,6 +130,7 @@ fn failed_write_does_not_redeem_the_token() {
     let directory = tempfile::tempdir().unwrap();
     let tokens = open(&directory);
     tokens.add(token("a", None), at(0)).unwrap();
+    // Point the store at a directory that does not exist, so that every write fails.
     let missing_directory = directory.path().join("gone");
     let tokens = TokenStore {
         path: missing_directory.join("tokens.json"),

@@ -16,8 +16,7 @@ use tonic::{Request, Response};
 
 use super::rpc::{TrustApi, publish_crl};
 
-/// Issues a user certificate. The field `request` holds the certificate signing request (CSR), and `lasting` is the
-/// TTL.
+/// Issues a user certificate. The field `request` is the certificate signing request, and `lasting` is the TTL.
 pub(crate) async fn certify(
     trust: &TrustApi,
     request: Request<v1::CertifyPersonRequest>,
@@ -28,8 +27,7 @@ pub(crate) async fn certify(
     let role: Role = required("role", &request.role)?;
     let principal = Principal::User { name, role };
     audit.set_subject(principal.to_string());
-    // A node may call only its own agent. That is safe, because a caller with this node's key is already root on this
-    // machine.
+    // A node may call only its own agent, where a caller with the node's key is already root.
     if caller
         .identity
         .node_id()
@@ -49,8 +47,7 @@ pub(crate) async fn certify(
     };
     let caller_certificate = trust.confirm_caller(&caller).await?;
     let ttl = ttl.min(CERTIFICATE_VALIDITY);
-    // The holder of a temporary certificate must not extend their access by issuing a longer-lived or renewable
-    // certificate.
+    // The holder of a temporary certificate must not be able to extend their own access.
     if caller_certificate.is_temporary
         && (!request.temporary || Timestamp::now() + ttl > caller_certificate.not_after)
     {
@@ -119,7 +116,9 @@ pub(crate) async fn list_admissions(
     let unreachable = view
         .members
         .iter()
-        .filter(|member| member.is_counted && !member.is_self && !live_peers.contains(&member.report.id))
+        .filter(|member| {
+            member.is_counted && !member.is_self && !live_peers.contains(&member.report.id)
+        })
         .map(|member| format!("{}: unreachable", member.report.id));
     let revocations = trust.revocations.credentials().revocations();
     let mut admissions = admission_store.list();

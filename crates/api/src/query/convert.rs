@@ -1,5 +1,4 @@
-//! Validation of `Query` requests, and their conversion to domain types. `QuestionTerms` is the wire name of
-//! [`QueryOptions`].
+//! Validates `Query` requests and converts them to domain types. `QuestionTerms` is the wire name of the options.
 
 use std::time::Duration;
 
@@ -122,8 +121,7 @@ fn validate_server_count(field: &'static str, servers: &[String]) -> Result<(), 
     }
 }
 
-/// Validates an optional minimum number of servers. If present, it must be a count, or a fraction expressed in
-/// millionths.
+/// Validates an optional minimum number of servers, which must be a count or a fraction in millionths.
 fn validate_threshold(field: &'static str, value: Option<v1::LeastServers>) -> Result<(), Failure> {
     match value.map(|value| value.least) {
         Some(None) => Err(invalid(field, "a value is required")),

@@ -1,6 +1,5 @@
-//! The `Query` service, which runs checks and expressions across all nodes. Each node contributes its own data, called
-//! a [`Part`]. The service validates each request and delegates it to a [`QueryHandler`]. `terms` is the wire name of
-//! [`QueryOptions`].
+//! The `Query` service, which runs checks and expressions over the [`Part`] (the local data) of every node. It
+//! validates each request and delegates it to a [`QueryHandler`]. `terms` is the wire name of [`QueryOptions`].
 
 pub mod convert;
 
@@ -92,7 +91,6 @@ impl QueryService {
     }
 }
 
-/// Runs `work` on tokio's blocking thread pool.
 #[expect(
     clippy::disallowed_methods,
     reason = "the sizes of the expression and of the result are bounded"

@@ -35,8 +35,7 @@ pub(crate) struct CanaryEnding {
 
 impl SpecWriter {
     /// Applies `edits` to the candidate, before the edited spec `next` replaces the fleet's spec `current`. The
-    /// overrides then contain the old and the edited candidate, and each canary node switches to the edited candidate
-    /// when it receives `next`.
+    /// overrides then hold both candidates, and each canary switches to the edited one when it receives `next`.
     pub(crate) async fn edit_candidate(
         &self,
         current: &Document,
@@ -51,7 +50,10 @@ impl SpecWriter {
             return Ok(CandidateEffect::None);
         };
         let edit_result = self.validator.files.edit(&candidate_text, edits).await?;
-        let (edited, files) = match self.validate_candidate(&candidate_text, edit_result, next, edits).await {
+        let (edited, files) = match self
+            .validate_candidate(&candidate_text, edit_result, next, edits)
+            .await
+        {
             Ok(edited) => edited,
             Err(reason) => return Ok(CandidateEffect::Ends(CanaryEnding { rollout, reason })),
         };
@@ -90,9 +92,8 @@ impl SpecWriter {
         Diagnostic::new("", format!("{}: {reason}", canary_ended_message(&rollout)))
     }
 
-    /// Validates `edited`, the result of applying `edits` to `candidate_text`, as a candidate for the spec `next`.
-    /// Returns the edited text and the files of the old and the edited candidate, or the reason why the edits cannot be
-    /// applied.
+    /// Validates `edited` (`candidate_text` after `edits`) as a candidate for the spec `next`. Returns the edited text
+    /// and the files of the old and the edited candidate, or the reason why the edits cannot be applied.
     async fn validate_candidate(
         &self,
         candidate_text: &str,

@@ -1,7 +1,7 @@
 //! Normalises new contents for *deny lists*: the spec's files that list the client networks to reject.
 //!
-//! `hafleet file put` often uploads a third-party list unattended, so it skips and reports invalid lines. `hafleet
-//! apply` skips nothing.
+//! `hafleet file put` often uploads a third-party list unattended, so it skips and reports invalid lines. In contrast,
+//! `hafleet apply` skips nothing.
 
 use std::sync::Arc;
 
@@ -34,7 +34,9 @@ impl SpecWriter {
             // Without `force`, the guard skips new entries that would lock out clients that must keep access.
             let list = block_in_place(|| match edit.force {
                 true => NetworkList::parse(&edit.content),
-                false => lists.guard().parse_deny_list(&edit.content, previous_content),
+                false => lists
+                    .guard()
+                    .parse_deny_list(&edit.content, previous_content),
             });
             let shrink_warning = block_in_place(|| {
                 list.shrink_warning(NetworkList::leading_networks(previous_content).count())

@@ -25,8 +25,7 @@ pub const EMPTY_SPEC: &str = "version: 1\n";
 /// The maximum number of queued calls that are batched into one revision.
 const MAX_BATCH_SIZE: usize = 64;
 
-/// An RPC's edits that are waiting for the edit lock. The lock's holder may commit them with its own, and then sends
-/// the `reply`.
+/// A call that is waiting for the edit lock. The lock's holder may commit its edits and send the `reply`.
 #[derive(Debug)]
 pub(crate) struct PendingEdit {
     edits: Arc<[v1::SpecEdit]>,
@@ -43,8 +42,7 @@ impl SpecWriter {
         expected: Option<Revision>,
         mut intent: WriteIntent,
     ) -> Result<WriteResult, Failure> {
-        // Calls share a revision only if they have no expected revision or comment, are not forced, and do not skip the
-        // routing tests.
+        // A call can share a revision with other calls only if it uses none of these options.
         let can_batch = expected.is_none()
             && intent.comment.is_empty()
             && !intent.force
@@ -74,8 +72,7 @@ impl SpecWriter {
         Ok(written)
     }
 
-    /// Dequeues the pending calls of `author` in arrival order. The current call, identified by its `edits`, is
-    /// dequeued but not returned.
+    /// Dequeues the pending calls of `author` in arrival order, omitting the current call, which owns `edits`.
     fn take_pending(&self, author: &str, edits: &Arc<[v1::SpecEdit]>) -> Vec<PendingEdit> {
         let mut pending = self.pending_edits.lock();
         // Also drop calls that were cancelled.
@@ -100,8 +97,9 @@ impl SpecWriter {
         }
         let batch = others.iter().flat_map(|call| call.edits.iter());
         let batch: Arc<[_]> = edits.iter().chain(batch).cloned().collect();
-        let intent = WriteIntent::new(author.to_owned(), describe_edits(&batch), false);
-        let origin = SpecOrigin::to_apply(false);
+        let (force, skip_tests) = (false, false);
+        let intent = WriteIntent::new(author.to_owned(), describe_edits(&batch), force);
+        let origin = SpecOrigin::to_apply(skip_tests);
         let written = self.commit_edits(&batch, origin, None, intent).await.ok()?;
         for call in others {
             // If the caller has disconnected, its edit is still committed, as if the response had been lost.
@@ -151,8 +149,7 @@ impl SpecWriter {
         }
     }
 
-    /// Returns a warning for each server weight that `edits` set, but that has no effect because the server has a
-    /// weight override.
+    /// Returns a warning for each weight in `edits` that has no effect, because the server has a weight override.
     fn override_warnings(&self, edits: &[v1::SpecEdit]) -> Vec<Diagnostic> {
         let overrides = self.fleet.overrides.newest().value;
         let updates = edits.iter().filter(|edit| edit.action() == Action::Set);

@@ -60,8 +60,7 @@ fn with_static_servers(before: &Spec, after: &Spec, endpoints: &Endpoints) -> Op
     Some(desired)
 }
 
-/// Returns the servers that `after` no longer lists, as endpoints. Backup servers and servers addressed by host name
-/// are omitted.
+/// Returns the servers that `after` no longer lists, as endpoints. Omits backups and servers with a host name.
 fn removed_servers(before: &Backend, after: &Backend) -> Vec<Endpoint> {
     let remaining: BTreeSet<_> = after.servers.iter().map(|server| &server.name).collect();
     let servers = before.servers.iter();

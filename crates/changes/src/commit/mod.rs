@@ -106,8 +106,7 @@ impl SpecWriter {
             WriteResult::confirm_existing(&self.fleet.cluster, &current, author).await
         } else {
             spec.stopwatch.start("store it on a majority");
-            // 1b. If no candidate was edited, roll back any stale candidate that would become active again under the
-            // new spec.
+            // 1b. If no candidate was edited, roll back any stale candidate that the new spec would reactivate.
             if let CandidateEffect::None = effect {
                 spec.warnings.extend(
                     self.store
@@ -141,8 +140,7 @@ impl SpecWriter {
                 .record(&written.header, Work::Write, &spec.stopwatch.take(), None);
             WriteResult::from(written)
         };
-        // 4b. Record that this write ended a last wave, unless the wave's spec is still current or the caller records
-        // the end itself.
+        // 4b. Record the end of a last wave, unless its spec is still current or the caller is reverting it.
         let revision = Some(written.header.stamp.revision);
         let last_wave = last_wave.filter(|_| !matches!(cause, CommitCause::Revert));
         if let Some(rollout) = last_wave.filter(|rollout| rollout.promoted() != revision) {
@@ -209,6 +207,7 @@ impl SpecWriter {
                 overrides.roll_back(format!("{author} replaced it with another spec"), now_ms());
             }
             overrides.rollout = Some(Arc::clone(rollout));
+            // A rollout has no canary nodes while it only waits for its discovery sources.
             let comment = match node_names(&rollout.nodes).as_str() {
                 "" => "poll the discovery sources of a candidate spec".to_owned(),
                 names => format!("start a canary on {names}"),

@@ -1,4 +1,5 @@
 //! Tests that edits change only the affected lines of a spec.
+
 use hafleet_model::spec::load;
 
 use super::*;
@@ -169,6 +170,7 @@ fn load_balancers_can_be_added_changed_and_removed() {
         fields: fields.to_owned(),
         ..v1::SpecEdit::default()
     };
+    // Run the same edits on a YAML spec and on a JSON spec.
     for text in [
         "version: 1\n",
         "{\n  \"version\": 1,\n  \"backends\": [{\"name\": \"x\"}]\n}\n",
@@ -215,7 +217,11 @@ fn run_load_balancer_edits(mut text: String, edit: &dyn Fn(Action, &str, &str) -
             "shop",
             r#"{"security_groups": ["sg-1"], "subnets": ["b"]}"#,
         ),
-        edit(Action::Add, "another", &initial_fields.replace("8080", "8081")),
+        edit(
+            Action::Add,
+            "another",
+            &initial_fields.replace("8080", "8081"),
+        ),
         edit(Action::Set, "shop", r#"{"instances": null}"#),
         edit(Action::Remove, "shop", ""),
         edit(Action::Remove, "another", ""),

@@ -1,8 +1,6 @@
-//! Reads and edits the `files` mapping in the text of a spec, which may be block-style YAML, flow-style YAML (`{…}`) or
-//! JSON.
+//! Reads and edits the `files` mapping in the text of a spec: block-style YAML, flow-style YAML (`{…}`) or JSON.
 //!
-//! An entry is either inline text or a `SpecFile::Kept`, which refers by `sha256` to an attachment: content stored
-//! outside the spec.
+//! An entry is inline text, or an attachment (`SpecFile::Kept`) that is stored separately and named by `sha256`.
 
 use std::collections::BTreeMap;
 
@@ -51,8 +49,7 @@ impl<'t> FilesSection<'t> {
     }
 }
 
-/// Parses the `files` entries of the valid spec `text`. Fails if their YAML cannot be parsed separately from the rest
-/// of the spec.
+/// Parses the `files` entries of the valid spec `text`. Fails if their YAML cannot be parsed on its own.
 pub(crate) fn entries(text: &str) -> Result<FileEntries, Failure> {
     let parse = |text: &str| {
         let root = spec::parse_yaml(text, MAX_VALUES).ok()?;
@@ -110,8 +107,7 @@ pub(crate) fn without_entry(text: &str, name: &str) -> Result<String, Failure> {
     }
 }
 
-/// Returns `text` with the `sha256` field of each named entry set to its digest. Fails if the text cannot be edited in
-/// place.
+/// Returns `text` with the `sha256` of each named entry set. Fails if the text cannot be edited in place.
 pub(crate) fn with_digests(text: &str, digests: &[(&str, Digest)]) -> Result<String, Failure> {
     if digests.is_empty() {
         return Ok(text.to_owned());

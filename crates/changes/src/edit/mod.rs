@@ -1,5 +1,4 @@
-//! Adds, changes and removes servers, backends and load balancers in the text of a spec, preserving comments and
-//! formatting.
+//! Edits the servers, backends and load balancers in the text of a spec, preserving comments and formatting.
 //!
 //! Each edit is applied twice: to the parsed spec and to the text. It succeeds only if the edited text parses to the
 //! edited spec.
@@ -26,6 +25,13 @@ use text::{SpecText, format_flow};
 
 type Fields = Map<String, Value>;
 
+/// The part of the spec's text that is parsed and patched for each edit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PatchScope {
+    Excerpt,
+    WholeText,
+}
+
 /// Applies `edits` to `text`, whose parsed form is `spec`, and verifies the result with `parse`. Returns `None` if
 /// nothing changes. Fails if an edit is invalid or the text cannot be edited in place.
 pub(crate) fn apply_edits(
@@ -34,12 +40,11 @@ pub(crate) fn apply_edits(
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
 ) -> Result<Option<String>, Failure> {
-    // First patch only an `Excerpt` of the text, which is faster and works for nearly all specs. Fall back to the whole
-    // text.
-    if let Ok(result) = try_apply_edits(text, spec, edits, &parse, true) {
+    // Patching only an `Excerpt` is faster, and works for nearly all specs. Fall back to the whole text.
+    if let Ok(result) = try_apply_edits(text, spec, edits, &parse, PatchScope::Excerpt) {
         return Ok(result);
     }
-    try_apply_edits(text, spec, edits, &parse, false)
+    try_apply_edits(text, spec, edits, &parse, PatchScope::WholeText)
 }
 
 /// Rewrites the JSON `text`, parsed as `root`, from `spec` to `desired`. Unchanged values keep their original form.
@@ -89,14 +94,15 @@ fn merge(source: &mut Value, before: &Value, after: &Value) {
     }
 }
 
-/// Implements [`apply_edits`]. With `use_excerpts`, only the lines around each edited item are parsed and patched.
+/// Implements [`apply_edits`] for one choice of `scope`.
 fn try_apply_edits(
     text: &str,
     spec: &Spec,
     edits: &[v1::SpecEdit],
     parse: impl Fn(&str) -> Result<Arc<LoadedSpec>, Diagnostics>,
-    use_excerpts: bool,
+    scope: PatchScope,
 ) -> Result<Option<String>, Failure> {
+    let use_excerpts = scope == PatchScope::Excerpt;
     let mut desired = spec.clone();
     // `None` for YAML. The attempt is cheap, because it fails at the first character or the first unquoted word.
     let json = serde_json::from_str(text).ok();
@@ -179,6 +185,7 @@ impl Excerpt {
         lines: impl Fn(Range<usize>) -> Option<Range<usize>>,
     ) -> Option<Self> {
         let position = list.iter().position(|item| item.name() == name);
+        // The neighbour is the preceding item, except for the first item of the list.
         let end_index = position.map_or(list.len(), |index| usize::max(index + 1, 2));
         let start_index = end_index
             .checked_sub(2)
@@ -270,7 +277,6 @@ fn index_of<T: NamedItem>(list: &[T], name: &str) -> Result<usize, Failure> {
     })
 }
 
-/// A parsed edit of one list item.
 struct ItemEdit<'a> {
     action: Action,
     name: &'a str,

@@ -22,8 +22,7 @@ pub(super) struct SpecText {
     pub(super) text: String,
     /// The number of list items that precede the excerpt.
     pub(super) skipped_items: usize,
-    /// Whether the text is JSON. If so, the methods here do nothing, because the caller serialises the whole edited
-    /// spec instead.
+    /// Whether the text is JSON. If so, patches do nothing, because the caller serialises the whole edited spec.
     pub(super) is_json: bool,
 }
 
@@ -61,8 +60,7 @@ impl SpecText {
         Ok(())
     }
 
-    /// Appends `item` to the list `name` of `parent`, in the style of the last item. `item_count` is the list's
-    /// previous length.
+    /// Appends `item` to the list `name` of `parent`, which has `item_count` items, in the style of the last item.
     pub(super) fn append(
         &mut self,
         parent: &Route<'_>,
@@ -73,14 +71,16 @@ impl SpecText {
         if self.is_json {
             return Ok(());
         }
+        // Create the list if it is missing. Otherwise try block style first, and then flow style.
         let list = parent.with_key(name);
         let document = self.document()?;
         let is_top_level = parent.is_empty() && !self.text.trim_start().starts_with('{');
-        if let (false, true, Value::Object(fields)) =
-            (document.query_exists(&list), is_top_level, item)
+        if is_top_level
+            && !document.query_exists(&list)
+            && let Value::Object(fields) = item
         {
             // Create a top-level list in block style.
-            let fields = format_block(fields, 4);
+            let fields = format_block(fields, "  - ".len());
             let before = self.text.trim_end();
             self.text = format!("{before}\n{name}:\n  - {fields}\n");
             return Ok(());
@@ -214,8 +214,7 @@ fn flow_span(document: &Document, route: &Route<'_>) -> Option<(usize, usize)> {
     (is_flow && !text.contains('\n')).then_some(feature.location.byte_span)
 }
 
-/// Returns the text with `item` inserted after the item at `route`, in the same style. Returns `None` for a flow-style
-/// list.
+/// Returns the text with `item` inserted after `route` in the same style, or `None` for a flow-style list.
 fn insert_after(document: &Document, route: &Route<'_>, item: &Value) -> Option<String> {
     let feature = document.query_exact(route).ok()??;
     let (start, end) = feature.location.byte_span;
