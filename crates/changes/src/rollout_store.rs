@@ -141,8 +141,7 @@ impl RolloutStore {
         let Some(rollout) = stored.rollout.as_ref() else {
             let overrides = self.fleet.overrides.document();
             if let Some(overrides) = overrides.filter(|_| !force) {
-                // A node that missed the end of a canary would revive it, so first make sure that a quorum has the
-                // overrides.
+                // A node that missed the end of a canary could revive it, so ensure that a quorum has the overrides.
                 let confirmed =
                     self.fleet
                         .cluster
@@ -299,9 +298,8 @@ impl RolloutStore {
         written.await.map(drop)
     }
 
-    /// Returns the verdict of a whole rollout. If the last wave did not pass but raised no alarm, for example because
-    /// its nodes were idle, the verdict of the preceding canary wave applies. Otherwise the last wave's verdict
-    /// applies.
+    /// Returns the verdict of a whole rollout. If the last wave did not pass but raised no alarm, as with idle nodes,
+    /// the verdict of the preceding canary wave applies. Otherwise the last wave's verdict applies.
     fn overall_conclusion(&self, rollout: &Rollout, last_wave: &Conclusion) -> Conclusion {
         let Some(plan) = rollout
             .plan

@@ -66,7 +66,8 @@ async fn start_leader() -> (Node, Changes) {
     let node = Node::start().await;
     node.write(DocumentKind::Spec, BASE).await;
     let (fleet, directory) = (node.fleet(), node.directory.path());
-    let (traces, _) = Traces::new(fleet.node.clone(), false);
+    let export_traces = false;
+    let (traces, _) = Traces::new(fleet.node.clone(), export_traces);
     let renderer = Renderer::new(fleet, node.proxy.inspector(), directory);
     let local_config = LocalConfigStore::open(directory.join("local")).unwrap();
     let local = LocalNode::new(renderer, local_config, directory);
@@ -81,7 +82,13 @@ async fn start_leader() -> (Node, Changes) {
 }
 
 fn intent() -> WriteIntent {
-    WriteIntent::new("ada".to_owned(), String::new(), false)
+    let force = false;
+    WriteIntent::new("ada".to_owned(), String::new(), force)
+}
+
+fn origin_with_tests() -> SpecOrigin {
+    let skip_tests = false;
+    SpecOrigin::to_apply(skip_tests)
 }
 
 fn current_spec(changes: &Changes) -> String {
@@ -99,13 +106,10 @@ async fn start_canary(changes: &Changes) -> Arc<Rollout> {
             until_ms: Some(now_ms() + 3_600_000),
         },
     };
-    let (text, origin) = (candidate(), SpecOrigin::to_apply(false));
-    changes
-        .rollouts
-        .start(&text, origin, None, new_rollout)
-        .await
-        .unwrap()
-        .0
+    let (text, origin) = (candidate(), origin_with_tests());
+    let started = changes.rollouts.start(&text, origin, None, new_rollout);
+    let (rollout, _receipt, _warnings) = started.await.unwrap();
+    rollout
 }
 
 async fn add_server(changes: &Changes) -> Result<(), Failure> {
@@ -116,7 +120,7 @@ async fn add_server(changes: &Changes) -> Result<(), Failure> {
         fields: r#"{"address": "192.0.2.2", "port": 80}"#.to_owned(),
         ..v1::SpecEdit::default()
     }]);
-    let origin = SpecOrigin::to_apply(false);
+    let origin = origin_with_tests();
     changes
         .writer
         .edit(&edits, origin, None, intent())
@@ -126,9 +130,10 @@ async fn add_server(changes: &Changes) -> Result<(), Failure> {
 
 async fn abort_and_assert_base_spec(changes: &Changes) {
     let (author, audit) = (Author::named("ada"), AuditContext::default());
+    let any_digest = "";
     let aborted = changes
         .rollouts
-        .abort(author, "a test".to_owned(), "", &audit);
+        .abort(author, "a test".to_owned(), any_digest, &audit);
     aborted.await.unwrap();
     assert_eq!(current_spec(changes), BASE);
     let overrides = changes.fleet.overrides.unexpired();
@@ -144,7 +149,9 @@ async fn edit_reaches_the_candidate_and_survives_its_promotion() {
 
     // The rollout keeps a patch for the old spec too, for canaries that have not stored the edit yet (invariant I19).
     let (stored_rollout, edited_candidate) = changes.fleet.rollout().unwrap();
-    let patch_for_base = stored_rollout.patch_for(Digest::of(BASE.as_bytes())).unwrap();
+    let patch_for_base = stored_rollout
+        .patch_for(Digest::of(BASE.as_bytes()))
+        .unwrap();
     assert_eq!(patch_for_base.apply(BASE), Some(candidate()));
     assert!(edited_candidate.contains("s2") && edited_candidate.contains("maxconn"));
 
@@ -168,7 +175,7 @@ async fn single_node_commits_immediately_and_abort_restores_previous_spec() {
     let proposal = Proposal {
         text: candidate(),
         files: HashMap::new(),
-        origin: SpecOrigin::to_apply(false),
+        origin: origin_with_tests(),
         expected: None,
         base_revision: None,
         options: ApplyOptions::default(),

@@ -669,8 +669,7 @@ mod tests {
     #[test]
     fn released_command_lines_still_parse() {
         use clap::error::ErrorKind::{DisplayHelp, DisplayVersion};
-        // The list for 0.3.0 includes these two lines by mistake: they lack a required argument, so 0.3.0 rejects them
-        // too.
+        // The list for 0.3.0 has these two lines by mistake: they lack a required argument, so 0.3.0 rejects them too.
         const NEVER_ACCEPTED: [&str; 2] = ["certificate issuer put", "certificate renew"];
         let releases = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/released");
         let releases = std::fs::read_dir(releases).unwrap().flatten();

@@ -21,6 +21,7 @@ fn assert_parses(line: &str) -> String {
     format!("{command} {:?} {:?}", cli.target, cli.output)
 }
 
+/// Asserts that the two command lines of each pair parse to the same options.
 fn assert_equivalent(pairs: &[(&str, &str)]) {
     for (line_a, line_b) in pairs {
         assert_eq!(assert_parses(line_a), assert_parses(line_b), "{line_a}");

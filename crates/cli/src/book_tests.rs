@@ -65,8 +65,7 @@ fn lines_with_language(text: &str) -> impl Iterator<Item = (Option<&str>, &str)>
     })
 }
 
-/// Extracts the arguments of each hafleet invocation in a shell line. Skips other uses of the name, such as `systemctl
-/// restart hafleet` and `journalctl -u hafleet`.
+/// Extracts the hafleet commands from a shell line, skipping other uses of the name, as in `journalctl -u hafleet`.
 fn hafleet_invocations(line: &str) -> Vec<Vec<String>> {
     let line = line.replace(';', " ; ");
     let words = shlex::split(&line).unwrap_or_default();
@@ -92,8 +91,7 @@ fn commands_in_code_blocks_parse() {
     for (path, text) in pages() {
         let mut pending_command = String::new();
         for (language, line) in lines_with_language(&text) {
-            // A `console` block mixes commands and output. A command follows a prompt such as `lb1$ `, or a trailing
-            // `\`.
+            // A `console` block mixes commands and output. Commands follow a prompt (`lb1$ `) or continue a line.
             let (prompt, rest) = line.split_once(['$', '#']).unwrap_or_default();
             let is_input = match language {
                 Some("sh" | "crontab") => true,
@@ -176,8 +174,7 @@ fn inline_commands_exist() {
                 continue;
             }
             count += 1;
-            // Ignore another program's arguments after `--`, and everything after an ellipsis, a quote or a
-            // redirection.
+            // Ignore another program's arguments after `--`, and any text after an ellipsis, quote or redirection.
             let code = code.split(" -- ").next().unwrap_or_default();
             let code = code.split(['…', '\'', '"', '>']).next().unwrap_or_default();
             errors.extend(
@@ -205,10 +202,7 @@ fn relative_links_resolve() {
     let pages = pages();
     let (mut errors, mut count) = (Vec::new(), 0);
     for (path, text) in &pages {
-        let prose: String = lines_with_language(text)
-            .filter(|(block, _)| block.is_none())
-            .flat_map(|(_, line)| [line, "\n"])
-            .collect();
+        let prose = prose(text);
         for link in prose
             .split("](")
             .skip(1)

@@ -92,8 +92,7 @@ impl Rollouts {
         eligible.collect()
     }
 
-    /// Combines the verdicts of the nodes that received `revision` without a canary. Regressions in the `accepted`
-    /// frontends and backends are ignored.
+    /// Combines the verdicts of the nodes that received `revision` without a canary, ignoring the `accepted` proxies.
     pub(crate) fn assess_revision(
         &self,
         revision: Revision,

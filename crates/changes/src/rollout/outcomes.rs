@@ -12,14 +12,24 @@ use parking_lot::Mutex;
 pub struct RolloutOutcomes(Arc<Mutex<BTreeMap<&'static str, u64>>>);
 
 impl RolloutOutcomes {
-    /// The released metric label values: promoted, rolled back after a regression, and ended for any other reason.
-    const ALL: [&str; 3] = ["promoted", "taken_back", "given_up"];
+    // The values are released metric labels.
+    const PROMOTED: &str = "promoted";
+    const ROLLED_BACK_AFTER_REGRESSION: &str = "taken_back";
+    const ENDED_FOR_OTHER_REASON: &str = "given_up";
+    const ALL: [&str; 3] = [
+        Self::PROMOTED,
+        Self::ROLLED_BACK_AFTER_REGRESSION,
+        Self::ENDED_FOR_OTHER_REASON,
+    ];
 
-    /// Records the outcome of `rollout`, given the digest of the fleet's spec and the `overrides` after the rollout
-    /// ended.
-    pub(crate) fn record(&self, rollout: &Rollout, spec_digest: Option<Digest>, overrides: &Overrides) {
-        // Released names: `tried` is the last rollback, `does_harm` marks a regression, and `given` is the candidate's
-        // digest.
+    /// Records the outcome of `rollout`, given the fleet's `spec_digest` and `overrides` after the rollout ended.
+    pub(crate) fn record(
+        &self,
+        rollout: &Rollout,
+        spec_digest: Option<Digest>,
+        overrides: &Overrides,
+    ) {
+        // `tried` is the last rollback, `does_harm` marks a regression, and `given` is the candidate's digest.
         let last_rollback = overrides.tried.as_ref();
         let caused_regression = last_rollback.is_some_and(|last_rollback| {
             last_rollback.spec == rollout.given && last_rollback.does_harm
@@ -30,10 +40,12 @@ impl RolloutOutcomes {
             .map(|promotion| promotion.revision);
         let is_promoted = spec_digest.is_some_and(|spec_digest| rollout.has_candidate(spec_digest))
             || promoted_revision.is_some_and(|revision| rollout.promoted() == Some(revision));
-        let outcome = match () {
-            () if is_promoted => "promoted",
-            () if caused_regression => "taken_back",
-            () => "given_up",
+        let outcome = if is_promoted {
+            Self::PROMOTED
+        } else if caused_regression {
+            Self::ROLLED_BACK_AFTER_REGRESSION
+        } else {
+            Self::ENDED_FOR_OTHER_REASON
         };
         *self.0.lock().entry(outcome).or_default() += 1;
     }

@@ -31,8 +31,7 @@ pub(crate) struct NewRollout {
 
 impl Rollouts {
     /// Starts a canary that runs `spec` on the nodes of `new_rollout`. The fleet's spec must have the revision
-    /// `expected`, if given. Returns the rollout, the receipt for the write of the overrides, and warnings for the
-    /// caller.
+    /// `expected`, if given. Returns the rollout, the receipt of the overrides write, and warnings for the caller.
     pub(crate) async fn start(
         &self,
         spec: &str,
@@ -119,8 +118,7 @@ impl Rollouts {
         Ok((rollout, written, warnings))
     }
 
-    /// Returns the nodes in `names`. If `names` is empty, selects the node whose traffic best covers the change to
-    /// `spec`.
+    /// Returns the nodes in `names` or, if `names` is empty, the node whose traffic best covers the change to `spec`.
     pub(crate) async fn select_canaries(
         &self,
         names: &[String],

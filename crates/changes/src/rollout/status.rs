@@ -9,7 +9,7 @@ use hafleet_model::rollout::{RollbackRecord, Rollout};
 use hafleet_model::{Digest, NodeId};
 use hafleet_rollout::{Assessment, CanaryProgress, Counts};
 
-/// Converts `rollout` to its API message, including the state of each canary.
+/// Converts `rollout` to its API message. `given` is the candidate's digest, and `waits` is the reason for a pause.
 pub fn rollout_message(view: &View, rollout: &Rollout) -> v1::Rollout {
     let node = |id: &NodeId| {
         let (state, error) = node_state(view.member(id), rollout);

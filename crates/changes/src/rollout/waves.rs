@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hafleet_api::call::{WriteIntent, optional};
 use hafleet_api::gate::AuditContext;
 use hafleet_api::{Failure, v1};
-use hafleet_cluster::{Expect, WriteReceipt as Stored};
+use hafleet_cluster::{Expect, WriteReceipt};
 use hafleet_model::overrides::Provenance;
 use hafleet_model::rollout::{Rollout, RolloutPlan};
 use hafleet_model::spec::{Discovery, Publication, Then};
@@ -20,7 +20,7 @@ use super::status::rollout_message;
 use crate::commit::CommitCause;
 use crate::rollout_store::{RolloutEnding, node_names};
 
-/// The rollout options of `ApplySpec`. See the fields of the same names in [`v1::ApplySpecRequest`].
+/// The rollout options of `ApplySpec`. [`v1::ApplySpecRequest`] documents them under their released names.
 #[derive(Default)]
 pub(crate) struct ApplyOptions {
     pub(crate) can_follow: bool,
@@ -88,8 +88,9 @@ impl Rollouts {
             // Another rollout may have started while the previous step waited for the nodes' traffic data.
             self.ensure_no_automatic_rollout()?;
         }
+        let (first_wave, no_canaries) = (0, BTreeSet::new());
         let NextWave::Wave(wave, nodes) =
-            next_wave(&plan.rules.waves, 0, &BTreeSet::new(), &eligible)
+            next_wave(&plan.rules.waves, first_wave, &no_canaries, &eligible)
         else {
             return Ok(Delivery::WithoutCanary(plan.into()));
         };
@@ -166,8 +167,7 @@ impl Rollouts {
         })
     }
 
-    /// Starts the next wave of `rollout` and returns `None`, or promotes its candidate and returns the write of the
-    /// spec.
+    /// Starts the next wave of `rollout` and returns `None`, or promotes its candidate and returns the spec write.
     pub(crate) async fn advance(
         &self,
         rollout: &Rollout,
@@ -222,7 +222,8 @@ impl Rollouts {
         let earlier = self.fleet.revision(Some(parent.revision))?;
         self.fleet.specs.register_files(earlier.attachments());
         let comment = format!("roll back {revision}: {reason}");
-        let intent = WriteIntent::new(author.to_owned(), comment, false);
+        let force = false;
+        let intent = WriteIntent::new(author.to_owned(), comment, force);
         let expect = Expect::Revision(revision);
         let written =
             self.writer
@@ -242,8 +243,8 @@ impl Rollouts {
         self.fleet.require_leader()?;
         let spec = self.fleet.specs.document().ok_or(Failure::NoSpec)?;
         let verify = |rollout: &Rollout| {
-            let change = rollout.patch_for(spec.revision_id().digest);
-            change.ok_or(Failure::NoRollout)?;
+            let patch = rollout.patch_for(spec.revision_id().digest);
+            patch.ok_or(Failure::NoRollout)?;
             expect_digest(rollout, expected_digest)?;
             audit.set_subject(node_names(&rollout.nodes));
             rollout.plan.as_ref().map(drop).ok_or(Failure::NoWaves)
@@ -300,7 +301,7 @@ impl Rollouts {
         &self,
         current: &Document,
         rollout: &Rollout,
-        written: Option<Stored>,
+        written: Option<WriteReceipt>,
     ) -> v1::WriteSpecResponse {
         let written =
             written.map(|written| v1::WriteSpecResponse::from(WriteResult::from(written)));
@@ -325,8 +326,7 @@ fn in_progress_error(rollout: &Rollout) -> Failure {
     }
 }
 
-/// Returns `spec` without the sections that configure the fleet as a whole, and do not affect how HAProxy serves
-/// clients.
+/// Returns `spec` without the fleet-wide sections, which do not affect how HAProxy serves clients.
 fn client_facing(spec: &Spec) -> Spec {
     Spec {
         rollout: None,

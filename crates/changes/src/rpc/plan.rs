@@ -18,7 +18,6 @@ use tonic::{Request, Response};
 use crate::apply::Changes;
 use crate::validate::undo::check_undo;
 
-/// The timeout for resolving a certificate's domain name.
 const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Validates the spec, then plans it on this node and, unless `this_node_only` is set, on every other live node.

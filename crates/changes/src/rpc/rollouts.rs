@@ -20,7 +20,6 @@ use crate::rollout::status::{analysis_message, comparison, rollback_message, rol
 use crate::rollout::waves::{Advance, expect_digest};
 use crate::rollout_store::node_names;
 
-/// The default lifetime of a manual canary.
 const DEFAULT_CANARY_DURATION: Duration = Duration::from_secs(3_600);
 
 pub async fn start(
@@ -71,14 +70,18 @@ pub async fn get(
     let request = request.into_inner();
     // Read the rollout first. If it ends between the two reads, the response contains both the rollout and its outcome,
     // rather than neither.
-    let (canary_rollout, promoted_rollout) = (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
+    let (canary_rollout, promoted_rollout) =
+        (rollouts.fleet.rollout(), rollouts.fleet.promoted_rollout());
     let overrides = rollouts.fleet.overrides.newest();
-    let assess = |revision, accepted_proxies| analysis_message(rollouts.assess_revision(revision, &accepted_proxies));
+    let assess = |revision, accepted_proxies| {
+        analysis_message(rollouts.assess_revision(revision, &accepted_proxies))
+    };
     let requested_revision = optional("revision", &request.revision)?;
     let mut response = v1::GetRolloutResponse {
         taken_back: overrides.value.tried.clone().map(rollback_message),
         promotion: overrides.value.promotion.clone().map(Into::into),
-        analysis: requested_revision.map(|revision| assess(revision, request.accept.into_iter().collect())),
+        analysis: requested_revision
+            .map(|revision| assess(revision, request.accept.into_iter().collect())),
         ..v1::GetRolloutResponse::default()
     };
     let Some((rollout, candidate_text)) = canary_rollout else {
@@ -137,7 +140,8 @@ pub async fn promote(
     let comment = [request.comment, rollout.provenance.comment.clone()];
     let comment = comment.into_iter().find(|text| !text.is_empty());
     let comment = comment.unwrap_or_else(|| format!("promote the canary on {canary_names}"));
-    let intent = WriteIntent::new(author, comment, false);
+    let force = false;
+    let intent = WriteIntent::new(author, comment, force);
     let target = match request.all {
         true => Advance::AllNodes,
         false => Advance::NextWave,
@@ -145,7 +149,7 @@ pub async fn promote(
     if let Some(written) = rollouts.advance(&rollout, target, intent).await? {
         return Ok(written.into_response(&audit));
     }
-    let rollout = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?.0;
+    let (rollout, _) = rollouts.fleet.rollout().ok_or(Failure::NoRollout)?;
     Ok(Response::new(
         rollouts.apply_response(&base, &rollout, None),
     ))

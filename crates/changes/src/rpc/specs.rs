@@ -131,15 +131,11 @@ pub async fn apply(
             accept: request.accept.into_iter().collect(),
         },
     };
-    Ok(
-        match changes
-            .apply(proposal, intent.with_preparation_time(request.spent))
-            .await?
-        {
-            Applied::Committed(written) => written.into_response(&audit),
-            Applied::Staged(response) => Response::new(*response),
-        },
-    )
+    let intent = intent.with_preparation_time(request.spent);
+    Ok(match changes.apply(proposal, intent).await? {
+        Applied::Committed(written) => written.into_response(&audit),
+        Applied::Staged(response) => Response::new(*response),
+    })
 }
 
 pub async fn edit(

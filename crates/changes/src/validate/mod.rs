@@ -69,11 +69,12 @@ impl Validator {
         let files = self.files.resolve(text, HashMap::new())?.attachments;
         let mut rendered = self.renderer.read(text, origin)?;
         let current_spec = self.fleet.specs.newest();
-        rendered.enforces_tests = rendered.needs_tests(current_spec.as_ref().map(|current_spec| &current_spec.spec));
+        rendered.enforces_tests =
+            rendered.needs_tests(current_spec.as_ref().map(|current_spec| &current_spec.spec));
         rendered.check_features(self.features)?;
         self.fleet.require_for_spec(text)?;
         stopwatch.start("check with HAProxy");
-        // Reuse the result of an earlier HAProxy check of this configuration, unless routing tests must run.
+        // Skip the HAProxy check if its result is already known, unless routing tests must run.
         let cached = rendered.cached_warnings(&self.renderer.inspector);
         let warnings = match cached.filter(|_| !rendered.enforces_tests) {
             Some(warnings) => warnings,

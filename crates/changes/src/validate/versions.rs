@@ -24,6 +24,7 @@ const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// The maximum number of nodes that are queried per version.
 const MAX_NODES_PER_VERSION: usize = 3;
+const MAX_LISTED_NODES: usize = 4;
 
 /// The result of validating a spec with one HAProxy version.
 #[derive(Debug)]
@@ -47,8 +48,9 @@ enum Verdict {
 }
 
 impl Validator {
-    /// Fails if any version rejects the spec. For a previously stored spec, rejections by other versions are only
-    /// warnings.
+    /// Validates `candidate`, the rendered form of `spec`, with the local HAProxy and one node of every other version.
+    /// Fails if any version rejects the spec, except that only the local HAProxy can reject a previously stored spec.
+    /// `permit` is released after the local check, because the other nodes acquire their own permits.
     pub(crate) async fn check_all_versions(
         &self,
         candidate: &RenderedSpec,
@@ -72,7 +74,8 @@ impl Validator {
                 try_join(local_check, other_checks.map(Ok)).await?
             }
         };
-        merge_checks(&mut report.warnings, other_checks, origin != SpecOrigin::Stored)?;
+        let is_strict = origin != SpecOrigin::Stored;
+        merge_checks(&mut report.warnings, other_checks, is_strict)?;
         Ok(report)
     }
 
@@ -104,7 +107,7 @@ impl Validator {
         spec: &str,
     ) -> VersionCheck {
         let names = nodes.iter().map(|member| member.report.id.to_string());
-        let names = abridged(names, 4);
+        let names = abridged(names, MAX_LISTED_NODES);
         let mut live: Vec<_> = nodes
             .into_iter()
             .filter(|member| member.liveness.is_live())
@@ -141,7 +144,11 @@ impl Validator {
         let peer = Peer::new(&self.fleet.cluster, &member.report.id);
         let peer = peer.map_err(|_| unreachable())?;
         // Skip the routing tests, whose results are the same in all versions.
-        match peer.check(spec, self.files.new_files(spec), true).await {
+        let without_tests = true;
+        match peer
+            .check(spec, self.files.new_files(spec), without_tests)
+            .await
+        {
             Ok(warnings) => Ok(Verdict::Accepted(warnings)),
             Err(PeerCallError::Final(Failure::Remote(status))) => {
                 match failure::diagnostics(&status) {
@@ -191,7 +198,8 @@ fn merge_checks(
                 let new_warnings = peer_warnings
                     .into_iter()
                     .filter(|warning| !warnings.contains(warning));
-                let new_warnings: Vec<_> = new_warnings.map(|warning| labelled("", warning)).collect();
+                let new_warnings: Vec<_> =
+                    new_warnings.map(|warning| labelled("", warning)).collect();
                 warnings.extend(new_warnings);
             }
             Verdict::Rejected {
@@ -235,8 +243,9 @@ mod tests {
             },
         };
         let local_warnings = || vec![Diagnostic::new("", "known")];
+        let (is_behind, is_strict) = (false, true);
         let Err(Failure::InvalidSpec(errors)) =
-            merge_checks(&mut local_warnings(), vec![rejection(false)], true)
+            merge_checks(&mut local_warnings(), vec![rejection(is_behind)], is_strict)
         else {
             panic!("the rejection should be an error");
         };
@@ -259,7 +268,7 @@ mod tests {
             label: "HAProxy 3.4.7 on lb2".to_owned(),
             verdict,
         });
-        merge_checks(&mut warnings, others.into(), true).unwrap();
+        merge_checks(&mut warnings, others.into(), is_strict).unwrap();
         let messages: Vec<_> = warnings.iter().map(ToString::to_string).collect();
         let expected = [
             "known",

@@ -1,5 +1,7 @@
-//! These commands have moved below another command. A command that was only renamed has a clap `alias` instead. Neither
-//! kind prints a deprecation warning, because cron jobs and monitoring systems treat unexpected output as a failure.
+//! Hidden top-level commands that keep the command names of earlier releases working.
+//!
+//! A command that was only renamed has a clap `alias` instead. Neither kind of alias prints a deprecation warning,
+//! because cron jobs and monitoring systems treat unexpected output as a failure.
 
 use std::time::Duration;
 

@@ -86,8 +86,11 @@ fn command_line_page() -> String {
     text
 }
 
-/// The number of commands that have each option, keyed by its ID and help text.
-struct CommonOptions(BTreeMap<(String, String), usize>);
+/// An option's ID and help text, which identify the same option across commands.
+type OptionKey = (String, String);
+
+/// The number of commands that have each option.
+struct CommonOptions(BTreeMap<OptionKey, usize>);
 
 impl CommonOptions {
     fn contains(&self, option: &Arg) -> bool {
@@ -98,10 +101,7 @@ impl CommonOptions {
 
     /// Formats all common options, each as defined by the first command that has it.
     fn list(&self, command: &Command) -> String {
-        fn collect_options<'c>(
-            command: &'c Command,
-            by_key: &mut BTreeMap<(String, String), &'c Arg>,
-        ) {
+        fn collect_options<'c>(command: &'c Command, by_key: &mut BTreeMap<OptionKey, &'c Arg>) {
             for command in visible_subcommands(command) {
                 for option in options(command) {
                     by_key.entry(option_key(option)).or_insert(option);
@@ -115,12 +115,12 @@ impl CommonOptions {
     }
 }
 
-fn option_key(option: &Arg) -> (String, String) {
+fn option_key(option: &Arg) -> OptionKey {
     let help_text = option.get_help().map(ToString::to_string);
     (option.get_id().to_string(), help_text.unwrap_or_default())
 }
 
-fn count_options(command: &Command, counts: &mut BTreeMap<(String, String), usize>) {
+fn count_options(command: &Command, counts: &mut BTreeMap<OptionKey, usize>) {
     for command in visible_subcommands(command) {
         for option in options(command) {
             *counts.entry(option_key(option)).or_default() += 1;
@@ -177,10 +177,17 @@ fn write_command(command: &Command, path: &str, common: &CommonOptions, text: &m
     }
     text.push('\n');
     if !specific_arguments.is_empty() || !common_arguments.is_empty() {
-        write!(text, "\n{}", format_arguments(specific_arguments.into_iter())).unwrap();
+        write!(
+            text,
+            "\n{}",
+            format_arguments(specific_arguments.into_iter())
+        )
+        .unwrap();
     }
     if !common_arguments.is_empty() {
-        let names = common_arguments.iter().filter_map(|option| option.get_long());
+        let names = common_arguments
+            .iter()
+            .filter_map(|option| option.get_long());
         let names: Vec<_> = names.map(|name| format!("`--{name}`")).collect();
         let names = names.join(", ");
         writeln!(text, "- [Common options](#common-options): {names}").unwrap();

@@ -40,7 +40,8 @@ impl LastWave {
             let runs_fleet_spec = !report.is_witness && report.own_configuration.is_none();
             let has_failed = matches!(report.apply, ApplyState::Failed { revision, .. }
                 if Some(revision) != rollout.promoted());
-            runs_fleet_spec && !has_failed || report.tries.is_some_and(|canary| canary.runs)
+            let runs_candidate = report.tries.is_some_and(|canary| canary.runs);
+            (runs_fleet_spec && !has_failed) || runs_candidate
         };
         let nodes = view.live().filter(is_healthy);
         Self {
@@ -70,7 +71,10 @@ impl LastWave {
                     error,
                     ..
                 }) if *failed == revision => Observation::Rejected(error.clone()),
-                _ => poll::observation(response, None, true),
+                _ => {
+                    let is_candidate = true;
+                    poll::observation(response, None, is_candidate)
+                }
             };
             let failure = process.observe(now, node, &observation);
             // An unreachable node, or an HAProxy that was already down, does not justify rolling back the whole fleet.
@@ -98,8 +102,7 @@ impl RolloutController {
         let wave = self.last_wave.get_or_insert_with(new_wave);
         self.next_poll = Some(Instant::now() + poll::INTERVAL);
         let stored = rollouts.fleet.overrides.unexpired().rollout;
-        // The candidate has been written as the spec, but the overrides do not record the promotion yet. Record it
-        // first.
+        // The candidate has been written as the spec, but the overrides do not record the promotion yet.
         if stored.is_some_and(|stored| stored.promoted().is_none()) {
             let verify = |stored: &Rollout| match stored.has_same_candidate(&rollout) {
                 true => Ok(()),

@@ -1,6 +1,7 @@
+//! The leader's loop that analyses canaries, advances rollouts and rolls them back.
+//!
 //! `hafleet_rollout` makes the decisions from the statistics that [`poll`] collects. After an alarm, it may *suspend* a
-//! wave: the canaries return to the current spec, and later retry the candidate to confirm the alarm. Meanwhile, the
-//! stored rollout lists no nodes. The `settle` rule of a rollout is the minimum time for which a wave is analysed.
+//! wave: the stored rollout lists no nodes, so the canaries run the current spec until a retry tests the alarm.
 
 mod last_wave;
 mod poll;
@@ -169,7 +170,6 @@ impl RolloutController {
         self.roll_back(rollout, reason, RollbackCause::Leader).await
     }
 
-    /// Assigns the candidate to `nodes`.
     async fn set_nodes(
         &self,
         expected: &Arc<Rollout>,
@@ -195,8 +195,7 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         tracing::warn!(reason, "rolling back a canary");
         let change = |overrides: &mut Overrides| {
-            // A suspended rollout lists no nodes. Restore them, so that the rollback record (`tried`) names the
-            // canaries.
+            // A suspended rollout lists no nodes. Restore them, so that the rollback record (`tried`) has them.
             if let Some(rollout) = &mut overrides.rollout {
                 Arc::make_mut(rollout).nodes.clone_from(&expected.nodes);
             }
@@ -276,8 +275,7 @@ impl Wave {
     }
 }
 
-/// Returns whether `stored` has the same submitted candidate (`given`) as `expected`, and either the same nodes or, as
-/// during a suspension, no nodes.
+/// Returns whether `stored` has the same submitted candidate as `expected`, and either the same nodes or no nodes.
 fn is_same_canary(stored: &Rollout, expected: &Rollout) -> bool {
     let has_same_nodes = stored.nodes == expected.nodes || stored.nodes.is_empty();
     stored.given == expected.given && has_same_nodes

@@ -110,12 +110,14 @@ impl Poller {
         });
         let observations = observations.collect();
         self.all_ran_candidate = self.all_run_candidate(&view, rollout);
-        self.interval = INTERVAL * (1 + u32::from(has_many_rows));
+        self.interval = match has_many_rows {
+            true => INTERVAL * 2,
+            false => INTERVAL,
+        };
         observations
     }
 }
 
-/// Returns a request for only HAProxy's process ID.
 pub(super) fn process_only() -> PartRequest {
     PartRequest {
         info: Columns::Some(["Pid".to_owned()].into()),

@@ -116,7 +116,8 @@ impl RolloutController {
     ) -> Result<(), Failure> {
         self.last_wave = Some(LastWave::new(&self.view.borrow(), rollout, conclusion));
         let provenance = &rollout.provenance;
-        let intent = WriteIntent::new(provenance.author.clone(), provenance.comment.clone(), false);
+        let force = false;
+        let intent = WriteIntent::new(provenance.author.clone(), provenance.comment.clone(), force);
         let advanced = self
             .rollouts
             .advance(rollout, Advance::NextWave, intent)
@@ -158,8 +159,10 @@ impl RolloutController {
 impl Wave {
     /// Returns the time until the next wave can begin, if that is known.
     fn remaining(&self) -> Option<Duration> {
-        let plan = self.rollout.plan.as_ref();
-        plan.filter(|plan| plan.paused.is_none())?;
+        let plan = self.rollout.plan.as_ref()?;
+        if plan.paused.is_some() {
+            return None;
+        }
         self.progress().remaining
     }
 

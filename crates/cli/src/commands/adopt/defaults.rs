@@ -68,22 +68,24 @@ fn is_header(line: &str) -> bool {
 mod tests {
     use super::*;
 
+    const SUPPORTS_IDLE_CLOSE: bool = true;
+
     #[test]
     fn missing_directives_are_added_to_each_defaults_section() {
         let text = "global\n\tdaemon\n\ndefaults\n\tmode http\nfrontend a\n\tbind :80\ndefaults tcp\n  mode tcp\n  \
                     load-server-state-from-file none\ndefaults\n";
-        let (updated, added) = add_reload_directives(text, true);
+        let (updated, added) = add_reload_directives(text, SUPPORTS_IDLE_CLOSE);
         let expected = "defaults\n\toption idle-close-on-response\n\tload-server-state-from-file global\n\tmode http\n";
         assert!(updated.contains(expected), "{updated}");
         assert!(updated.contains("defaults tcp\n  mode tcp\n"), "{updated}");
         assert!(updated.ends_with("defaults\n    load-server-state-from-file global\n"));
-        let lines: Vec<_> = added
+        let header_lines_and_counts: Vec<_> = added
             .iter()
             .map(|(line, added)| (*line, added.len()))
             .collect();
-        assert_eq!(lines, [(4, 2), (11, 1)]);
+        assert_eq!(header_lines_and_counts, [(4, 2), (11, 1)]);
         assert_eq!(
-            super::add_reload_directives(&updated, true),
+            add_reload_directives(&updated, SUPPORTS_IDLE_CLOSE),
             (updated.clone(), vec![])
         );
     }
@@ -91,6 +93,7 @@ mod tests {
     #[test]
     fn explicit_settings_are_preserved() {
         let text = "defaults\n  mode http\n  no option idle-close-on-response\n  load-server-state-from-file local\n";
-        assert!(add_reload_directives(text, true).1.is_empty());
+        let (_, added) = add_reload_directives(text, SUPPORTS_IDLE_CLOSE);
+        assert!(added.is_empty());
     }
 }

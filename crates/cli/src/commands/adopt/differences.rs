@@ -47,16 +47,20 @@ impl MergedTemplate {
         let mut segments = Vec::new();
         let mut copied_until = 0;
         for range in changed_ranges(diffs.values()) {
-            let common = base_lines.get(copied_until..range.start).unwrap_or_default().concat();
+            let common = base_lines
+                .get(copied_until..range.start)
+                .unwrap_or_default()
+                .concat();
             segments.extend((!common.is_empty()).then(|| Segment::Common(escape_tags(&common))));
             let base_text = base_lines.get(range.clone()).unwrap_or_default().concat();
-            // Group the nodes by their version of this range. The key is the normalised text; the value is the text and
-            // nodes.
+            // Group the nodes by their version of this range: normalised text -> (original text, nodes).
             let mut variants: BTreeMap<Vec<String>, (String, Vec<String>)> = BTreeMap::new();
             for (node, text) in texts {
                 let variant = diffs.get(text.as_str());
-                let variant =
-                    variant.map_or_else(|| base_text.clone(), |diff| diff.text_for(&range, &base_lines));
+                let variant = variant.map_or_else(
+                    || base_text.clone(),
+                    |diff| diff.text_for(&range, &base_lines),
+                );
                 let (_, nodes) = variants
                     .entry(normalized_lines(&variant))
                     .or_insert((variant, Vec::new()));
@@ -101,7 +105,10 @@ impl MergedTemplate {
             let elif_nodes = tag.strip_prefix("{% elif ").and_then(parse_condition);
             if elif_nodes.is_some() || tag == "{% else %}" {
                 let text = String::new();
-                variants.push(Variant { nodes: elif_nodes, text });
+                variants.push(Variant {
+                    nodes: elif_nodes,
+                    text,
+                });
             } else if tag == "{% endif %}" {
                 in_conditional = false;
             } else if let Some(variant) = variants.last_mut() {
@@ -252,18 +259,28 @@ impl<'t> LineDiff<'t> {
         }
     }
 
-    /// Returns the lines of this text that correspond to `range` in the base text. Each change must lie entirely inside
-    /// or entirely outside `range`.
+    /// Returns this text's version of the base text's lines in `range`. No change may cross an end of `range`.
     fn text_for(&self, range: &Range<usize>, base: &[&str]) -> String {
         let (mut text, mut copied_until) = (String::new(), range.start);
         let changes_in_range = self.changes.iter();
-        let changes_in_range = changes_in_range.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
+        let changes_in_range =
+            changes_in_range.filter(|(old, _)| range.start <= old.start && old.end <= range.end);
         for (old, new) in changes_in_range {
-            text.push_str(&base.get(copied_until..old.start).unwrap_or_default().concat());
+            text.push_str(
+                &base
+                    .get(copied_until..old.start)
+                    .unwrap_or_default()
+                    .concat(),
+            );
             text.push_str(&self.lines.get(new.clone()).unwrap_or_default().concat());
             copied_until = old.end;
         }
-        text.push_str(&base.get(copied_until..range.end).unwrap_or_default().concat());
+        text.push_str(
+            &base
+                .get(copied_until..range.end)
+                .unwrap_or_default()
+                .concat(),
+        );
         text
     }
 }
@@ -309,7 +326,10 @@ fn changed_ranges<'o>(diffs: impl Iterator<Item = &'o LineDiff<'o>>) -> Vec<Rang
 
 fn most_common<'t>(texts: impl Iterator<Item = &'t String>) -> String {
     let mut counts: BTreeMap<Vec<String>, (&String, usize)> = BTreeMap::new();
-    texts.for_each(|text| counts.entry(normalized_lines(text)).or_insert((text, 0)).1 += 1);
+    for text in texts {
+        let (_, count) = counts.entry(normalized_lines(text)).or_insert((text, 0));
+        *count += 1;
+    }
     let most_frequent = counts.into_values().max_by_key(|(_, count)| *count);
     most_frequent
         .map(|(text, _)| text.clone())

@@ -14,14 +14,12 @@ use similar::{Algorithm, ChangeTag, capture_diff_slices_deadline};
 
 use super::selection::join_with_and;
 
-/// The maximum number of differing lines to show for a file.
 const MAX_DIFF_LINES: usize = 6;
 /// The time limit for diffing large files, after which the diff may overstate the changes.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration that an adopted node runs until it follows the fleet's spec.
 pub(super) struct LocalConfig {
-    /// The haproxy.cfg.
     pub(super) text: String,
     /// The referenced files, as reported by the node.
     pub(super) files: Vec<v1::OwnFile>,
@@ -31,7 +29,7 @@ pub(super) struct LocalConfig {
 pub(super) struct MergeInput {
     /// Each node's haproxy.cfg, with file paths replaced by their names in the spec.
     pub(super) texts: BTreeMap<String, String>,
-    /// The contents of the spec's files.
+    /// The contents of the spec's files, keyed by name.
     pub(super) files: BTreeMap<String, String>,
     /// Notes on files that differ between nodes or were not copied.
     pub(super) remarks: Vec<String>,

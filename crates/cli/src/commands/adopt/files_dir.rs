@@ -28,10 +28,11 @@ impl FilesDir {
         let Some(container) = &instance.container else {
             // SELinux lets HAProxy read files with the label of its home directory, which new files there inherit.
             let has_selinux = Path::new("/sys/fs/selinux/enforce").exists();
+            let is_unprivileged = owner != 0;
             let path =
-                (owner != 0 || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
+                (is_unprivileged || has_selinux).then(|| Path::new(HAPROXY_HOME).join("hafleet"));
             return Self {
-                path: path,
+                path,
                 link: None,
                 owner,
             };

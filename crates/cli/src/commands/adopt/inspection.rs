@@ -25,6 +25,8 @@ use crate::spec_file::SpecFile;
 /// there.
 pub(super) const HAPROXY_HOME: &str = "/var/lib/haproxy";
 
+const ROOT_UID: u32 = 0;
+
 /// The result of inspecting an HAProxy for adoption.
 pub(super) struct Inspection {
     pub(super) serving: HaproxyInstance,
@@ -64,7 +66,7 @@ impl Inspection {
         let mut serving = select(HaproxyInstance::find(), args, &mut remarks)?;
         let process = detect_process_mode(&serving, &mut blockers);
         if starts_as_root(&serving, &process) {
-            serving.user = 0;
+            serving.user = ROOT_UID;
         }
         let mut files: Vec<_> = serving
             .files
@@ -169,7 +171,6 @@ impl Inspection {
         })
     }
 
-    /// Formats a one-line summary of the process, its ports, version and files.
     pub(super) fn title(&self) -> String {
         let names: Vec<_> = self
             .files
@@ -269,7 +270,10 @@ async fn find_binaries(
     socket: Option<&RuntimeSocket>,
 ) -> Result<Binaries, Failure> {
     let to_failure = |error: &dyn std::fmt::Display| {
-        Failure::new(Exit::Refused, format!("{}: {error}", display_name(instance)))
+        Failure::new(
+            Exit::Refused,
+            format!("{}: {error}", display_name(instance)),
+        )
     };
     if instance.container.is_some() {
         let installed = Binary::find(None).await.map_err(|_| {

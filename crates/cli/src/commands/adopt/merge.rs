@@ -1,9 +1,10 @@
-//! After `hafleet adopt`, each node runs its original haproxy.cfg as a *local configuration*. In the merged spec,
-//! shared lines appear once. Each difference becomes a template conditional, so every node keeps its own version until
-//! a user *settles* the difference by choosing one version for all nodes.
+//! `hafleet adopt --merge` and `--settle`: combines the nodes' *local configurations* (their adopted haproxy.cfg files)
+//! into the fleet's spec. Shared lines appear once. Each difference becomes a template conditional, so every node keeps
+//! its own version until a user *settles* the difference by choosing one version for all nodes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::str::FromStr;
+use std::time::Duration;
 
 use hafleet_api::v1;
 use hafleet_api::v1::node_status::Liveness;
@@ -22,6 +23,9 @@ use crate::failure::{Exit, Failure};
 use crate::options::Target;
 use crate::print::{self, Printer};
 use crate::prompt;
+
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A `--settle` argument: the number of a difference, and the node whose version to use.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -210,7 +214,8 @@ pub(super) async fn settle(
     let mut files = current.as_ref().map(|spec| spec.files.clone());
     let files = files.get_or_insert_default();
     let settled = merged_template.to_template();
-    let referenced_files = |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
+    let referenced_files =
+        |text| BTreeSet::from_iter(named_files(text).into_iter().map(|file| file.name));
     let unreferenced: BTreeSet<_> = &referenced_files(template) - &referenced_files(&settled);
     files.retain(|name, _| !unreferenced.contains(name.as_str()));
     let report = MergeReport {
@@ -332,7 +337,8 @@ async fn apply_merged(
     });
     let response = into_message(client.admin.apply_spec(request).await)?;
     if !response.committed {
-        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, false)?;
+        let is_forced = false;
+        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, is_forced)?;
     }
     Ok(response.revision.unwrap_or_default().revision)
 }
@@ -386,13 +392,12 @@ fn serialize_spec(spec: &Spec) -> Result<String, Failure> {
     Ok(serde_json::to_string_pretty(&spec).map_err(anyhow::Error::from)?)
 }
 
-/// Waits until `nodes` run `revision`.
 async fn wait_for_revision(
     client: &mut Client,
     nodes: &BTreeSet<String>,
     revision: &str,
 ) -> Result<v1::FleetStatus, Failure> {
-    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = tokio::time::Instant::now() + APPLY_TIMEOUT;
     loop {
         let status = fleet_status(client).await?;
         let runs_revision = |node: &&v1::NodeStatus| {
@@ -417,7 +422,7 @@ async fn wait_for_revision(
                 ),
             ));
         }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -40,6 +40,7 @@ use crate::{prompt, systemd};
 
 /// The time allowed for ports and server states to recover after the reload.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The JSON output of `adopt`.
 #[derive(Serialize)]
@@ -99,6 +100,7 @@ pub(crate) async fn run(
 }
 
 async fn adopt(args: &AdoptArgs, config: &Config, printer: Printer) -> Result<(), Failure> {
+    // Fail early if the hafleet binary cannot be used in a systemd unit.
     systemd::binary_for_new_unit()?;
     let mut inspection = Inspection::run(args).await?;
     let old_agent_toml =
@@ -227,7 +229,9 @@ async fn start_agent(inspection: &Inspection, record: &mut AdoptionRecord) -> Re
     let property_is = |name: &str, values: &[&str]| {
         values.contains(&&*systemd::property(systemd::AGENT_UNIT, name))
     };
-    if !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]) {
+    let is_hardened =
+        !property_is("User", &["", "root", "0"]) || !property_is("ProtectSystem", &["", "no"]);
+    if is_hardened {
         let text = agent_config::privileges_drop_in(inspection);
         record.drop_in = Some(systemd::write_drop_in(
             systemd::AGENT_UNIT,
@@ -332,17 +336,21 @@ async fn verify_recovery(inspection: &Inspection) -> String {
         unchanged = before
             .zip(servers)
             .map(|(before, current)| before.count_unchanged(&current));
-        if missing_ports.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total) {
+        if missing_ports.is_empty() && unchanged.is_none_or(|(unchanged, total)| unchanged == total)
+        {
             break;
         }
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(RECOVERY_POLL_INTERVAL).await;
     }
     let ports = match missing_ports.is_empty() {
         true => format!(
             "HAProxy is still running{}",
             format_ports(&inspection.serving)
         ),
-        false => format!("HAProxy no longer listens on {}", join_with_and(&missing_ports)),
+        false => format!(
+            "HAProxy no longer listens on {}",
+            join_with_and(&missing_ports)
+        ),
     };
     match unchanged {
         Some((unchanged, total)) => {

@@ -41,7 +41,7 @@ pub(super) fn detect_process_mode(
                 return ProcessMode::Systemd { unit: unit.clone() };
             }
         }
-        // Use the init script only if there is no master process. A master process is always reloaded by signal.
+        // Use the init script only without a master process, because a master process can be reloaded by signal.
         Supervisor::Unit(_) | Supervisor::Unknown
             if !instance.has_master && Path::new(INIT_SCRIPT).exists() && !systemd::is_booted() =>
         {
@@ -221,7 +221,8 @@ pub(super) fn check_other_writers(
         )
     }));
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let process_names = entries.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
+    let process_names =
+        entries.filter_map(|entry| fs::read_to_string(entry.path().join("comm")).ok());
     let mut process_names: Vec<_> = process_names.map(|name| name.trim().to_owned()).collect();
     process_names.sort();
     process_names.dedup();
