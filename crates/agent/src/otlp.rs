@@ -26,6 +26,7 @@ use crate::config::TracesConfig;
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of traces buffered while the collector is unavailable. The oldest are dropped first.
 const MAX_UNSENT: usize = 1_000;
+const SPAN_ID_HEX_DIGITS: usize = 16;
 /// The loop is driven by new traces, and retries failed exports with backoff.
 pub(crate) const SCHEDULE: Schedule = Schedule::every_ms(3_600_000).backoff_ms(2_000, 60_000);
 
@@ -136,6 +137,7 @@ impl Reconcile for OtlpLoop {
     async fn changed(&mut self) {
         match self.receiver.recv().await {
             Some(record) => self.enqueue(record),
+            // All senders are gone, so no further trace can arrive.
             None => std::future::pending().await,
         }
     }
@@ -197,7 +199,7 @@ fn spans(record: &TraceRecord) -> Vec<Span> {
     // Span IDs are the first 64 bits of a digest, so a retried export produces the same IDs.
     let span_id = |name: &str| {
         let digits = digest(name);
-        let number = u64::from_str_radix(digits.get(..16).unwrap_or_default(), 16);
+        let number = u64::from_str_radix(digits.get(..SPAN_ID_HEX_DIGITS).unwrap_or_default(), 16);
         number.unwrap_or(1).to_be_bytes().to_vec()
     };
     let (node_span_id, parent) = match is_root {

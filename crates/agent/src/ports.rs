@@ -65,6 +65,7 @@ impl Port {
         }
     }
 
+    /// Stops reporting the bind error, because the port is now bound or no longer needed.
     pub(crate) fn clear_error(&self) {
         self.errors.0.lock().remove(self.key);
     }

@@ -51,9 +51,10 @@ impl RouteMonitor {
             return;
         }
         self.reported_failure.clone_from(&failure);
+        let failed_routing_test = NodeCondition::Ways;
         self.cluster.update_report(|report| match failure {
-            Some(failure) => drop(report.troubles.insert(NodeCondition::Ways, failure)),
-            None => drop(report.troubles.remove(&NodeCondition::Ways)),
+            Some(failure) => drop(report.troubles.insert(failed_routing_test, failure)),
+            None => drop(report.troubles.remove(&failed_routing_test)),
         });
     }
 
@@ -61,7 +62,7 @@ impl RouteMonitor {
     async fn first_failure(&self, document: &Document) -> Result<Option<String>, String> {
         let spec = self.renderer.read(document.body(), SpecOrigin::Stored);
         let spec = spec.map_err(|error| error.to_string())?;
-        let (diagnostics, _) = spec
+        let (diagnostics, _uncovered_rules) = spec
             .run_tests(&self.renderer.inspector)
             .await
             .map_err(|error| error.to_string())?;
@@ -92,15 +93,17 @@ impl Reconcile for RouteMonitor {
     }
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
-        self.is_responsible = is_test_runner(&self.view.borrow_and_update());
+        let runs_tests = is_test_runner(&self.view.borrow_and_update());
+        self.is_responsible = runs_tests;
         let document = self.spec.borrow_and_update().clone();
-        let Some(document) = document.filter(|_| self.is_responsible) else {
+        let Some(document) = document.filter(|_| runs_tests) else {
             self.tested_spec = None;
             self.report_failure(None);
             return Outcome::Idle("another load balancer runs the tests, or there is no spec");
         };
         let loaded = self.renderer.fleet.specs.read(&document);
-        if !loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty()) {
+        let has_tests = loaded.is_ok_and(|loaded| !loaded.spec.tests.is_empty());
+        if !has_tests {
             self.report_failure(None);
             return Outcome::Idle("the spec has no tests");
         }

@@ -106,8 +106,7 @@ impl TrafficTracker {
         if let Some(revision) = revision {
             self.track_revision(revision, report);
         }
-        let sample =
-            block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
+        let sample = block_in_place(|| Sample::parse(statistics, pid.unwrap_or_default().into()));
         let is_canary = report.tries.is_some();
         (self.monitor.lock()).observe(self.started.elapsed(), now_ms(), sample, is_canary);
         self.save();
@@ -121,6 +120,7 @@ impl TrafficTracker {
         if let Some(candidate) = report.tries.filter(|candidate| candidate.runs) {
             self.canary = Some(candidate.spec);
         }
+        // Once the rollout has ended, the candidate's digest is used one last time, to recognise a promotion.
         let canary = match report.tries {
             Some(_) => self.canary,
             None => self.canary.take(),
@@ -144,7 +144,9 @@ impl TrafficTracker {
             specs.map_or_else(Scope::global, |(before, after)| scope(&before, after))
         });
         let settings = spec.as_ref().and_then(|spec| spec.spec.rollout.as_ref());
-        let stop_at = settings.map(|settings| settings.stop_at).unwrap_or_default();
+        let stop_at = settings
+            .map(|settings| settings.stop_at)
+            .unwrap_or_default();
         (self.monitor.lock()).begin(self.started.elapsed(), revision, scope, stop_at);
     }
 
@@ -177,8 +179,9 @@ impl TrafficTracker {
         drop(monitor);
         if let Some((reported_at, old)) = &self.reported {
             let is_due = reported_at.elapsed() >= REPORT_INTERVAL;
-            let is_similar = (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
-            if new == *old || (is_similar && !is_due) {
+            let only_numbers_differ =
+                (&new.analysis, new.subjects()) == (&old.analysis, old.subjects());
+            if new == *old || (only_numbers_differ && !is_due) {
                 return;
             }
         }
@@ -191,19 +194,29 @@ impl TrafficTracker {
     }
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Subject<'a> {
+    Incident { proxy: &'a str, since_ms: i64 },
+    Backend { name: &'a str, is_degraded: bool },
+}
+
 impl Report {
-    /// Returns the report without its numbers: each incident with its start time, and each backend with -1 if degraded,
-    /// else 0.
-    fn subjects(&self) -> BTreeSet<(&str, i64)> {
+    /// Returns which incidents and backends the report covers, without their counters.
+    fn subjects(&self) -> BTreeSet<Subject<'_>> {
         let incidents = self
             .failures
             .unanswered
             .iter()
             .chain(&self.failures.failing);
-        let incidents = incidents.map(|incident| (incident.name.as_str(), incident.since_ms));
+        let incidents = incidents.map(|incident| Subject::Incident {
+            proxy: &incident.name,
+            since_ms: incident.since_ms,
+        });
         let backends = self.performance.iter();
-        let backends =
-            backends.map(|stats| (stats.backend.as_str(), -i64::from(stats.is_degraded())));
+        let backends = backends.map(|stats| Subject::Backend {
+            name: &stats.backend,
+            is_degraded: stats.is_degraded(),
+        });
         incidents.chain(backends).collect()
     }
 }

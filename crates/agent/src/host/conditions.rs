@@ -1,6 +1,7 @@
 //! Detects faults in the host's disk, addresses, ports and network paths, and questionable settings in `agent.toml`.
 //!
-//! Only the node itself can observe these conditions. Without its report, it would look healthy to its peers.
+//! Only the node itself can observe these conditions. Without its report, it would look healthy to its peers. Among the
+//! released condition names, `Path` is an unreachable peer, `Twin` a duplicate node ID and `Clear` a missing TLS setup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -113,7 +114,10 @@ impl HostMonitor {
 fn config_conditions(config: &Config) -> BTreeMap<NodeCondition, String> {
     let lb_agent = config.lb_agent.as_ref();
     let unknown_users = lb_agent
-        .map(|settings| settings.local_users().1)
+        .map(|settings| {
+            let (_resolved, unresolved) = settings.local_users();
+            unresolved
+        })
         .unwrap_or_default();
     let users = (!unknown_users.is_empty()).then(|| unknown_users.join(", "));
     let plaintext_address = config

@@ -72,6 +72,7 @@ impl FamilyFilter {
 /// The size of a response chunk in bytes. Thousands of servers produce megabytes, and the allocator would retain a
 /// single buffer of that size.
 const CHUNK_SIZE: usize = 64 * 1024;
+const CHUNK_HEADROOM: usize = CHUNK_SIZE / 16;
 
 /// A metrics response under construction. The samples of a family must be written consecutively.
 pub(crate) struct Exposition {
@@ -176,7 +177,7 @@ impl Exposition {
             return self;
         }
         // Start a new chunk early, so that this sample fits without a reallocation.
-        if self.text.len() > CHUNK_SIZE - CHUNK_SIZE / 16 {
+        if self.text.len() > CHUNK_SIZE - CHUNK_HEADROOM {
             let chunk = std::mem::replace(&mut self.text, String::with_capacity(CHUNK_SIZE));
             self.chunks.push(chunk);
         }
@@ -203,7 +204,8 @@ impl Exposition {
 
 /// Appends `name="value"` to the labels at the end of `text`, escaping the value.
 fn push_label(text: &mut String, name: &str, value: &str) {
-    if text.ends_with('"') {
+    let follows_another_label = text.ends_with('"');
+    if follows_another_label {
         text.push(',');
     }
     text.push_str(name);
@@ -244,8 +246,14 @@ mod tests {
             # HELP hafleet_term The term.\n# TYPE hafleet_term gauge\nhafleet_term{node=\"lb1\"} 4\n";
         assert_eq!(text, expected);
         let open_metrics = page(Format::OpenMetrics);
-        assert!(open_metrics.contains("# TYPE hafleet_applies counter\n"), "{open_metrics}");
-        assert!(open_metrics.contains("\nhafleet_applies_total{"), "{open_metrics}");
+        assert!(
+            open_metrics.contains("# TYPE hafleet_applies counter\n"),
+            "{open_metrics}"
+        );
+        assert!(
+            open_metrics.contains("\nhafleet_applies_total{"),
+            "{open_metrics}"
+        );
         assert!(open_metrics.ends_with("\n# EOF\n"), "{open_metrics}");
     }
 }

@@ -13,10 +13,9 @@ use super::selection::{Scope, ScrapeFilter};
 use MetricType::{Counter, Gauge};
 
 /// The backend metrics that count servers by state and by check result. They are computed from the server rows.
-const AGGREGATES: [&str; 2] = [
-    "haproxy_backend_agg_server_status",
-    "haproxy_backend_agg_check_status",
-];
+const AGGREGATES: [&str; 2] = [SERVERS_BY_STATE, SERVERS_BY_CHECK_RESULT];
+const SERVERS_BY_STATE: &str = "haproxy_backend_agg_server_status";
+const SERVERS_BY_CHECK_RESULT: &str = "haproxy_backend_agg_check_status";
 
 /// Returns the status metric of a row kind and its possible states.
 fn states(kind: RowKind) -> (&'static str, &'static [&'static str]) {
@@ -139,6 +138,7 @@ fn write_stick_tables(exposition: &mut Exposition, headers: &str) {
 /// A row with its encoded proxy, server or listener labels.
 type LabeledRow<'s> = (Row<'s>, Labels);
 
+/// Writes the frontend, backend, server and listener metrics from `show stat` that `filter` selects.
 fn write_rows(exposition: &mut Exposition, statistics: &Statistics, filter: &ScrapeFilter) {
     for (kind_index, kind) in KINDS.into_iter().enumerate() {
         if filter.has_scope(Scope::Rows(kind)) {
@@ -305,33 +305,48 @@ fn write_check_status(
     }
 }
 
+struct ServerHealth<'s> {
+    state: &'s str,
+    check_result: &'s str,
+}
+
 fn write_aggregates(exposition: &mut Exposition, statistics: &Statistics) {
     let position = statistics.column("check_status");
-    // The state and last check result of each server, by backend.
-    let mut backends: BTreeMap<&str, Vec<[&str; 2]>> = BTreeMap::new();
+    let mut backends: BTreeMap<&str, Vec<ServerHealth<'_>>> = BTreeMap::new();
     for row in statistics.rows_of_kind(RowKind::Server) {
         let servers = backends.entry(row.proxy()).or_default();
-        servers.push([state(row), check_result(row, position)]);
+        servers.push(ServerHealth {
+            state: state(row),
+            check_result: check_result(row, position),
+        });
     }
     if backends.is_empty() {
         return;
     }
-    let mut write_counts = |metric, help: &str, states: &[&str], field: usize| {
-        exposition.family(metric, Gauge, help);
-        for (backend, servers) in &backends {
-            for state in states {
-                let number = servers
-                    .iter()
-                    .filter(|server| server[field] == *state)
-                    .count();
-                exposition.sample(&[("proxy", backend), ("state", state)], number);
+    let mut write_counts =
+        |metric, help: &str, states: &[&str], has_state: fn(&ServerHealth<'_>, &str) -> bool| {
+            exposition.family(metric, Gauge, help);
+            for (backend, servers) in &backends {
+                for state in states {
+                    let number = servers
+                        .iter()
+                        .filter(|server| has_state(server, state))
+                        .count();
+                    exposition.sample(&[("proxy", backend), ("state", state)], number);
+                }
             }
-        }
-    };
+        };
     let help = "Number of servers in the backend, by state.";
-    write_counts(AGGREGATES[0], help, &SERVER_STATES, 0);
+    write_counts(SERVERS_BY_STATE, help, &SERVER_STATES, |server, state| {
+        server.state == state
+    });
     let help = "Number of servers in the backend, by last health check result.";
-    write_counts(AGGREGATES[1], help, &CHECK_STATES, 1);
+    write_counts(
+        SERVERS_BY_CHECK_RESULT,
+        help,
+        &CHECK_STATES,
+        |server, result| server.check_result == result,
+    );
 }
 
 fn write_responses(

@@ -87,7 +87,8 @@ pub(crate) async fn serve(
     };
     let listener = port.listen().await;
     let tls = config.tls.then_some(&credentials);
-    let acceptor = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits, None);
+    let uid_lookup = None;
+    let acceptor = HttpIncoming::listen(listener, tls.map(Arc::as_ref), limits, uid_lookup);
     let acceptor = acceptor.map_err(|error| with_causes(&error))?;
     tracing::info!(address = %config.listen, tls = config.tls, "listening for HTTP");
     let dashboard_router = handles.logins.clone();
@@ -127,7 +128,8 @@ async fn authenticate(
 
 impl HttpConfig {
     fn rejection_reason(&self, client: &HttpPeer, headers: &HeaderMap) -> Option<&'static str> {
-        if client.caller.is_some() {
+        let has_client_certificate = client.caller.is_some();
+        if has_client_certificate {
             return None;
         }
         if let Some(authorization) = headers.get(header::AUTHORIZATION) {
@@ -142,7 +144,8 @@ impl HttpConfig {
         // Only loopback scrapers may omit credentials. Browsers are excluded to prevent CSRF and DNS rebinding.
         let is_local = client.remote.ip().is_loopback() && self.listen.ip().is_loopback();
         let is_browser = headers.contains_key(header::ORIGIN) || !is_for_loopback(headers);
-        (!is_local || is_browser || !self.tokens.is_empty()).then_some(
+        let may_omit_credentials = is_local && !is_browser && self.tokens.is_empty();
+        (!may_omit_credentials).then_some(
             "authentication required: send the header Authorization: Bearer TOKEN, or a client certificate of the fleet",
         )
     }
@@ -288,7 +291,8 @@ mod tests {
             with_token.rejection_reason(&client("192.0.2.9:40000"), &valid_token),
             None
         );
-        let without_scheme = single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
+        let without_scheme =
+            single_header(header::AUTHORIZATION, "0123456789abcdef0123456789abcdef");
         assert_eq!(with_token.rejection_reason(&local, &without_scheme), None);
         assert!(
             with_token

@@ -22,7 +22,7 @@ macro_rules! columns {
         &[$(Column {
             name: $name,
             kind: $kind,
-            is_ms: stringify!($unit).len() == 2,
+            is_ms: matches!(stringify!($unit).as_bytes(), b"ms"),
             metrics: {
                 let mut metrics = [None; KINDS.len()];
                 $(columns!(@$row metrics $suffix);)*

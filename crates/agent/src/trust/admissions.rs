@@ -34,7 +34,13 @@ type Entries = BTreeMap<[String; 3], Admission>;
 #[derive(Clone)]
 pub(crate) struct Admissions {
     path: Arc<Path>,
-    state: Arc<Mutex<(Entries, Option<Digest>)>>,
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Default)]
+struct State {
+    entries: Entries,
+    file_digest: Option<Digest>,
 }
 
 impl Admissions {
@@ -43,7 +49,10 @@ impl Admissions {
         let path: PathBuf = data_dir.join("admissions.json");
         let stored = std::fs::read(&path).and_then(|bytes| {
             let admissions: Vec<Admission> = serde_json::from_slice(&bytes)?;
-            Ok((merged(Entries::new(), admissions), Some(Digest::of(&bytes))))
+            Ok(State {
+                entries: merged(Entries::new(), admissions),
+                file_digest: Some(Digest::of(&bytes)),
+            })
         });
         if let Err(error) = &stored
             && error.kind() != io::ErrorKind::NotFound
@@ -57,7 +66,7 @@ impl Admissions {
     }
 
     pub(crate) fn list(&self) -> Vec<Admission> {
-        self.state.lock().0.values().cloned().collect()
+        self.state.lock().entries.values().cloned().collect()
     }
 
     /// Persists that `certificate` was issued at the request of `admitted_by`, and announces it to the peers.
@@ -97,17 +106,20 @@ impl Admissions {
 
     fn merge(&self, admissions: Vec<Admission>) -> io::Result<()> {
         let mut state = self.state.lock();
-        let entries = merged(state.0.clone(), admissions);
-        if entries != state.0 {
+        let entries = merged(state.entries.clone(), admissions);
+        if entries != state.entries {
             let bytes = serde_json::to_vec(&entries.values().collect::<Vec<_>>())?;
             file::write(&self.path, &bytes, file::PRIVATE)?;
-            *state = (entries, Some(Digest::of(&bytes)));
+            *state = State {
+                entries,
+                file_digest: Some(Digest::of(&bytes)),
+            };
         }
         Ok(())
     }
 
     fn digest(&self) -> Option<Digest> {
-        self.state.lock().1
+        self.state.lock().file_digest
     }
 
     fn announce(&self, cluster: &Cluster) {
@@ -133,8 +145,8 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
         let entry = entries.entry(key).or_insert_with(|| admission.clone());
         entry.admitted_at = latest(entry.admitted_at, admission.admitted_at);
         entry.not_before = latest(entry.not_before, admission.not_before);
-        let both_expire = entry.expires_at.and(admission.expires_at);
-        entry.expires_at = both_expire.and(latest(entry.expires_at, admission.expires_at));
+        let both_expire = entry.expires_at.is_some() && admission.expires_at.is_some();
+        entry.expires_at = latest(entry.expires_at, admission.expires_at).filter(|_| both_expire);
     }
     let excess = entries.len().saturating_sub(MAX_ADMISSIONS);
     if excess > 0 {
@@ -142,11 +154,8 @@ fn merged(mut entries: Entries, admissions: Vec<Admission>) -> Entries {
         let mut eviction_order: Vec<_> = entries
             .iter()
             .map(|(key, entry)| {
-                (
-                    !entry.role.is_empty(),
-                    instant(entry.admitted_at),
-                    key.clone(),
-                )
+                let is_user = !entry.role.is_empty();
+                (is_user, instant(entry.admitted_at), key.clone())
             })
             .collect();
         eviction_order.sort();

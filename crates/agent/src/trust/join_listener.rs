@@ -71,6 +71,7 @@ pub(crate) async fn serve(
             }
             continue;
         }
+        // Binding retries while the port is in use, so give up if the listener is no longer needed.
         tokio::select! {
             listener = handle.port.listen() => serve_on(listener, &enrollment, limits.clone(), &stop).await?,
             () = wait_until_unneeded(&enrollment) => handle.port.clear_error(),

@@ -37,6 +37,8 @@ const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// The maximum number of IP addresses in a node's certificate.
 const MAX_ADDRESSES: usize = 16;
+/// The length to which the audit log truncates text from an unauthenticated request.
+const MAX_AUDITED_CHARS: usize = 80;
 /// The rate limit for invalid tokens from one source address.
 const MAX_INVALID_PER_MINUTE: NonZeroU32 = const { NonZeroU32::new(10).unwrap() };
 
@@ -202,7 +204,9 @@ impl Enrollment {
         }
         let renewable_from = details.renewable_from();
         if Timestamp::now() < renewable_from {
-            return Err(Failure::NotRenewable { from: renewable_from });
+            return Err(Failure::NotRenewable {
+                from: renewable_from,
+            });
         }
         let valid_for = match &caller.identity.principal {
             Principal::Node(_) => self.config().issuer.valid_for(),
@@ -278,7 +282,8 @@ impl Enrollment {
             revoked_before,
             ..IssueRequest::node(node.clone(), addresses)
         };
-        let certificate_pem = self.issue(&request.request, &issue_request)?;
+        let csr = &request.request;
+        let certificate_pem = self.issue(csr, &issue_request)?;
         if let Some(creator) = token.creator() {
             self.record(&certificate_pem, &creator)
                 .map_err(JoinError::Internal)?;
@@ -329,7 +334,7 @@ impl Enrollment {
     }
 
     fn audit_join(&self, request: &wire::JoinRequest, remote: SocketAddr, result: &JoinResult) {
-        let truncate = |text: &str| text.chars().take(80).collect::<String>();
+        let truncate = |text: &str| text.chars().take(MAX_AUDITED_CHARS).collect::<String>();
         let (outcome, subject, message) = match result {
             Ok((node, _)) => (Outcome::Done, node.to_string(), String::new()),
             Err(error) => (

@@ -47,6 +47,11 @@ const REJOIN_GRACE_PERIOD_MS: i64 = 30 * 24 * 3_600_000;
 /// The delay before retrying to store a pending CA while there is no leader.
 const NO_LEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+enum StoreCaOutcome {
+    Done,
+    NoLeader,
+}
+
 /// The control loop that keeps the credentials in sync with their files and renews the certificate.
 pub(crate) struct RenewalLoop {
     config: Arc<Config>,
@@ -166,30 +171,41 @@ impl RenewalLoop {
 
     /// Sends the *pending* intermediate CA, which so far exists only in local files, to the leader for storage. Once
     /// `current_ca` is in the fleet's secrets, deletes those files instead, so that the key does not stay on disk.
-    async fn store_pending_ca(&self, current_ca: Option<&IntermediateCa>) -> Result<bool, String> {
+    async fn store_pending_ca(
+        &self,
+        current_ca: Option<&IntermediateCa>,
+    ) -> Result<StoreCaOutcome, String> {
         let Some(pending) = intermediate_ca::load_pending(&self.config) else {
-            return Ok(true);
+            return Ok(StoreCaOutcome::Done);
         };
         if current_ca.is_some_and(|ca| self.ca_provider.is_stored(ca)) {
             let removed =
                 intermediate_ca::pending_files(&self.config).map(|path| file::remove(&path));
             let removed: Result<Vec<()>, _> = removed.into_iter().collect();
-            return removed.map(|_| true).map_err(|error| error.to_string());
+            return removed
+                .map(|_| StoreCaOutcome::Done)
+                .map_err(|error| error.to_string());
         }
         let leader = self.cluster.view().borrow().leadership.leader.clone();
         let Some(leader) = leader else {
-            return Ok(false);
+            return Ok(StoreCaOutcome::NoLeader);
         };
         if leader == self.config.node_id {
             let author = self.credentials.identity().principal.to_string();
-            let intent = WriteIntent::new(author, String::new(), false);
-            let put = self
-                .writer
-                .put_intermediate_ca(&pending, &self.credentials, false, &intent);
-            return put.await.map(|_| true).map_err(|error| error.to_string());
+            let (comment, force, replace) = (String::new(), false, false);
+            let intent = WriteIntent::new(author, comment, force);
+            let put =
+                self.writer
+                    .put_intermediate_ca(&pending, &self.credentials, replace, &intent);
+            return put
+                .await
+                .map(|_| StoreCaOutcome::Done)
+                .map_err(|error| error.to_string());
         }
         let peer = Peer::new(&self.cluster, &leader).map_err(|error| error.to_string())?;
-        peer.put_issuer(&pending).await.map(|()| true)
+        peer.put_issuer(&pending)
+            .await
+            .map(|()| StoreCaOutcome::Done)
     }
 
     /// Rejects the old certificates of nodes that an operator or EC2 removed more than [`REJOIN_GRACE_PERIOD_MS`] ago.
@@ -308,8 +324,8 @@ impl Reconcile for RenewalLoop {
             (Ok(()), Err(error)) => Outcome::Failed(format!(
                 "the fleet's intermediate CA is not stored yet: {error}"
             )),
-            (Ok(()), Ok(true)) => Outcome::Done,
-            (Ok(()), Ok(false)) => Outcome::defer(
+            (Ok(()), Ok(StoreCaOutcome::Done)) => Outcome::Done,
+            (Ok(()), Ok(StoreCaOutcome::NoLeader)) => Outcome::defer(
                 NO_LEADER_RETRY_DELAY,
                 "waiting for a leader to store the fleet's intermediate CA",
             ),

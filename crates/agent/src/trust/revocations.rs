@@ -240,9 +240,11 @@ pub(crate) struct RevocationLoop {
 
 impl RevocationLoop {
     pub(crate) fn new(store: RevocationStore, cluster: Cluster) -> Self {
-        let is_missing = DocumentKind::ALL.map(|kind| cluster.document(kind).borrow().is_none());
+        let has_documents = DocumentKind::ALL
+            .iter()
+            .any(|kind| cluster.document(*kind).borrow().is_some());
         // A node with neither CRLs nor documents must wait for a peer's response, however long that takes (I11).
-        let may_time_out = !store.numbers().is_empty() || is_missing.contains(&false);
+        let may_time_out = !store.numbers().is_empty() || has_documents;
         Self {
             store,
             view: cluster.view(),

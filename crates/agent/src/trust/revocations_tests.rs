@@ -33,6 +33,12 @@ fn open_in(credentials: &Arc<Credentials>, directory: &Path) -> RevocationStore 
     .unwrap()
 }
 
+/// Adds `crl` to `store` and returns whether it was applied.
+fn add_crl(store: &RevocationStore, crl: &str) -> bool {
+    let (_, was_applied) = store.add(crl.as_bytes()).unwrap();
+    was_applied
+}
+
 /// Returns a CRL that revokes the node `holder` and builds on no earlier CRL.
 fn crl_revoking(root_ca: &RootCa, holder: &str) -> String {
     let request = RevokeRequest {
@@ -66,16 +72,20 @@ fn crl_survives_restart_and_is_not_replaced_by_an_older_one() {
             SystemTime::now(),
         )
         .unwrap();
-    assert!(store.add(second.as_bytes()).unwrap().1);
-    assert!(!store.add(first.as_bytes()).unwrap().1);
+    assert!(add_crl(&store, &second));
+    assert!(!add_crl(&store, &first));
 
+    // Reopening the store simulates a restart of the agent.
     let (store, reloaded_credentials) = open();
     assert!(reloaded_credentials.revocations().is_revoked(&certificate));
-    assert!(!store.add(first.as_bytes()).unwrap().1);
+    assert!(!add_crl(&store, &first));
     let authority_id = parsed.signer().as_str();
     let lists = store.lists(authority_id);
     assert_eq!(lists.len(), 1);
-    assert_eq!(reloaded_credentials.verify_crl(&lists[0]).unwrap().number(), 2);
+    assert_eq!(
+        reloaded_credentials.verify_crl(&lists[0]).unwrap().number(),
+        2
+    );
     assert!(store.lists("0").is_empty());
 }
 
@@ -121,12 +131,7 @@ fn independent_crls_are_kept_until_one_covers_them_all() {
     let original = credentials(&root_ca);
     let store = open_in(&original, directory.path());
     for holder in ["lb3", "lb4"] {
-        assert!(
-            store
-                .add(crl_revoking(&root_ca, holder).as_bytes())
-                .unwrap()
-                .1
-        );
+        assert!(add_crl(&store, &crl_revoking(&root_ca, holder)));
     }
     let file_count = || std::fs::read_dir(directory.path()).unwrap().count();
     assert_eq!(file_count(), 2);
@@ -143,7 +148,7 @@ fn independent_crls_are_kept_until_one_covers_them_all() {
     let combined = root_ca
         .revoke(both, &empty_request, SystemTime::now())
         .unwrap();
-    assert!(store.add(combined.as_bytes()).unwrap().1);
+    assert!(add_crl(&store, &combined));
     assert_eq!(file_count(), 1);
 }
 
@@ -162,15 +167,21 @@ fn bundled_crls_apply_at_startup() {
     assert_eq!(store.numbers().len(), 1);
 }
 
+#[derive(Clone, Copy)]
+enum PeerReports {
+    NumbersOnly,
+    NumbersAndDigests,
+}
+
 /// Returns a view with a single peer that advertises `revocations`.
-fn view_with_peer(revocations: &Revocations, reports_digests: bool) -> View {
+fn view_with_peer(revocations: &Revocations, reports: PeerReports) -> View {
     let mut report = blank_report(
         NodeId::new("lb2").unwrap(),
         1,
         "192.0.2.2:1".parse().unwrap(),
     );
     report.revocations = revocations.numbers();
-    if reports_digests {
+    if matches!(reports, PeerReports::NumbersAndDigests) {
         report.revocation_digests = revocations.digests();
     }
     let member = Member {
@@ -209,7 +220,12 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     });
     let mut merged = BTreeSet::new();
     let source_count = |local: &Revocations, peer: &Revocations, merged: &BTreeSet<Digest>| {
-        crl_sources(&view_with_peer(peer, true), local, merged).len()
+        crl_sources(
+            &view_with_peer(peer, PeerReports::NumbersAndDigests),
+            local,
+            merged,
+        )
+        .len()
     };
     assert_eq!(source_count(&none, &lb3, &merged), 1);
     assert_eq!(source_count(&lb3, &none, &merged), 0);
@@ -222,11 +238,21 @@ fn crls_are_fetched_from_peers_that_may_have_missing_ones() {
     assert_eq!(source_count(&both, &lb3, &merged), 0);
     // A peer that reports only numbers is queried only if its number is higher.
     assert_eq!(
-        crl_sources(&view_with_peer(&lb3, false), &none, &merged).len(),
+        crl_sources(
+            &view_with_peer(&lb3, PeerReports::NumbersOnly),
+            &none,
+            &merged
+        )
+        .len(),
         1
     );
     assert_eq!(
-        crl_sources(&view_with_peer(&lb4, false), &lb3, &merged).len(),
+        crl_sources(
+            &view_with_peer(&lb4, PeerReports::NumbersOnly),
+            &lb3,
+            &merged
+        )
+        .len(),
         0
     );
 }

@@ -18,6 +18,8 @@ use tonic::{Request, Response, Status};
 use super::joins::Enrollment;
 use super::revocations::{AddCrlError, RevocationStore};
 
+const MAX_AUTHORITY_CHARS_IN_ERROR: usize = 40;
+
 #[derive(Clone)]
 pub(crate) struct TrustApi {
     pub(crate) fleet: Fleet,
@@ -70,7 +72,10 @@ pub(crate) async fn get_revocations(
     let authority = &request.get_ref().authority;
     let mut lists = trust.revocations.lists(authority).into_iter();
     let list = lists.next().ok_or_else(|| {
-        let authority = authority.chars().take(40).collect();
+        let authority = authority
+            .chars()
+            .take(MAX_AUTHORITY_CHARS_IN_ERROR)
+            .collect();
         Failure::UnknownRevocations(authority)
     })?;
     Ok(Response::new(v1::GetRevocationsResponse {
@@ -175,7 +180,8 @@ pub(crate) async fn put_issuer(
     let ca = IntermediateCa::from_pem(&trust.fleet.name, pem, files);
     let ca = ca.map_err(|error| Failure::invalid("certificate_pem", error.to_string()))?;
     audit.set_subject(ca.details().serial.to_string());
-    let intent = WriteIntent::new(author, request.comment, false);
+    let force = false;
+    let intent = WriteIntent::new(author, request.comment, force);
     let credentials = trust.revocations.credentials();
     let replace = request.replace && !is_node;
     let user_crls = credentials.intermediate_ca_crls();

@@ -28,6 +28,10 @@ const STATUS_PROBLEM_IDS: [&str; 2] = ["elb-in-clear", "server-on-loopback"];
 /// The clock skew, in seconds, at which AWS and name servers start to reject signed requests.
 const CRITICAL_CLOCK_SKEW_S: u64 = 300;
 
+const OTHERS_ANY_ACCESS: u32 = 0o007;
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_SEARCH: u32 = 0o001;
+
 /// The security checks of this node, with the parts of the agent configuration that they need.
 #[derive(Debug, Clone)]
 pub(crate) struct SecurityChecker {
@@ -41,12 +45,19 @@ pub(crate) struct SecurityChecker {
     agent_binary: Option<PathBuf>,
 }
 
+/// The user-facing text of a problem: what is wrong, why, and what to do next.
+struct ProblemText {
+    sentence: String,
+    cause: String,
+    next: String,
+}
+
 impl SecurityChecker {
     pub(crate) fn new(config: &Config) -> Self {
-        let users = config
-            .lb_agent
-            .as_ref()
-            .map(|lb_agent| lb_agent.local_users().0);
+        let users = config.lb_agent.as_ref().map(|lb_agent| {
+            let (resolved, _unresolved) = lb_agent.local_users();
+            resolved
+        });
         let users = users.iter().flat_map(|users| users.non_root_labels());
         Self {
             node: config.node_id.clone(),
@@ -104,8 +115,12 @@ impl SecurityChecker {
         problems.chain(status_problems).chain(outdated).collect()
     }
 
-    fn problem(&self, id: &str, level: Level, texts: [String; 3]) -> Problem {
-        let [sentence, cause, next] = texts;
+    fn problem(&self, id: &str, level: Level, texts: ProblemText) -> Problem {
+        let ProblemText {
+            sentence,
+            cause,
+            next,
+        } = texts;
         Problem {
             id: id.to_owned(),
             level,
@@ -121,14 +136,16 @@ impl SecurityChecker {
     fn check_key_permissions(&self) -> Option<Problem> {
         let mode = std::fs::metadata(&self.key).ok()?.permissions().mode();
         let path = self.key.display();
-        (mode & 0o007 != 0).then(|| {
-            let texts = [
-                "The node's key is world-readable".to_owned(),
-                format!("Anyone who has {path} can distribute specs as if they were the leader"),
-                format!(
+        (mode & OTHERS_ANY_ACCESS != 0).then(|| {
+            let texts = ProblemText {
+                sentence: "The node's key is world-readable".to_owned(),
+                cause: format!(
+                    "Anyone who has {path} can distribute specs as if they were the leader"
+                ),
+                next: format!(
                     "chmod o= {path}, then revoke the certificate if the machine has other users"
                 ),
-            ];
+            };
             self.problem("key-readable", Level::Critical, texts)
         })
     }
@@ -137,29 +154,30 @@ impl SecurityChecker {
         // If root left the key in a directory that the agent's user cannot search, assume that it is still there.
         let mut keys = self.root_ca_key_paths.iter();
         let key = keys.find(|key| key.try_exists().unwrap_or(true))?;
-        let texts = [
-            "The root CA's key is on a load balancer".to_owned(),
-            format!(
+        let texts = ProblemText {
+            sentence: "The root CA's key is on a load balancer".to_owned(),
+            cause: format!(
                 "Anyone who has {} can impersonate any node or user",
                 key.display()
             ),
-            "move the key to a machine that serves no traffic; agents need only ca.pem".to_owned(),
-        ];
+            next: "move the key to a machine that serves no traffic; agents need only ca.pem"
+                .to_owned(),
+        };
         Some(self.problem("authority-key-here", Level::Warning, texts))
     }
 
     fn check_local_users(&self) -> Option<Problem> {
         (!self.local_users.is_empty()).then(|| {
-            let texts = [
-                format!(
+            let texts = ProblemText {
+                sentence: format!(
                     "Local users with root-equivalent access: {}",
                     self.local_users.join("; ")
                 ),
-                "lb_agent.users lets them send any HAProxy configuration without a token"
+                cause: "lb_agent.users lets them send any HAProxy configuration without a token"
                     .to_owned(),
-                "remove the users who do not need access, or use lb_agent.tokens instead"
+                next: "remove the users who do not need access, or use lb_agent.tokens instead"
                     .to_owned(),
-            ];
+            };
             self.problem("lb-agent-open", Level::Information, texts)
         })
     }
@@ -167,14 +185,14 @@ impl SecurityChecker {
     /// Detects world-readable access logs, which agents up to 0.2.0 wrote.
     fn check_access_logs(&self) -> Option<Problem> {
         let directory = self.access_logs.as_ref()?;
-        let texts = [
-            "Access logs are world-readable".to_owned(),
-            format!(
+        let texts = ProblemText {
+            sentence: "Access logs are world-readable".to_owned(),
+            cause: format!(
                 "Request URLs may contain tokens, for example in {}",
                 find_world_readable_file(directory)?.display()
             ),
-            format!("chmod -R o= {}", directory.display()),
-        ];
+            next: format!("chmod -R o= {}", directory.display()),
+        };
         Some(self.problem("access-logs-readable", Level::Warning, texts))
     }
 
@@ -183,11 +201,12 @@ impl SecurityChecker {
     fn check_agent_exposure(&self, renderer: &Renderer) -> Option<Problem> {
         let spec = renderer.fleet.specs.newest()?;
         let warnings = renderer.resolver.known().agents.warnings(&spec.spec);
-        let texts = [
-            "Clients can reach an agent through HAProxy".to_owned(),
-            format!("In the spec, {}", warnings.first()?),
-            "run `hafleet spec get > spec.yaml`, remove the server, and apply the file".to_owned(),
-        ];
+        let texts = ProblemText {
+            sentence: "Clients can reach an agent through HAProxy".to_owned(),
+            cause: format!("In the spec, {}", warnings.first()?),
+            next: "run `hafleet spec get > spec.yaml`, remove the server, and apply the file"
+                .to_owned(),
+        };
         Some(self.problem("clients-reach-agent", Level::Warning, texts))
     }
 
@@ -199,28 +218,29 @@ impl SecurityChecker {
             let writable = file::find_writable_by_non_root(&binary)?.to_owned();
             Some((binary, writable))
         })?;
-        let texts = [
-            "Other users can modify a binary that root runs".to_owned(),
-            format!(
+        let texts = ProblemText {
+            sentence: "Other users can modify a binary that root runs".to_owned(),
+            cause: format!(
                 "They can write to {}, and so make {} run arbitrary code",
                 writable.display(),
                 binary.display()
             ),
-            "install the binary where only root can write, such as /usr/local/bin, and update its \
-             path in the agent's unit or agent.toml"
+            next: "install the binary where only root can write, such as /usr/local/bin, and \
+                   update its path in the agent's unit or agent.toml"
                 .to_owned(),
-        ];
+        };
         Some(self.problem("program-open", Level::Warning, texts))
     }
 
     fn check_haproxy_user(&self, inspector: &Inspector) -> Option<Problem> {
         let reason = inspector.process_user()?.root_reason?;
-        let texts = [
-            "HAProxy serves traffic as root".to_owned(),
-            reason,
-            "set global.user in the spec to an unprivileged user, unless a feature needs root"
-                .to_owned(),
-        ];
+        let texts = ProblemText {
+            sentence: "HAProxy serves traffic as root".to_owned(),
+            cause: reason,
+            next:
+                "set global.user in the spec to an unprivileged user, unless a feature needs root"
+                    .to_owned(),
+        };
         Some(self.problem("haproxy-as-root", Level::Warning, texts))
     }
 
@@ -229,32 +249,38 @@ impl SecurityChecker {
             Ok(layers) if !layers.calls => (
                 "specs-unfiltered",
                 Level::Warning,
-                [
-                    "Viewers and operators cannot check specs, and other specs are checked in a weaker sandbox",
-                    "System call filtering (seccomp) is unavailable",
-                    "copy SystemCallFilter= from the packaged unit to the agent's unit",
-                ]
-                .map(str::to_owned),
+                ProblemText {
+                    sentence: "Viewers and operators cannot check specs, and other specs are \
+                               checked in a weaker sandbox"
+                        .to_owned(),
+                    cause: "System call filtering (seccomp) is unavailable".to_owned(),
+                    next: "copy SystemCallFilter= from the packaged unit to the agent's unit"
+                        .to_owned(),
+                },
             ),
             Ok(layers) if !layers.files => (
                 "specs-see-files",
                 Level::Information,
-                [
-                    "Only file permissions restrict what a spec can read during validation",
-                    "Landlock is unavailable: Linux is older than 5.13, or the unit forbids it",
-                    "upgrade the kernel, or use SystemCallFilter= from the packaged unit",
-                ]
-                .map(str::to_owned),
+                ProblemText {
+                    sentence:
+                        "Only file permissions restrict what a spec can read during validation"
+                            .to_owned(),
+                    cause:
+                        "Landlock is unavailable: Linux is older than 5.13, or the unit forbids it"
+                            .to_owned(),
+                    next: "upgrade the kernel, or use SystemCallFilter= from the packaged unit"
+                        .to_owned(),
+                },
             ),
             Ok(_) => return None,
             Err(error) => (
                 "specs-unchecked",
                 Level::Warning,
-                [
-                    "The node cannot validate any spec".to_owned(),
-                    error.to_string(),
-                    format!("check the agent's log on {}", self.node),
-                ],
+                ProblemText {
+                    sentence: "The node cannot validate any spec".to_owned(),
+                    cause: error.to_string(),
+                    next: format!("check the agent's log on {}", self.node),
+                },
             ),
         };
         Some(self.problem(id, level, texts))
@@ -267,16 +293,16 @@ impl SecurityChecker {
         let source = sources
             .iter()
             .find(|source| source.number > local_number(&source.authority))?;
-        let texts = [
-            "Revoked certificates are still accepted".to_owned(),
-            format!(
+        let texts = ProblemText {
+            sentence: "Revoked certificates are still accepted".to_owned(),
+            cause: format!(
                 "{} has revocation list {}, but this node has list {}",
                 source.node,
                 source.number,
                 local_number(&source.authority)
             ),
-            format!("hafleet --endpoint {} pki publish-revocations", self.node),
-        ];
+            next: format!("hafleet --endpoint {} pki publish-revocations", self.node),
+        };
         Some(self.problem("revocation-missing", Level::Warning, texts))
     }
 
@@ -286,12 +312,13 @@ impl SecurityChecker {
         if report.origin.is_some() || !report.held.contains_key(&DocumentKind::Spec) {
             return None;
         }
-        let texts = [
-            "The fleet has no identity, so another fleet's spec could replace its own".to_owned(),
-            "An identity is assigned once all live agents support it and a quorum stores it"
+        let texts = ProblemText {
+            sentence: "The fleet has no identity, so another fleet's spec could replace its own"
                 .to_owned(),
-            "upgrade all agents, and make sure that a quorum is live".to_owned(),
-        ];
+            cause: "An identity is assigned once all live agents support it and a quorum stores it"
+                .to_owned(),
+            next: "upgrade all agents, and make sure that a quorum is live".to_owned(),
+        };
         Some(self.problem("fleet-nameless", Level::Warning, texts))
     }
 
@@ -302,25 +329,25 @@ impl SecurityChecker {
             false => Level::Warning,
         };
         let direction = if skew_s > 0 { "ahead of" } else { "behind" };
-        let texts = [
-            format!(
+        let texts = ProblemText {
+            sentence: format!(
                 "The clock is {} s {direction} the other nodes",
                 skew_s.unsigned_abs()
             ),
-            "Certificates become valid and expire at the wrong time on this node".to_owned(),
-            "synchronise the clock with chrony or systemd-timesyncd".to_owned(),
-        ];
+            cause: "Certificates become valid and expire at the wrong time on this node".to_owned(),
+            next: "synchronise the clock with chrony or systemd-timesyncd".to_owned(),
+        };
         Some(self.problem("clock-apart", level, texts))
     }
 
     fn check_secrets_encrypted(&self, cluster: &Cluster) -> Option<Problem> {
         let secrets = cluster.document(DocumentKind::Secrets).borrow().clone()?;
         (!SealedText::is_sealed(secrets.body())).then(|| {
-            let texts = [
-                "The private keys of TLS certificates are stored unencrypted".to_owned(),
-                "A live agent is too old to read encrypted keys".to_owned(),
-                "upgrade all agents; the keys are then encrypted within a minute".to_owned(),
-            ];
+            let texts = ProblemText {
+                sentence: "The private keys of TLS certificates are stored unencrypted".to_owned(),
+                cause: "A live agent is too old to read encrypted keys".to_owned(),
+                next: "upgrade all agents; the keys are then encrypted within a minute".to_owned(),
+            };
             self.problem("secrets-open", Level::Warning, texts)
         })
     }
@@ -350,12 +377,13 @@ impl SecurityChecker {
         };
         let mut nodes = sealed.nodes().filter_map(|node| node.parse().ok());
         let node = nodes.find(is_revoked)?;
-        let texts = [
-            "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
-            format!("The keys are also encrypted for {node}"),
-            "run `hafleet certificate rotate-key`, then reissue the certificates with new keys"
-                .to_owned(),
-        ];
+        let texts = ProblemText {
+            sentence: "A revoked node can decrypt the private keys of TLS certificates".to_owned(),
+            cause: format!("The keys are also encrypted for {node}"),
+            next:
+                "run `hafleet certificate rotate-key`, then reissue the certificates with new keys"
+                    .to_owned(),
+        };
         Some(self.problem("secrets-of-revoked", Level::Warning, texts))
     }
 }
@@ -366,7 +394,7 @@ fn find_world_readable_file(directory: &Path) -> Option<PathBuf> {
         let metadata = path.metadata();
         metadata.map_or(0, |metadata| metadata.permissions().mode())
     };
-    if mode(directory) & 0o001 == 0 {
+    if mode(directory) & OTHERS_SEARCH == 0 {
         return None;
     }
     let mut entries = directory.read_dir().ok()?.flatten();
@@ -374,7 +402,7 @@ fn find_world_readable_file(directory: &Path) -> Option<PathBuf> {
         let (file_type, path) = (entry.file_type().ok()?, entry.path());
         match file_type.is_dir() {
             true => find_world_readable_file(&path),
-            false => (file_type.is_file() && mode(&path) & 0o004 != 0).then_some(path),
+            false => (file_type.is_file() && mode(&path) & OTHERS_READ != 0).then_some(path),
         }
     })
 }

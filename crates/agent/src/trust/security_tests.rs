@@ -41,7 +41,8 @@ fn world_readable_key_is_reported() {
 #[test]
 fn root_ca_key_on_a_node_is_reported() {
     let (dir, mut checker) = checker_with("");
-    checker.root_ca_key_paths[1] = dir.path().join("made-by-init");
+    let [_beside_root_ca, left_by_init] = &mut checker.root_ca_key_paths;
+    *left_by_init = dir.path().join("made-by-init");
     assert_eq!(documented_id(checker.check_root_ca_key()), None);
     for file in ["made-by-init", "ca-key.pem"] {
         let path = dir.path().join(file);
@@ -109,6 +110,7 @@ fn binary_writable_by_others_is_reported() {
     let writable = dir.path().join("haproxy");
     fs::copy(system_binary, &writable).unwrap();
     fs::set_permissions(&writable, Permissions::from_mode(0o777)).unwrap();
-    let id = documented_id(checker.check_binary_permissions([Some(system_binary), Some(&writable)]));
+    let id =
+        documented_id(checker.check_binary_permissions([Some(system_binary), Some(&writable)]));
     assert_eq!(id.as_deref(), Some("program-open"));
 }

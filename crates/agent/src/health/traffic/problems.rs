@@ -17,7 +17,8 @@ const OUTLIER_FACTOR: u64 = 3;
 /// The fraction of unanswered requests that is critical. A web page takes about 20 requests, so most users notice.
 const CRITICAL_UNANSWERED: f64 = 0.05;
 /// The fraction and count from which 5xx responses are critical. Both are high, as applications return some anyway.
-const CRITICAL_ERRORS: (f64, u64) = (0.5, 20);
+const CRITICAL_5XX_FRACTION: f64 = 0.5;
+const CRITICAL_5XX_COUNT: u64 = 20;
 
 pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<Problem> {
     let outliers = find_outliers(snapshot);
@@ -29,6 +30,12 @@ pub(in crate::health) fn detect_problems(snapshot: &HealthSnapshot<'_>) -> Vec<P
 fn serving_nodes<'a>(snapshot: &'a HealthSnapshot<'_>) -> impl Iterator<Item = &'a Member> {
     let balancers = snapshot.live_balancers();
     balancers.filter(|member| member.report.data_plane.health == DataPlaneHealth::Up)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Proxy<'a> {
+    is_frontend: bool,
+    name: &'a str,
 }
 
 /// One node's report of failures at a proxy.
@@ -43,7 +50,7 @@ struct Incident<'a> {
 /// problems `backend-down` and `lb-worse` already report those.
 fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) -> Vec<Problem> {
     let mut down_backends = BTreeSet::new();
-    let mut proxies: BTreeMap<(bool, &str), Vec<Incident<'_>>> = BTreeMap::new();
+    let mut proxies: BTreeMap<Proxy<'_>, Vec<Incident<'_>>> = BTreeMap::new();
     for member in serving_nodes(snapshot) {
         let backends = member.report.backends.worst.iter();
         down_backends.extend(
@@ -59,7 +66,10 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             (&traffic_failures.failing, false),
         ] {
             for failures in list {
-                let incidents = proxies.entry((failures.is_frontend, &failures.name));
+                let incidents = proxies.entry(Proxy {
+                    is_frontend: failures.is_frontend,
+                    name: &failures.name,
+                });
                 incidents.or_default().push(Incident {
                     member,
                     failures,
@@ -68,7 +78,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
             }
         }
     }
-    proxies.retain(|&(is_frontend, name), incidents| {
+    proxies.retain(|&Proxy { is_frontend, name }, incidents| {
         let is_outlier = |incident: &Incident<'_>| {
             let id = &incident.member.report.id;
             (outliers.iter())
@@ -84,7 +94,7 @@ fn incident_problems(snapshot: &HealthSnapshot<'_>, outliers: &[Outlier<'_>]) ->
 
 fn describe(
     snapshot: &HealthSnapshot<'_>,
-    (is_frontend, name): (bool, &str),
+    Proxy { is_frontend, name }: Proxy<'_>,
     incidents: &[Incident<'_>],
 ) -> Problem {
     let mut requests = Ratio::default();
@@ -102,7 +112,9 @@ fn describe(
     let is_unanswered = incidents.iter().any(|incident| incident.is_unanswered);
     let is_critical = match is_unanswered {
         true => requests.fraction() >= CRITICAL_UNANSWERED,
-        false => requests.fraction() >= CRITICAL_ERRORS.0 && requests.failed >= CRITICAL_ERRORS.1,
+        false => {
+            requests.fraction() >= CRITICAL_5XX_FRACTION && requests.failed >= CRITICAL_5XX_COUNT
+        }
     };
     let level = if is_critical {
         Level::Critical
@@ -192,7 +204,9 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let worst_failure_count = outliers.get(id).map(|worst_failure_count| worst_failure_count.stats.failed);
+            let worst_failure_count = outliers
+                .get(id)
+                .map(|worst_failure_count| worst_failure_count.stats.failed);
             if !snapshot.is_drained(&member.report)
                 && worst_failure_count.is_none_or(|worst| worst < stats.failed)
             {

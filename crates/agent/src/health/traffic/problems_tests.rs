@@ -76,11 +76,17 @@ fn sentences(view: &View) -> Vec<String> {
     problems.map(|problem| problem.sentence).collect()
 }
 
+#[derive(Clone, Copy)]
+enum ProxyKind {
+    Frontend,
+    Backend,
+}
+
 /// Returns an incident in which 100 of 200 requests fail, starting with spec 4.`change`.
-fn unanswered(name: &str, is_frontend: bool, change: u64) -> Option<TrafficFailures> {
+fn unanswered(name: &str, kind: ProxyKind, change: u64) -> Option<TrafficFailures> {
     let incident = ProxyFailures {
         name: name.into(),
-        is_frontend,
+        is_frontend: matches!(kind, ProxyKind::Frontend),
         requests: 200,
         unanswered: 100,
         since_ms: 5_000,
@@ -108,7 +114,9 @@ fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
 
 #[test]
 fn unrouted_requests_name_the_change_and_suggest_rollback() {
-    let view = fleet(3, |_, report| report.answers = unanswered("web", true, 33));
+    let view = fleet(3, |_, report| {
+        report.answers = unanswered("web", ProxyKind::Frontend, 33)
+    });
     let problems = detect(&view);
     assert_eq!(problems.len(), 1);
     let problem = &problems[0];
@@ -123,7 +131,9 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
     assert_eq!(problem.cause, "Started with spec 4.33");
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // Revision 4.32 is not the newest, so a rollback would also undo 4.33.
-    let view = fleet(3, |_, report| report.answers = unanswered("web", true, 32));
+    let view = fleet(3, |_, report| {
+        report.answers = unanswered("web", ProxyKind::Frontend, 32)
+    });
     assert_eq!(detect(&view)[0].next, "hafleet spec diff 4.32");
 }
 
@@ -131,7 +141,7 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
 fn server_errors_are_critical_from_50_percent() {
     for (failed, level) in [(40, Level::Warning), (100, Level::Critical)] {
         let view = fleet(2, move |_, report| {
-            let mut failures = unanswered("site", false, 33).unwrap();
+            let mut failures = unanswered("site", ProxyKind::Backend, 33).unwrap();
             failures.failing = std::mem::take(&mut failures.unanswered);
             failures.failing[0].unanswered = failed;
             report.answers = Some(failures);
@@ -149,7 +159,7 @@ fn server_errors_are_critical_from_50_percent() {
 fn down_backend_is_not_reported_twice() {
     let view = |is_down| {
         fleet(2, move |number, report| {
-            report.answers = unanswered("site", false, 33);
+            report.answers = unanswered("site", ProxyKind::Backend, 33);
             let failure = DegradedBackend {
                 backend: "site".into(),
                 is_down,
@@ -159,7 +169,9 @@ fn down_backend_is_not_reported_twice() {
                 cause: String::new(),
                 since_ms: 0,
             };
-            report.backends.worst = vec![failure; usize::from(number == 1)];
+            if number == 1 {
+                report.backends.worst = vec![failure];
+            }
         })
     };
     assert_eq!(detect(&view(false)).len(), 1);
@@ -181,8 +193,9 @@ fn node_with_more_failures_than_peers_is_reported() {
     assert_eq!(sentences_for_failures([90, 100, 110]), Vec::<String>::new());
     assert_eq!(sentences_for_failures([0, 0, 9]), Vec::<String>::new());
     let only_lb1_has_data = fleet(2, |number, report| {
-        report.paces = backend_stats(90, 20);
-        report.paces.truncate(usize::from(number == 1));
+        if number == 1 {
+            report.paces = backend_stats(90, 20);
+        }
     });
     assert_eq!(detect(&only_lb1_has_data), []);
 }
@@ -193,7 +206,7 @@ fn latency_is_compared_within_a_zone() {
         sentences(&fleet(3, move |number, report| {
             let is_slow = number == 3;
             report.paces = backend_stats(0, if is_slow { 300 } else { 20 });
-            report.zone = is_slow.then(|| zone.into()).or(Some("a".into()));
+            report.zone = Some(if is_slow { zone } else { "a" }.into());
         }))
     };
     assert_eq!(

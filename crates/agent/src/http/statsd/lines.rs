@@ -8,6 +8,7 @@ use crate::config::{StatsdConfig, StatsdFormat};
 /// The largest payload that common receivers accept and that networks carry without fragmentation.
 const MAX_DATAGRAM: usize = 1_432;
 
+/// Encodes `batch` with one line per metric. The StatsD type is `g` for a gauge and `c` for a counter.
 pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &MetricBatch) -> Vec<String> {
     let gauges = batch.gauges.iter().map(|metric| (metric, 'g'));
     let counters = batch.counters.iter().map(|metric| (metric, 'c'));
@@ -31,16 +32,19 @@ pub(super) fn datagrams(config: &StatsdConfig, node: &str, batch: &MetricBatch) 
 /// Formats a StatsD line, whose metric name identifies the frontend, backend or server.
 fn plain_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: char) -> String {
     let (subject, name) = key;
-    let (prefix, node) = (sanitize(&config.prefix, true), sanitize(node, false));
+    let (prefix, node) = (
+        sanitize(&config.prefix, Dots::Keep),
+        sanitize(node, Dots::Replace),
+    );
     let scope = match subject {
         Subject::Process => String::new(),
-        Subject::Frontend(frontend) => format!(".frontend.{}", sanitize(frontend, false)),
-        Subject::Backend(backend) => format!(".backend.{}", sanitize(backend, false)),
+        Subject::Frontend(frontend) => format!(".frontend.{}", sanitize(frontend, Dots::Replace)),
+        Subject::Backend(backend) => format!(".backend.{}", sanitize(backend, Dots::Replace)),
         Subject::Server { backend, name } => {
             format!(
                 ".server.{}.{}",
-                sanitize(backend, false),
-                sanitize(name, false)
+                sanitize(backend, Dots::Replace),
+                sanitize(name, Dots::Replace)
             )
         }
     };
@@ -54,25 +58,43 @@ fn tagged_line(config: &StatsdConfig, node: &str, key: &Key, value: u64, kind: c
         Subject::Process => ("", String::new()),
         Subject::Frontend(frontend) => (
             ".frontend",
-            format!(",frontend:{}", sanitize(frontend, true)),
+            format!(",frontend:{}", sanitize(frontend, Dots::Keep)),
         ),
-        Subject::Backend(backend) => (".backend", format!(",backend:{}", sanitize(backend, true))),
+        Subject::Backend(backend) => (
+            ".backend",
+            format!(",backend:{}", sanitize(backend, Dots::Keep)),
+        ),
         Subject::Server { backend, name } => {
-            let (backend, name) = (sanitize(backend, true), sanitize(name, true));
+            let (backend, name) = (sanitize(backend, Dots::Keep), sanitize(name, Dots::Keep));
             (".server", format!(",backend:{backend},name:{name}"))
         }
     };
-    let (prefix, node) = (sanitize(&config.prefix, true), sanitize(node, true));
+    let (prefix, node) = (
+        sanitize(&config.prefix, Dots::Keep),
+        sanitize(node, Dots::Keep),
+    );
     let mut line = format!("{prefix}{scope}.{name}:{value}|{kind}|#node:{node}{tags}");
     for (tag, value) in &config.tags {
         // Writing to a `String` cannot fail.
-        let _ = write!(line, ",{}:{}", sanitize(tag, false), sanitize(value, true));
+        let _ = write!(
+            line,
+            ",{}:{}",
+            sanitize(tag, Dots::Replace),
+            sanitize(value, Dots::Keep)
+        );
     }
     line
 }
 
+#[derive(Clone, Copy)]
+enum Dots {
+    Keep,
+    Replace,
+}
+
 /// Replaces unsafe characters with `_`. In a StatsD name, a dot would add a hierarchy level.
-fn sanitize(text: &str, allow_dots: bool) -> String {
+fn sanitize(text: &str, dots: Dots) -> String {
+    let allow_dots = matches!(dots, Dots::Keep);
     let is_safe =
         |c: char| c.is_ascii_alphanumeric() || "-_".contains(c) || (allow_dots && c == '.');
     text.chars()

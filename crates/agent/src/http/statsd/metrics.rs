@@ -79,7 +79,7 @@ impl CounterTracker {
         let requests = clients.requests.saturating_sub(previous.requests);
         let errors = clients.errors.saturating_sub(previous.errors);
         let deltas = [(key("requests"), requests), (key("errors"), errors)];
-        let deltas = deltas.into_iter().filter(|(_, deltas)| *deltas > 0);
+        let deltas = deltas.into_iter().filter(|(_, delta)| *delta > 0);
         batch.counters.extend(deltas);
         Some(batch)
     }
@@ -204,7 +204,11 @@ mod tests {
         assert_eq!((sessions(&unchanged), unchanged.counters.len()), (None, 0));
         // Process 8 is serving, and process 7 is draining.
         let after_reload = round(process_output(8, 0, 5), &[process_output(7, 1, 42)]);
-        assert_eq!(sessions(&after_reload), Some(7));
+        assert_eq!(
+            sessions(&after_reload),
+            Some(7),
+            "5 new sessions in process 8, and 2 in process 7"
+        );
         let connections = (Subject::Process, "current_connections");
         assert_eq!(after_reload.gauges[&connections], 6);
         let server = Subject::Server {

@@ -5,7 +5,7 @@
 mod lines;
 mod metrics;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
 use hafleet_dataplane::LocalNode;
@@ -51,7 +51,8 @@ impl StatsdLoop {
         let mask = kinds.iter().map(|kind| kind.mask()).sum();
         let inspector = &self.local.renderer.inspector;
         let clients = self.local.traffic().await.ok()?.total;
-        let serving = inspector.raw_stats(mask, true).await.ok()??;
+        let with_info = true;
+        let serving = inspector.raw_stats(mask, with_info).await.ok()??;
         let old = inspector.old_process_stats().await;
         let batch = block_in_place(|| self.tracker.next_batch(clients, &serving, &old))?;
         let node = self.local.fleet.node.as_str();
@@ -79,8 +80,8 @@ async fn send(receiver: &str, datagrams: &[String]) -> Result<(), String> {
     let address = lookup_host(receiver).await.map_err(to_message)?.next();
     let address = address.ok_or("the host name resolves to no address")?;
     let local_address: SocketAddr = match address {
-        SocketAddr::V4(_) => ([0, 0, 0, 0], 0).into(),
-        SocketAddr::V6(_) => ([0_u16; 8], 0).into(),
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
     };
     let socket = UdpSocket::bind(local_address).await.map_err(to_message)?;
     socket.connect(address).await.map_err(to_message)?;
