@@ -68,7 +68,9 @@ pub(crate) async fn run(
         Some(file) => file.format_diagnostic(&rule.clone().into()),
         None => format_rule(rule),
     };
-    printer.print(&route, |route| format_route(&args.url, route, describe_rule))
+    printer.print(&route, |route| {
+        format_route(&args.url, route, describe_rule)
+    })
 }
 
 async fn trace_locally(args: &RouteArgs, file: &SpecFile) -> Result<v1::GetRouteResponse, Failure> {
@@ -155,7 +157,7 @@ fn format_route(
     for rule in &route.rules {
         text.push_str(&format!("  matched {}\n", describe_rule(rule)));
     }
-    // `differences` lists the rules that the trace could not evaluate as the running HAProxy would.
+    // `differences` lists the rules that the trace omitted, such as rate limits.
     for rule in &route.differences {
         text.push_str(&format!("  skipped: {}\n", describe_rule(rule)));
     }

@@ -14,7 +14,7 @@ use super::server_args::{ServerCommand, ServerEditArgs, ServerStateArgs, WaitArg
 use super::{client_impact, edit, server_list};
 use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
-use crate::options::{BasicWriteArgs, Target};
+use crate::options::{BasicWriteArgs, Expiry, Target};
 use crate::print::Printer;
 use crate::progress::Progress;
 use crate::prompt::ConfirmArgs;
@@ -52,13 +52,13 @@ pub(crate) async fn run(
             let request = client.request(message);
             let response = into_message(client.admin.set_server_state(request).await)?;
             let summary = format!("{server} is back in service");
-            report_and_wait(client, &response, &summary, (&write, &wait), printer).await
+            report_and_wait(client, &response, &summary, &write, &wait, printer).await
         }
         ServerCommand::Weight {
             server,
             weight,
             consent,
-            lasting,
+            lasting: expiry,
             write,
             wait,
         } => {
@@ -66,11 +66,12 @@ pub(crate) async fn run(
             if weight == Some(0) {
                 confirm_if_last_server(consent, &server, &client, printer).await?;
             }
+            let Expiry(expires_in) = expiry.lasting;
             let request = client.request(v1::SetServerWeightRequest {
                 backend: server.backend.clone(),
                 server: server.server.clone(),
                 weight: weight.map(u32::from),
-                lasting: lasting.lasting.0.map(duration),
+                lasting: expires_in.map(duration),
                 comment: write.comment.clone(),
                 force_without_majority: write.force_without_majority,
             });
@@ -79,7 +80,7 @@ pub(crate) async fn run(
                 Some(weight) => format!("{server} has weight {weight}"),
                 None => format!("{server} has its configured weight"),
             };
-            report_and_wait(client, &response, &summary, (&write, &wait), printer).await
+            report_and_wait(client, &response, &summary, &write, &wait, printer).await
         }
     }
 }
@@ -93,11 +94,12 @@ async fn set_state(
     let ServerStateArgs {
         server,
         consent,
-        lasting,
+        lasting: expiry,
         write,
         wait,
     } = args;
-    let message = state_request(state, server, lasting.lasting.0, write);
+    let Expiry(expires_in) = expiry.lasting;
+    let message = state_request(state, server, expires_in, write);
     let mut client = Client::connect(target).await?;
     confirm_if_last_server(*consent, server, &client, printer).await?;
     let request = client.request(message);
@@ -106,7 +108,7 @@ async fn set_state(
         v1::ServerState::Drain => format!("{server} is draining"),
         _ => format!("{server} is in maintenance"),
     };
-    report_and_wait(client, &response, &summary, (write, wait), printer).await
+    report_and_wait(client, &response, &summary, write, wait, printer).await
 }
 
 /// Prompts for confirmation if `server` is the last available server of its backend.
@@ -142,7 +144,8 @@ async fn report_and_wait(
     client: Client,
     response: &v1::WriteOverrideResponse,
     summary: &str,
-    (write, wait): (&BasicWriteArgs, &WaitArgs),
+    write: &BasicWriteArgs,
+    wait: &WaitArgs,
     printer: Printer,
 ) -> Result<(), Failure> {
     // The nodes apply even a write that has no quorum, so wait for them before returning the quorum error.

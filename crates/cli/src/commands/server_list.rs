@@ -137,8 +137,9 @@ fn format_servers(reports: &[ServerReport]) -> String {
             .first()
             .map(|report| report.check.clone())
             .unwrap_or_default();
+        let (backend, name) = server;
         vec![
-            plain(format!("{}/{}", server.0, server.1)),
+            plain(format!("{backend}/{name}")),
             (status.clone(), tone),
             plain(duration),
             plain(seen_by),
@@ -182,7 +183,7 @@ mod tests {
 
     #[test]
     fn unknown_backend_suggests_closest_name() {
-        let output = unknown_backend_error("sight", vec!["site".into(), "api".into()]).to_string();
+        let output = unknown_backend_error("sitte", vec!["site".into(), "api".into()]).to_string();
         assert!(output.contains("did you mean \"site\"?"), "{output}");
     }
 }

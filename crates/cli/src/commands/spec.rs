@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
 
-/// Runs a read-only `spec` subcommand. The caller dispatches the other subcommands itself.
+/// Runs a read-only `spec` subcommand.
 pub(crate) async fn run(
     command: SpecCommand,
     target: &Target,
@@ -75,6 +75,7 @@ pub(crate) async fn run(
                 format_examples(selected)
             })
         }
+        // The caller dispatches these subcommands itself, so they never get here.
         SpecCommand::Conflicts(_)
         | SpecCommand::Rollback { .. }
         | SpecCommand::Check { .. }
@@ -186,7 +187,7 @@ fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     let nodes = canary.node_ids.join(", ");
     let outcome = format!("rolled back on {nodes}: {}", canary.reason);
     let parts = [provenance.comment, outcome];
-    let parts = parts.iter().filter(|parts| !parts.is_empty());
+    let parts = parts.iter().filter(|part| !part.is_empty());
     v1::RevisionInfo {
         revision: "canary".to_owned(),
         digest: canary.digest.clone(),
@@ -227,6 +228,7 @@ fn format_written_at(info: &v1::RevisionInfo) -> String {
 
 /// Formats a timestamp in UTC, or `-` if it is absent.
 pub(crate) fn format_timestamp(timestamp: Option<&pbjson_types::Timestamp>) -> String {
-    let timestamp = timestamp.and_then(|timestamp| jiff::Timestamp::from_second(timestamp.seconds).ok());
+    let timestamp =
+        timestamp.and_then(|timestamp| jiff::Timestamp::from_second(timestamp.seconds).ok());
     timestamp.map_or_else(|| "-".to_owned(), |timestamp| timestamp.to_string())
 }

@@ -228,12 +228,9 @@ fn format_removed_nodes(status: &v1::FleetStatus) -> Option<String> {
             )
         });
     let mut entries: Vec<_> = entries.collect();
-    if let Some(more) = removed
-        .len()
-        .checked_sub(MAX_LISTED_REMOVED_NODES)
-        .filter(|more| *more > 0)
-    {
-        entries.push(format!("{more} more"));
+    let unlisted_count = removed.len().saturating_sub(MAX_LISTED_REMOVED_NODES);
+    if unlisted_count > 0 {
+        entries.push(format!("{unlisted_count} more"));
     }
     (!entries.is_empty()).then(|| format!("removed {}", entries.join(", ")))
 }
@@ -328,62 +325,72 @@ pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
 }
 
 fn row(node: &v1::NodeStatus) -> Vec<(String, Tone)> {
+    let pid = match node.haproxy.as_ref().map_or(0, |haproxy| haproxy.pid) {
+        0 => "-".to_owned(),
+        pid => pid.to_string(),
+    };
+    let last_change = node.apply.clone().unwrap_or_default().change;
+    vec![
+        plain(&node.id),
+        plain(&node.address),
+        state_cell(node),
+        haproxy_cell(node),
+        plain(pid),
+        spec_cell(node),
+        plain(last_change),
+        certificate_cell(node),
+    ]
+}
+
+fn state_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let is_live = node.liveness() == node_status::Liveness::Live;
-    let state = match (is_live, node.leader) {
+    let (mut label, mut tone) = match (is_live, node.leader) {
         (true, true) => ("leader".to_owned(), Tone::Good),
         (true, false) => ("live".to_owned(), Tone::Good),
         (false, _) => ("dead".to_owned(), Tone::Bad),
     };
-    // A removed node that has rejoined does not count toward the quorum yet. A witness votes, but runs no HAProxy.
-    let state = match (node.witness, node.removed) {
-        (_, true) => (format!("{}, not in quorum yet", state.0), Tone::Warning),
-        (true, false) => (format!("{}, witness", state.0), state.1),
-        (false, false) => state,
-    };
-    let state = match node.drained {
-        Some(_) if is_live => (format!("{}, drained", state.0), Tone::Warning),
-        _ => state,
-    };
+    // A removed node does not count toward the quorum until it is readmitted. A witness votes, but runs no HAProxy.
+    if node.removed {
+        label.push_str(", not in quorum yet");
+        tone = Tone::Warning;
+    } else if node.witness {
+        label.push_str(", witness");
+    }
+    if is_live && node.drained.is_some() {
+        label.push_str(", drained");
+        tone = Tone::Warning;
+    }
+    (label, tone)
+}
+
+fn haproxy_cell(node: &v1::NodeStatus) -> (String, Tone) {
+    if node.witness {
+        return plain("-");
+    }
+    if node.liveness() != node_status::Liveness::Live {
+        return ("?".to_owned(), Tone::Warning);
+    }
     let haproxy = node.haproxy.clone().unwrap_or_default();
     // Strip the distribution's suffix, such as `-1+deb12u4`.
     let version = haproxy.version.split(['-', '+', '~']).next();
     let version = version.unwrap_or_default();
-    let health = match haproxy.health() {
+    match haproxy.health() {
         haproxy_status::Health::Up => (format!("up {version}"), Tone::Good),
         haproxy_status::Health::Down => (format!("down {version}"), Tone::Bad),
         _ => (format!("idle {version}"), Tone::Plain),
-    };
-    let pid = if haproxy.pid == 0 {
-        "-".to_owned()
-    } else {
-        haproxy.pid.to_string()
-    };
+    }
+}
+
+fn spec_cell(node: &v1::NodeStatus) -> (String, Tone) {
     let apply = node.apply.clone().unwrap_or_default();
-    let spec = match apply.state() {
+    match apply.state() {
         apply_status::State::Applied => (apply.revision.clone(), Tone::Good),
         apply_status::State::Applying => (format!("{} applying", apply.revision), Tone::Warning),
         apply_status::State::Failed => (format!("{} rejected", apply.revision), Tone::Bad),
         _ if !node.tries.is_empty() => ("canary".to_owned(), Tone::Warning),
         _ if node.own_configuration.is_some() => ("local".to_owned(), Tone::Warning),
         _ => ("-".to_owned(), Tone::Plain),
-    };
-    let health = if node.witness {
-        plain("-")
-    } else if is_live {
-        health
-    } else {
-        ("?".to_owned(), Tone::Warning)
-    };
-    vec![
-        plain(&node.id),
-        plain(&node.address),
-        state,
-        health,
-        plain(pid),
-        spec,
-        plain(apply.change),
-        certificate_cell(node),
-    ]
+    }
 }
 
 fn certificate_cell(node: &v1::NodeStatus) -> (String, Tone) {

@@ -37,22 +37,22 @@ fn exit_unknown(printer: Printer, failure: &Failure) -> ExitCode {
 }
 
 pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) -> ExitCode {
-    let health_filter = health_subset(&args.check);
+    let subset = health_subset(&args.check);
     let is_dns = matches!(args.check, CheckCommand::Dns);
     let check = build_check(args.check);
     let run = async {
         let mut querier = Querier::new(&args.question, target).await?;
         let mut result = querier.check(&check).await?;
-        if let Some((name, prefix)) = health_filter {
-            result = result.filter_problems(name, prefix);
+        if let Some(subset) = subset {
+            result = result.filter_problems(subset.check_name, subset.problem_id_prefix);
         }
-        if let (true, Querier::Fleet { client, .. }) = (is_dns, &mut querier) {
+        if is_dns && let Querier::Fleet { client, .. } = &mut querier {
             super::dns::add_last_read(client, &mut result).await;
         }
         Ok::<_, Failure>(result)
     };
     let result = run.await.unwrap_or_else(|failure| {
-        let name = health_filter.map_or(check.name(), |(name, _)| name);
+        let name = subset.map_or(check.name(), |subset| subset.check_name);
         Answer::unknown(name, failure.to_string())
     });
     let printed = printer.print(&check_to_json(&result), |_| {
@@ -72,11 +72,23 @@ pub(crate) async fn check(args: CheckArgs, target: &Target, printer: Printer) ->
     }
 }
 
-/// Returns the name and the problem ID prefix of a check that reports a subset of the health check's problems.
-fn health_subset(command: &CheckCommand) -> Option<(&'static str, &'static str)> {
+/// A check that runs the health check, and reports only the problems whose ID has a given prefix.
+#[derive(Clone, Copy)]
+struct HealthSubset {
+    check_name: &'static str,
+    problem_id_prefix: &'static str,
+}
+
+fn health_subset(command: &CheckCommand) -> Option<HealthSubset> {
     match command {
-        CheckCommand::Dns => Some(("dns", "dns-")),
-        CheckCommand::Sources => Some(("sources", "source-")),
+        CheckCommand::Dns => Some(HealthSubset {
+            check_name: "dns",
+            problem_id_prefix: "dns-",
+        }),
+        CheckCommand::Sources => Some(HealthSubset {
+            check_name: "sources",
+            problem_id_prefix: "source-",
+        }),
         _ => None,
     }
 }
@@ -118,6 +130,7 @@ pub(crate) fn build_check(command: CheckCommand) -> Check {
                     .map_or(MAX_EXPIRY_WARNING / 3, |days| DAY * days)
                     .into(),
             ),
+            // Unless the user sets a threshold, scale both down for short-lived certificates.
             by_life: days.is_none() && critical_days.is_none(),
         }),
         CheckCommand::Security => Check::Security(v1::SecurityCheck {}),
@@ -242,7 +255,8 @@ impl WaitState {
 }
 
 async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Printer) -> ExitCode {
-    let expression = match compile_expression(&args.expression, true) {
+    let must_be_bool = true;
+    let expression = match compile_expression(&args.expression, must_be_bool) {
         Ok(expression) => expression,
         Err(failure) => return exit_unknown(printer, &failure),
     };
@@ -267,13 +281,12 @@ async fn wait(args: &QueryArgs, timeout: Duration, target: &Target, printer: Pri
         }
         progress.set_message(state.describe(args.poll.successes));
     }
-    let (outcome, exit_status) = match (
-        &state.unknown_reason,
-        state.consecutive_successes >= args.poll.successes,
-    ) {
-        (_, true) => ("true", 0),
-        (None, false) => ("timed out", 1),
-        (Some(_), false) => ("unknown", 3),
+    let (outcome, exit_status) = if state.consecutive_successes >= args.poll.successes {
+        ("true", 0)
+    } else if state.unknown_reason.is_none() {
+        ("timed out", 1)
+    } else {
+        ("unknown", 3)
     };
     progress.finish(&format!(
         "{outcome}: {}",
@@ -321,13 +334,14 @@ mod tests {
     #[test]
     fn successes_must_be_consecutive() {
         let mut state = WaitState::default();
+        // Returns the number of consecutive successes, and whether the result is unknown.
         let mut record = |outcome| {
             state.record(evaluation(outcome));
             (state.consecutive_successes, state.unknown_reason.is_some())
         };
         assert_eq!(record(Ok(json!(true))), (1, false));
         assert_eq!(record(Ok(json!(true))), (2, false));
-        assert_eq!(record(Err("lb2 is gone")), (0, true));
+        assert_eq!(record(Err("lb2 is unreachable")), (0, true));
         assert_eq!(record(Ok(json!(true))), (1, false));
         assert_eq!(record(Ok(json!(false))), (0, false));
     }

@@ -1,49 +1,57 @@
 //! Reads the credentials of a statistics page from a netrc file (`~/.netrc` or `$NETRC`), as curl does.
 
+#[derive(Default)]
+struct Entry {
+    user: Option<String>,
+    password: Option<String>,
+}
+
+/// The kind of entry that the parser is reading.
+#[derive(Clone, Copy)]
+enum Section {
+    Host,
+    Fallback,
+    Ignored,
+}
+
 /// Returns the user and password from the first entry for `host` in `text`, or otherwise from the default entry.
 pub(super) fn login(text: &str, host: &str) -> Option<(String, String)> {
-    let mut tokens = text.split_whitespace().peekable();
-    let mut host_entry: Option<(Option<String>, Option<String>)> = None;
-    let mut default_entry: Option<(Option<String>, Option<String>)> = None;
-    let mut in_host_entry: Option<bool> = None;
+    let mut tokens = text.split_whitespace();
+    let mut host_entry: Option<Entry> = None;
+    let mut default_entry: Option<Entry> = None;
+    let mut section = Section::Ignored;
     while let Some(token) = tokens.next() {
-        let mut entry = match in_host_entry {
-            Some(true) => host_entry.as_mut(),
-            Some(false) => default_entry.as_mut(),
-            None => None,
-        };
         match token {
             "machine" => {
-                let is_match = tokens.next() == Some(host) && host_entry.is_none();
-                in_host_entry = is_match.then_some(true);
-                if is_match {
-                    host_entry = Some((None, None));
+                if tokens.next() == Some(host) && host_entry.is_none() {
+                    section = Section::Host;
+                    host_entry = Some(Entry::default());
+                } else {
+                    section = Section::Ignored;
                 }
             }
             "default" => {
-                in_host_entry = Some(false);
-                default_entry = Some((None, None));
+                section = Section::Fallback;
+                default_entry = Some(Entry::default());
             }
-            "login" => {
+            "login" | "password" | "account" => {
                 let value = tokens.next().map(str::to_owned);
-                if let Some(entry) = &mut entry {
-                    entry.0 = value;
+                let entry = match section {
+                    Section::Host => host_entry.as_mut(),
+                    Section::Fallback => default_entry.as_mut(),
+                    Section::Ignored => None,
+                };
+                match (entry, token) {
+                    (Some(entry), "login") => entry.user = value,
+                    (Some(entry), "password") => entry.password = value,
+                    _ => {}
                 }
-            }
-            "password" => {
-                let value = tokens.next().map(str::to_owned);
-                if let Some(entry) = &mut entry {
-                    entry.1 = value;
-                }
-            }
-            "account" => {
-                tokens.next();
             }
             _ => {}
         }
     }
-    let (user, password) = host_entry.or(default_entry)?;
-    Some((user?, password.unwrap_or_default()))
+    let entry = host_entry.or(default_entry)?;
+    Some((entry.user?, entry.password.unwrap_or_default()))
 }
 
 #[cfg(test)]

@@ -178,7 +178,7 @@ fn parse_page_url(url: &str, is_tls: bool) -> Result<StatsPageUrl, SourceError> 
     let invalid = || SourceError(format!("invalid address {address:?}"));
     let (host, port) = match address
         .strip_prefix('[')
-        .and_then(|url| url.split_once(']'))
+        .and_then(|rest| rest.split_once(']'))
     {
         Some((host, port)) => (host, port.strip_prefix(':')),
         None => match address.split_once(':') {
@@ -225,8 +225,8 @@ fn percent_decode(text: &str) -> String {
     while let Some((first, tail)) = rest.split_first() {
         let hex_digits = tail
             .get(..2)
-            .and_then(|escaped_byte| std::str::from_utf8(escaped_byte).ok());
-        let escaped_byte = hex_digits.and_then(|escaped_byte| u8::from_str_radix(escaped_byte, 16).ok());
+            .and_then(|digits| std::str::from_utf8(digits).ok());
+        let escaped_byte = hex_digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
         match (first, escaped_byte) {
             (b'%', Some(byte)) => {
                 bytes.push(byte);

@@ -19,9 +19,37 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum time for requests that arrived just before maintenance to complete.
 const MIN_MAINTENANCE_WAIT: Duration = Duration::from_secs(5);
 
+/// A server whose command failed, or that does not meet the condition of a wait.
+pub(super) struct ServerFailure {
+    server: String,
+    reason: String,
+}
+
+impl ServerFailure {
+    fn new(server: &str, reason: String) -> Self {
+        Self {
+            server: server.to_owned(),
+            reason,
+        }
+    }
+}
+
+impl fmt::Display for ServerFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.server, self.reason)
+    }
+}
+
+/// The effect of Ctrl-C on a wait. Waits that return a server to service are not cut short.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnInterrupt {
+    Stop,
+    KeepWaiting,
+}
+
 /// The reason why a roll stops early.
 pub(super) enum StopReason {
-    ServersFailed(Vec<(String, String)>),
+    ServersFailed(Vec<ServerFailure>),
     /// Taking more servers out of service would be unsafe.
     Unsafe(Failure),
     /// The user interrupted the roll.
@@ -49,10 +77,7 @@ impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ServersFailed(failed) => {
-                let lines: Vec<_> = failed
-                    .iter()
-                    .map(|(server, reason)| format!("{server}: {reason}"))
-                    .collect();
+                let lines: Vec<_> = failed.iter().map(ToString::to_string).collect();
                 f.write_str(&lines.join("\n"))
             }
             Self::Unsafe(failure) | Self::FleetError(failure) => failure.fmt(f),
@@ -64,7 +89,7 @@ impl fmt::Display for StopReason {
 /// The result of waiting for a condition on several servers.
 enum WaitOutcome {
     Satisfied,
-    TimedOut(Vec<(String, String)>),
+    TimedOut(Vec<ServerFailure>),
     Interrupted,
 }
 
@@ -103,7 +128,7 @@ impl Roll<'_> {
         let healthy = self.wait_until_healthy(&succeeded, &mut failed).await?;
         self.return_to_service(&healthy, &mut failed).await?;
         let replaced = self.complete_replaced(&succeeded).await?;
-        for (server, reason) in &failed {
+        for ServerFailure { server, reason } in &failed {
             self.events.emit(&Event::Failed { server, reason })?;
         }
         if !failed.is_empty() {
@@ -119,20 +144,21 @@ impl Roll<'_> {
     async fn quiesce(&mut self, batch: &[String]) -> Result<Option<StopReason>, Failure> {
         let timeout = self.journal.record.plan.drain_timeout;
         let deadline = Instant::now() + timeout;
-        let open_sessions_reason = |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
-            0 => None,
-            sessions => Some(format!("{sessions} sessions")),
-        };
+        let open_sessions_reason =
+            |snapshot: &BackendSnapshot, server: &str| match snapshot.sessions(server) {
+                0 => None,
+                sessions => Some(format!("{sessions} sessions")),
+            };
         let outcome = self
             .wait_for(
                 "waiting for sessions to close",
                 batch,
                 timeout,
-                true,
+                OnInterrupt::Stop,
                 |snapshot, server| match snapshot.in_rotation_on(server).join(", ") {
-                    load_balancers_in_use if !load_balancers_in_use.is_empty() => {
-                        Some(format!("still receiving traffic from {load_balancers_in_use}"))
-                    }
+                    load_balancers_in_use if !load_balancers_in_use.is_empty() => Some(format!(
+                        "still receiving traffic from {load_balancers_in_use}"
+                    )),
                     _ => open_sessions_reason(snapshot, server),
                 },
             )
@@ -149,7 +175,7 @@ impl Roll<'_> {
                 "waiting for maintenance",
                 batch,
                 remaining.max(MIN_MAINTENANCE_WAIT),
-                true,
+                OnInterrupt::Stop,
                 |snapshot, server| match snapshot.not_in_maintenance_on(server).join(", ") {
                     lagging if !lagging.is_empty() => {
                         Some(format!("not yet in maintenance on {lagging}"))
@@ -201,7 +227,7 @@ impl Roll<'_> {
     async fn run_commands(
         &mut self,
         batch: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<Vec<String>, Failure> {
         let snapshot = self.fleet.snapshot().await?;
         let plan = self.journal.record.plan.clone();
@@ -248,7 +274,7 @@ impl Roll<'_> {
                     self.events.emit(&Event::Ran { server, seconds })?;
                     succeeded.push(server.clone());
                 }
-                Err(reason) => failed.push((server.clone(), reason)),
+                Err(reason) => failed.push(ServerFailure::new(server, reason)),
             }
         }
         Ok(succeeded)
@@ -269,7 +295,7 @@ impl Roll<'_> {
     async fn wait_until_healthy(
         &mut self,
         servers: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<Vec<String>, Failure> {
         if servers.is_empty() {
             return Ok(Vec::new());
@@ -286,14 +312,20 @@ impl Roll<'_> {
                 "waiting for health checks to pass",
                 servers,
                 timeout,
-                false,
+                OnInterrupt::KeepWaiting,
                 |snapshot, server| match (
                     snapshot.in_maintenance_on(server).as_slice(),
                     snapshot.failing_on(server).as_slice(),
                 ) {
                     ([], []) => None,
-                    ([], load_balancers) => Some(format!("health checks are failing on {}", load_balancers.join(", "))),
-                    (load_balancers, _) => Some(format!("still in maintenance on {}", load_balancers.join(", "))),
+                    ([], load_balancers) => Some(format!(
+                        "health checks are failing on {}",
+                        load_balancers.join(", ")
+                    )),
+                    (load_balancers, _) => Some(format!(
+                        "still in maintenance on {}",
+                        load_balancers.join(", ")
+                    )),
                 },
             )
             .await;
@@ -305,7 +337,7 @@ impl Roll<'_> {
     async fn return_to_service(
         &mut self,
         servers: &[String],
-        failed: &mut Vec<(String, String)>,
+        failed: &mut Vec<ServerFailure>,
     ) -> Result<(), Failure> {
         if servers.is_empty() {
             return Ok(());
@@ -320,7 +352,7 @@ impl Roll<'_> {
                 "waiting until up on all load balancers",
                 servers,
                 timeout,
-                false,
+                OnInterrupt::KeepWaiting,
                 |snapshot, server| {
                     let up = snapshot.up_on(server).join(", ");
                     (snapshot.contains(server) && !snapshot.is_up(server)).then(|| {
@@ -340,7 +372,7 @@ impl Roll<'_> {
                 self.events.emit(&Event::Up { server: &server })?;
             }
         }
-        for (server, _) in &not_up {
+        for ServerFailure { server, .. } in &not_up {
             self.set_state_if_present(server, ServerState::Drain)
                 .await?;
         }
@@ -394,7 +426,7 @@ impl Roll<'_> {
                 "waiting for a replacement server",
                 replaced,
                 timeout,
-                true,
+                OnInterrupt::Stop,
                 |snapshot, _| {
                     let new_servers = snapshot
                         .names()
@@ -435,7 +467,7 @@ impl Roll<'_> {
         label: &str,
         servers: &[String],
         timeout: Duration,
-        is_interruptible: bool,
+        on_interrupt: OnInterrupt,
         pending_reason: impl Fn(&BackendSnapshot, &str) -> Option<String>,
     ) -> WaitOutcome {
         let deadline = Instant::now() + timeout;
@@ -446,52 +478,52 @@ impl Roll<'_> {
             .events
             .progress(format!("{}: {label}", servers.join(", ")));
         loop {
-            let pending: Vec<_> = match tokio::time::timeout_at(deadline, self.fleet.snapshot())
-                .await
-            {
-                Ok(Ok(snapshot)) => servers
-                    .iter()
-                    .filter_map(|server| Some((server.clone(), pending_reason(&snapshot, server)?)))
-                    .collect(),
-                Ok(Err(failure)) => with_reason(servers, &failure.to_string()),
-                Err(_) => with_reason(servers, "timed out waiting for a response"),
-            };
+            let pending: Vec<_> =
+                match tokio::time::timeout_at(deadline, self.fleet.snapshot()).await {
+                    Ok(Ok(snapshot)) => servers
+                        .iter()
+                        .filter_map(|server| {
+                            let reason = pending_reason(&snapshot, server)?;
+                            Some(ServerFailure::new(server, reason))
+                        })
+                        .collect(),
+                    Ok(Err(failure)) => with_reason(servers, &failure.to_string()),
+                    Err(_) => with_reason(servers, "timed out waiting for a response"),
+                };
             if pending.is_empty() {
                 return WaitOutcome::Satisfied;
             }
-            if is_interruptible && self.interrupt.is_stop_requested() {
+            if on_interrupt == OnInterrupt::Stop && self.interrupt.is_stop_requested() {
                 return WaitOutcome::Interrupted;
             }
             if Instant::now() + POLL_INTERVAL >= deadline {
                 return WaitOutcome::TimedOut(pending);
             }
-            let reasons = pending
-                .iter()
-                .map(|(server, reason)| format!("{server}: {reason}"));
+            let reasons = pending.iter().map(ToString::to_string);
             progress.set_message(reasons.collect::<Vec<_>>().join("; "));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
-fn with_reason(servers: &[String], reason: &str) -> Vec<(String, String)> {
-    let pairs = servers
+fn with_reason(servers: &[String], reason: &str) -> Vec<ServerFailure> {
+    servers
         .iter()
-        .map(|server| (server.clone(), reason.to_owned()));
-    pairs.collect()
+        .map(|server| ServerFailure::new(server, reason.to_owned()))
+        .collect()
 }
 
 /// Returns the servers that met a wait's condition, and appends the others to `failed`.
 fn partition_by_outcome(
     servers: &[String],
     outcome: WaitOutcome,
-    failed: &mut Vec<(String, String)>,
+    failed: &mut Vec<ServerFailure>,
 ) -> Vec<String> {
     let pending = match outcome {
         WaitOutcome::Satisfied | WaitOutcome::Interrupted => Vec::new(),
         WaitOutcome::TimedOut(pending) => pending,
     };
-    let is_pending = |server: &&String| pending.iter().any(|(name, _)| name == *server);
+    let is_pending = |server: &&String| pending.iter().any(|failure| failure.server == **server);
     let succeeded = servers
         .iter()
         .filter(|server| !is_pending(server))

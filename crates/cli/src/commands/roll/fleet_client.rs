@@ -129,6 +129,7 @@ impl<'a> FleetClient<'a> {
         if response.committed {
             return Ok(());
         }
-        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, false)
+        let is_forced = false;
+        Failure::report_not_committed(response.stored_by.len(), response.known_nodes, is_forced)
     }
 }

@@ -17,8 +17,8 @@ impl Interrupt {
     pub(super) fn listen() -> Result<Self, Failure> {
         let mut interrupted = signal(SignalKind::interrupt()).map_err(anyhow::Error::from)?;
         let mut terminated = signal(SignalKind::terminate()).map_err(anyhow::Error::from)?;
-        let ((stop_sender, stop), (kill_sender, kill_receiver)) =
-            (watch::channel(false), watch::channel(false));
+        let (stop_sender, stop) = watch::channel(false);
+        let (kill_sender, kill) = watch::channel(false);
         tokio::spawn(async move {
             loop {
                 tokio::select! {
@@ -36,10 +36,7 @@ impl Interrupt {
                 }
             }
         });
-        Ok(Self {
-            stop,
-            kill: kill_receiver,
-        })
+        Ok(Self { stop, kill })
     }
 
     pub(super) fn is_stop_requested(&self) -> bool {

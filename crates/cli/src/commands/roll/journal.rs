@@ -53,7 +53,8 @@ pub(super) enum ResumeMode {
 impl Journal {
     /// Opens and locks the journal. `build_plan` receives the previous plan if a roll is resumed, and otherwise `None`.
     pub(super) fn open(
-        (fleet, backend): (&str, &str),
+        fleet: &str,
+        backend: &str,
         mode: ResumeMode,
         build_plan: impl FnOnce(Option<&Plan>) -> Result<Plan, Failure>,
     ) -> Result<Self, Failure> {

@@ -48,7 +48,7 @@ pub(crate) async fn run(args: &RollArgs, target: &Target, printer: Printer) -> R
     };
     let mut client = FleetClient::new(&args.backend, args.allow_missing, target)?;
     let fleet_name = client.fleet_name().await?;
-    let journal = Journal::open((&fleet_name, &args.backend), mode, |previous| {
+    let journal = Journal::open(&fleet_name, &args.backend, mode, |previous| {
         Plan::from_args(args, previous)
     })?;
     client.set_comment(format!("roll: {}", journal.record.plan.command.join(" ")));
@@ -233,10 +233,9 @@ impl Roll<'_> {
             .cloned()
             .collect();
         remaining.sort_by_key(|server| {
-            (
-                !record.out.contains(server),
-                !snapshot.is_out_of_rotation(server),
-            )
+            let was_left_out = record.out.contains(server);
+            let is_idle = snapshot.is_out_of_rotation(server);
+            std::cmp::Reverse((was_left_out, is_idle))
         });
         remaining
     }

@@ -10,13 +10,17 @@ use serde::{Deserialize, Serialize};
 use super::args::RollArgs;
 use crate::failure::Failure;
 
+const MILLIONTHS_PER_PERCENT: u32 = 10_000;
+
 /// The batch size: the number of servers that are out of service concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum BatchSize {
     Count(u32),
     /// A fraction of the active servers. The resulting count is rounded down, but is at least one.
-    Share { millionths: u32 },
+    Share {
+        millionths: u32,
+    },
 }
 
 impl BatchSize {
@@ -57,7 +61,10 @@ impl fmt::Display for BatchSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => count.fmt(f),
-            Self::Share { millionths } => write!(f, "{}%", f64::from(*millionths) / 10_000.0),
+            Self::Share { millionths } => {
+                let percent = f64::from(*millionths) / f64::from(MILLIONTHS_PER_PERCENT);
+                write!(f, "{percent}%")
+            }
         }
     }
 }
@@ -129,10 +136,11 @@ impl Plan {
     /// Returns the fraction of `active` servers that must stay up. The default is 80%, or all but one for two to four
     /// servers, where 80% would require all of them.
     pub(super) fn min_up(&self, active: u32) -> Result<Percentage, Failure> {
-        let default = match active {
-            2..5 => (active - 1) * 100 / active * 10_000,
-            _ => 800_000,
+        let default_percent = match active {
+            2..5 => (active - 1) * 100 / active,
+            _ => 80,
         };
+        let default = default_percent * MILLIONTHS_PER_PERCENT;
         let millionths = self.min_up_millionths.unwrap_or(default);
         Percentage::from_millionths(millionths).map_err(Failure::invalid)
     }

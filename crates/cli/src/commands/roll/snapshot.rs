@@ -234,8 +234,8 @@ mod tests {
     fn states_are_aggregated_across_load_balancers() {
         let snapshot = sample_snapshot();
         assert_eq!(snapshot.names(), ["s1", "s2", "b1"]);
-        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("nobody"));
-        assert!(snapshot.contains("b1") && !snapshot.contains("nobody"));
+        assert!(!snapshot.is_up("s1") && snapshot.is_up("b1") && !snapshot.is_up("unknown"));
+        assert!(snapshot.contains("b1") && !snapshot.contains("unknown"));
         assert_eq!(
             (
                 snapshot.active_count(),

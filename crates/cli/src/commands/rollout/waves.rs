@@ -69,7 +69,9 @@ pub(crate) async fn apply_queued(
             Err(status) if is_rollout_in_progress(&status) && wait.is_some() => status,
             // Another queued change was written first. Retry, unless the request expects a specific revision.
             Err(status)
-                if status.code() == Code::Aborted && may_retry_on_conflict && Instant::now() < deadline =>
+                if status.code() == Code::Aborted
+                    && may_retry_on_conflict
+                    && Instant::now() < deadline =>
             {
                 continue;
             }
@@ -119,6 +121,26 @@ pub(crate) async fn finish(
     Ok(())
 }
 
+/// The state of a rollout without its traffic counters, which change with every poll.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct RolloutPhase {
+    wave: u32,
+    is_paused: bool,
+    is_suspended: bool,
+    has_wait_reason: bool,
+}
+
+impl RolloutPhase {
+    fn new(rollout: &v1::Rollout, traffic: Option<&v1::RolloutComparison>) -> Self {
+        Self {
+            wave: rollout.wave,
+            is_paused: rollout.paused,
+            is_suspended: traffic.is_some_and(|traffic| !traffic.suspicion.is_empty()),
+            has_wait_reason: !rollout.waits.is_empty(),
+        }
+    }
+}
+
 /// Shows the progress of the `started` rollout until it ends, or without `--wait`, until a canary runs the candidate.
 async fn follow(
     client: &mut Client,
@@ -135,7 +157,7 @@ async fn follow(
         .as_ref()
         .and_then(|provenance| provenance.since);
     let mut line = "the rollout has started".to_owned();
-    let mut last_state = None;
+    let mut last_phase: Option<RolloutPhase> = None;
     while Instant::now() < deadline {
         // Ignore errors and poll again, because a leader election may be in progress.
         if let Ok(response) = fetch_rollout(client).await {
@@ -171,41 +193,29 @@ async fn follow(
             // With `--require-pass`, an inconclusive wave pauses the rollout until a user decides, so stop waiting.
             if write.require_pass && rollout.paused && analysis.verdict() == Verdict::Inconclusive {
                 line = summary(rollout, None);
-                last_state = Some((rollout.wave, true, [false; 2]));
+                last_phase = Some(RolloutPhase::new(rollout, None));
                 break;
             }
             let new_line = summary(rollout, response.comparison.as_ref());
-            let is_suspended = response
-                .comparison
-                .is_some_and(|comparison| !comparison.suspicion.is_empty());
-            let state = Some((
-                rollout.wave,
-                rollout.paused,
-                [is_suspended, rollout.waits.is_empty()],
-            ));
+            let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
             // Start a new line for each wave. Without a terminal, print only changes of state, not every new counter
             // value.
-            if last_state.is_some_and(|(wave, ..)| wave != rollout.wave) {
+            if last_phase.is_some_and(|last| last.wave != rollout.wave) {
                 progress.finish(&line);
                 progress = Progress::start(new_line.clone());
-            } else if write.wait.is_some() && (print::stderr_is_terminal() || last_state != state) {
+            } else if write.wait.is_some() && (print::stderr_is_terminal() || last_phase != phase) {
                 progress.set_message(new_line.clone());
             }
-            (last_state, line) = (state, new_line);
+            last_phase = phase;
+            line = new_line;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let advice = match last_state.is_some_and(|(_, is_paused, _)| is_paused) {
+    let advice = match last_phase.is_some_and(|last| last.is_paused) {
         true => "continue with `hafleet rollout resume`, or roll back with `hafleet rollout abort`",
         false => "the rollout continues; follow it with `hafleet rollout`",
     };
-    Err(Failure::new(
-        Exit::Unreachable,
-        format!(
-            "{line}
-{advice}"
-        ),
-    ))
+    Err(Failure::new(Exit::Unreachable, format!("{line}\n{advice}")))
 }
 
 /// Returns the verdict of the finished rollout with `digest`. Records from before its start time, `since`, are ignored.

@@ -2,7 +2,7 @@
 
 use hafleet_api::query::QueryOptions;
 use hafleet_api::v1::{self, node_status::Liveness};
-use hafleet_query::{Expression, Overview};
+use hafleet_query::{Evaluation, Expression, ExpressionError, Overview};
 use serde_json::Value;
 
 use super::Bundle;
@@ -119,31 +119,18 @@ async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
         ..QueryOptions::default()
     };
     let mut querier = Querier::from_client(client.clone(), options);
-    for (name, description, expression) in [
-        (
-            "info.json",
-            "`show info` from each HAProxy",
-            Expression::compile(INFO_QUERY),
-        ),
-        (
-            "haproxies.json",
-            "backend and server states on each HAProxy",
-            Overview::query(),
-        ),
-    ] {
-        let evaluation = match expression.map_err(Failure::invalid) {
-            Ok(expression) => querier.evaluate(&expression).await,
-            Err(failure) => Err(failure),
-        };
-        let evaluation = evaluation.map_err(|failure| failure.to_string());
-        let value = match name {
-            "info.json" => evaluation.and_then(|evaluation| evaluation.outcome),
-            _ => evaluation
-                .and_then(Overview::from_evaluation)
-                .map(|overview| serde_json::json!(overview)),
-        };
-        bundle.add(name, description, value);
-    }
+    let info = evaluate(&mut querier, Expression::compile(INFO_QUERY)).await;
+    let info = info.and_then(|evaluation| evaluation.outcome);
+    bundle.add("info.json", "`show info` from each HAProxy", info);
+
+    let overview = evaluate(&mut querier, Overview::query()).await;
+    let overview = overview.and_then(Overview::from_evaluation);
+    bundle.add(
+        "haproxies.json",
+        "backend and server states on each HAProxy",
+        overview,
+    );
+
     let checks = [
         CheckCommand::Health,
         CheckCommand::Converged,
@@ -165,4 +152,13 @@ async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
         "the results of `hafleet check`",
         Ok::<Value, Failure>(lines.join("\n\n").into()),
     );
+}
+
+async fn evaluate(
+    querier: &mut Querier,
+    expression: Result<Expression, ExpressionError>,
+) -> Result<Evaluation, String> {
+    let expression = expression.map_err(|error| error.to_string())?;
+    let evaluation = querier.evaluate(&expression).await;
+    evaluation.map_err(|failure| failure.to_string())
 }

@@ -38,7 +38,8 @@ pub(super) async fn collect(
         );
         return bundle.add_missing("the local agent", reason);
     }
-    let agent_config = read(config_path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
+    let agent_config =
+        read(config_path).and_then(|text| redactor.redact_agent_config(&text, config.is_some()));
     bundle.add("agent.toml", "the agent configuration", agent_config);
     bundle.add(
         "log.txt",
@@ -57,8 +58,13 @@ pub(super) async fn collect(
             .config_file
             .clone()
             .unwrap_or_else(default_path);
-        let haproxy_config = read(&haproxy_config_path).map(|text| redactor.redact_haproxy_config(&text));
-        bundle.add("haproxy.cfg", "the local HAProxy configuration", haproxy_config);
+        let haproxy_config =
+            read(&haproxy_config_path).map(|text| redactor.redact_haproxy_config(&text));
+        bundle.add(
+            "haproxy.cfg",
+            "the local HAProxy configuration",
+            haproxy_config,
+        );
     }
 }
 
@@ -127,7 +133,8 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
         "NRestarts",
         "StatusText",
     ];
-    let properties = property_names.map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
+    let properties = property_names
+        .map(|name| format!("{name}={}", systemd::property(systemd::AGENT_UNIT, name)));
     let standalone = StandaloneMarker::read(config);
     let standalone = standalone.map(|standalone| {
         format!(
@@ -135,7 +142,11 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
             standalone.reason
         )
     });
-    let service_state = format!("{}{}", properties.join("\n"), standalone.unwrap_or_default());
+    let service_state = format!(
+        "{}{}",
+        properties.join("\n"),
+        standalone.unwrap_or_default()
+    );
     bundle.add(
         "agent.txt",
         "the state of the agent's service",
@@ -144,24 +155,11 @@ pub(super) async fn collect_without_agent(config: &Config, bundle: &mut Bundle) 
     if config.witness {
         return;
     }
-    for (name, description, command) in [
-        (
-            "info.txt",
-            "`show info` from the local HAProxy",
-            ["show", "info"],
-        ),
-        (
-            "stat.csv",
-            "`show stat` from the local HAProxy",
-            ["show", "stat"],
-        ),
-    ] {
-        bundle.add(
-            name,
-            description,
-            query_haproxy(&config.haproxy.runtime_dir, &command).await,
-        );
-    }
+    let runtime_dir = &config.haproxy.runtime_dir;
+    let info = query_haproxy(runtime_dir, &["show", "info"]).await;
+    bundle.add("info.txt", "`show info` from the local HAProxy", info);
+    let statistics = query_haproxy(runtime_dir, &["show", "stat"]).await;
+    bundle.add("stat.csv", "`show stat` from the local HAProxy", statistics);
 }
 
 /// Runs a Runtime API command on the newest HAProxy that responds on a socket in `directory`.

@@ -133,7 +133,9 @@ const MIN_SECRET_LEN: usize = 6;
 
 /// Redacts configuration, and collects the removed secrets for a [`Scrubber`].
 #[derive(Debug, Default)]
-pub(super) struct Redactor(BTreeSet<String>);
+pub(super) struct Redactor {
+    secrets: BTreeSet<String>,
+}
 
 impl Redactor {
     /// Returns a spec as redacted YAML without comments.
@@ -157,9 +159,9 @@ impl Redactor {
                             self.redact_all(field);
                         }
                         Value::String(text) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
+                            let is_template = name == "template";
                             let lines = text.lines();
-                            let lines =
-                                lines.map(|line| self.redact_line(line, name == "template"));
+                            let lines = lines.map(|line| self.redact_line(line, is_template));
                             *text = lines.collect::<Vec<_>>().join("\n");
                         }
                         Value::Array(lines) if HAPROXY_TEXT_FIELDS.contains(&name.as_str()) => {
@@ -199,7 +201,9 @@ impl Redactor {
         let (base, query) = text.split_once('?').unwrap_or((text, ""));
         let (scheme, rest) = base.split_once("://").unwrap_or(("", base));
         let authority = rest.split('/').next().unwrap_or_default();
-        let userinfo = authority.rsplit_once('@').map_or("", |(userinfo, _)| userinfo);
+        let userinfo = authority
+            .rsplit_once('@')
+            .map_or("", |(userinfo, _)| userinfo);
         self.record_secret(query);
         self.record_secret(userinfo);
         let mut redacted = base.to_owned();
@@ -214,7 +218,8 @@ impl Redactor {
 
     /// Redacts HAProxy configuration text that is not a template.
     pub(super) fn redact_haproxy_config(&mut self, text: &str) -> String {
-        let lines = text.lines().map(|line| self.redact_line(line, false));
+        let is_template = false;
+        let lines = text.lines().map(|line| self.redact_line(line, is_template));
         lines.collect::<Vec<_>>().join("\n")
     }
 
@@ -232,7 +237,8 @@ impl Redactor {
             _ if is_safe => tokens.len(),
             _ if SERVER_DIRECTIVES.contains(&first) => 3,
             _ if TWO_TOKEN_DIRECTIVES.contains(&first) => 2,
-            _ => usize::from(!is_template),
+            _ if is_template => 0,
+            _ => 1,
         };
         let precedes_secret = |token: &String| {
             let token = token.split('(').next().unwrap_or_default();
@@ -321,7 +327,7 @@ impl Redactor {
         let long_enough = parts
             .chain([secret])
             .filter(|part| part.len() >= MIN_SECRET_LEN);
-        self.0.extend(long_enough.map(str::to_owned));
+        self.secrets.extend(long_enough.map(str::to_owned));
     }
 
     /// Builds a scrubber that removes the recorded secrets from other text.
@@ -330,10 +336,12 @@ impl Redactor {
     /// Fails if there are too many secrets for the search automaton.
     pub(super) fn scrubber(&self) -> Result<Scrubber, String> {
         let mut search = AhoCorasick::builder();
-        let search = search.match_kind(MatchKind::LeftmostLongest).build(&self.0);
+        let search = search
+            .match_kind(MatchKind::LeftmostLongest)
+            .build(&self.secrets);
         Ok(Scrubber {
             search: search.map_err(|error| error.to_string())?,
-            replacements: vec![REDACTED; self.0.len()],
+            replacements: vec![REDACTED; self.secrets.len()],
         })
     }
 }
@@ -351,7 +359,8 @@ impl Scrubber {
     pub(super) fn scrub_text(&self, text: &str) -> String {
         let lines = text.split('\n').map(|line| {
             let marker_ends = QUOTED_INPUT_MARKERS.iter();
-            let marker_ends = marker_ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
+            let marker_ends =
+                marker_ends.filter_map(|marker| Some(line.find(marker)? + marker.len()));
             match marker_ends.min().and_then(|end| line.get(..end)) {
                 Some(kept) if kept.len() < line.len() => format!("{kept}{REDACTED}"),
                 _ => line.to_owned(),

@@ -10,6 +10,8 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use super::snapshot::{Server, Snapshot, format_states};
 use super::table::{self, Row, Subject, View};
 
+const PAGE_ROWS: isize = 10;
+
 /// The side effect that a key press requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Effect {
@@ -186,13 +188,15 @@ impl Model {
             KeyCode::Esc => self.filter.clear(),
             KeyCode::Up | KeyCode::Char('k') => self.move_selection(-1),
             KeyCode::Down | KeyCode::Char('j') => self.move_selection(1),
-            KeyCode::PageUp => self.move_selection(-10),
-            KeyCode::PageDown => self.move_selection(10),
+            KeyCode::PageUp => self.move_selection(-PAGE_ROWS),
+            KeyCode::PageDown => self.move_selection(PAGE_ROWS),
             KeyCode::Home | KeyCode::Char('g') => self.move_selection(isize::MIN),
             KeyCode::End | KeyCode::Char('G') => self.move_selection(isize::MAX),
             KeyCode::Enter => self.open_selection(),
-            KeyCode::Char('d') => self.request_confirmation(true),
-            KeyCode::Char('r') => self.request_confirmation(false),
+            KeyCode::Char(key @ ('d' | 'r')) => {
+                let is_drain = key == 'd';
+                self.request_confirmation(is_drain);
+            }
             _ => {}
         }
         Effect::None

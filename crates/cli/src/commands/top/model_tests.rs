@@ -10,9 +10,12 @@ use super::super::screen;
 use super::super::snapshot::tests::snapshot;
 use super::*;
 
+const REFRESH_SECONDS: f64 = 1.0;
+const ERROR_RATE_COLUMN: usize = 5;
+
 fn loaded_model() -> Model {
     let mut model = Model::default();
-    model.update(Ok(snapshot()), 1.0);
+    model.update(Ok(snapshot()), REFRESH_SECONDS);
     model
 }
 
@@ -56,7 +59,7 @@ fn names(model: &Model) -> Vec<String> {
 fn views_show_snapshot_data() {
     let mut model = Model::default();
     assert_shows(&model, &["loading"]);
-    model.update(Ok(snapshot()), 1.0);
+    model.update(Ok(snapshot()), REFRESH_SECONDS);
     assert_shows(
         &model,
         &[
@@ -80,7 +83,8 @@ fn rows_can_be_sorted_and_filtered() {
     assert_eq!(names(&model), ["app/s1", "app/s2"]);
     press(&mut model, "o");
     assert_eq!(names(&model), ["app/s2", "app/s1"]);
-    press(&mut model, "osss");
+    press(&mut model, "o");
+    press(&mut model, "sss");
     assert_eq!(model.view.columns()[model.sort_column()].title, "queue");
     assert_eq!(names(&model), ["app/s2", "app/s1"]);
     // Type a filter, correcting a typo with Backspace. Matching ignores case.
@@ -104,15 +108,26 @@ fn actions_require_confirmation() {
     assert_shows(&model, &["drain app/s2 on all nodes? y/n"]);
     assert_eq!(press(&mut model, "n"), Effect::None);
     assert_shows(&model, &["cancelled"]);
-    let action = |is_drain, subject| Effect::Execute(Action { is_drain, subject });
+    let drain = |subject| {
+        Effect::Execute(Action {
+            is_drain: true,
+            subject,
+        })
+    };
+    let undrain = |subject| {
+        Effect::Execute(Action {
+            is_drain: false,
+            subject,
+        })
+    };
     let server = Subject::Server {
         backend: "app".into(),
         server: "s2".into(),
     };
-    assert_eq!(press(&mut model, "dy"), action(true, server.clone()));
-    assert_eq!(press(&mut model, "ry"), action(false, server));
+    assert_eq!(press(&mut model, "dy"), drain(server.clone()));
+    assert_eq!(press(&mut model, "ry"), undrain(server));
     let node = Subject::Node("n1".into());
-    assert_eq!(press(&mut model, "1dy"), action(true, node));
+    assert_eq!(press(&mut model, "1dy"), drain(node));
     // A backend cannot be drained, but Enter shows its servers.
     assert_eq!(press(&mut model, "2d"), Effect::None);
     assert_shows(&model, &["cannot be drained"]);
@@ -128,7 +143,7 @@ fn draining_last_available_server_shows_warning() {
     assert!(!render(&model, 100, 12).contains(warning));
     let mut down = snapshot();
     down.servers[1].states = [("DOWN".to_owned(), 2)].into();
-    model.update(Ok(down), 1.0);
+    model.update(Ok(down), REFRESH_SECONDS);
     assert_shows(&model, &["drain app/s1 on all nodes? y/n", warning]);
 }
 
@@ -141,9 +156,9 @@ fn selection_survives_reordering_and_removal() {
     assert_eq!(model.selected_index(&model.rows()), Some(0));
     let mut fewer = snapshot();
     fewer.servers.pop();
-    model.update(Ok(fewer), 1.0);
+    model.update(Ok(fewer), REFRESH_SECONDS);
     assert_eq!(model.selected_index(&model.rows()), Some(0));
-    model.update(Ok(Snapshot::default()), 1.0);
+    model.update(Ok(Snapshot::default()), REFRESH_SECONDS);
     assert_eq!(model.selected_index(&model.rows()), None);
     assert_eq!(press(&mut model, "↓d\n"), Effect::None);
 }
@@ -151,9 +166,9 @@ fn selection_survives_reordering_and_removal() {
 #[test]
 fn failed_refresh_keeps_stale_data() {
     let mut model = loaded_model();
-    model.update(Err("nobody answers\nat all".into()), 1.0);
+    model.update(Err("nobody answers\nsecond line".into()), REFRESH_SECONDS);
     assert_shows(&model, &["stale data: nobody answers", "app/s1"]);
-    model.update(Ok(snapshot()), 1.0);
+    model.update(Ok(snapshot()), REFRESH_SECONDS);
     assert!(!render(&model, 100, 12).contains("stale data"));
 }
 
@@ -163,9 +178,13 @@ fn error_rate_ignores_counter_resets() {
     let mut later = snapshot();
     later.servers[0].traffic.errors += 10;
     later.servers[1].traffic.errors = 0;
-    model.update(Ok(later), 4.0);
+    let elapsed_seconds = 4.0;
+    model.update(Ok(later), elapsed_seconds);
     let rows = model.rows();
-    let rates: Vec<_> = rows.iter().map(|row| row.cells[5].text()).collect();
+    let rates: Vec<_> = rows
+        .iter()
+        .map(|row| row.cells[ERROR_RATE_COLUMN].text())
+        .collect();
     assert_eq!(rates, ["2.5", "0.0"]);
 }
 

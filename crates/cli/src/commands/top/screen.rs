@@ -12,6 +12,10 @@ use crate::print::{Tone, has_colour, sanitize_line};
 
 const HELP: &str = "q quit  Tab view  s sort  o order  / filter  d drain  r ready";
 
+// The positions of the first two columns, which are the same in every view.
+const NAME_COLUMN: usize = 0;
+const STATE_COLUMN: usize = 1;
+
 pub(super) fn draw(frame: &mut Frame<'_>, model: &Model) {
     let [header, body, footer] = Layout::vertical([
         Constraint::Length(2),
@@ -98,9 +102,9 @@ fn draw_table(frame: &mut Frame<'_>, model: &Model, area: Rect) {
     let header = Row::new(header).style(Style::new().add_modifier(Modifier::BOLD));
     let body = rows.iter().map(|row| render_row(row, &visible));
     // The name and state columns share the remaining width.
-    let widths = visible.iter().map(|position| match position {
-        0 | 1 => Constraint::Min(columns[*position].width),
-        other => Constraint::Length(columns[*other].width),
+    let widths = visible.iter().map(|position| match *position {
+        NAME_COLUMN | STATE_COLUMN => Constraint::Min(columns[*position].width),
+        other => Constraint::Length(columns[other].width),
     });
     let table = Table::new(body, widths)
         .header(header)
@@ -113,8 +117,8 @@ fn render_row<'a>(row: &'a table::Row, visible: &[usize]) -> Row<'a> {
     let cells = visible.iter().map(|position| {
         let cell = row.cells.get(*position);
         let text = cell.map_or("", table::Cell::text);
-        match position {
-            1 => Cell::new(text).style(colour(row.tone)),
+        match *position {
+            STATE_COLUMN => Cell::new(text).style(colour(row.tone)),
             _ => Cell::new(text),
         }
     });
