@@ -99,7 +99,10 @@ async fn slow_request_body_times_out() {
         }
     };
     assert_eq!(end, Some(Err(Code::DeadlineExceeded)));
-    assert!((7..=9).contains(&chunks), "{chunks} chunks arrived before the 30 s deadline");
+    assert!(
+        (7..=9).contains(&chunks),
+        "{chunks} chunks arrived before the 30 s deadline"
+    );
 }
 
 #[tokio::test]
@@ -122,7 +125,10 @@ async fn in_flight_bytes_are_limited_per_caller() {
     assert_eq!(next_frame_len(&mut bob_body).await, Some(Ok(60)));
     drop((first_body, second_body));
     let (retry_sender, mut retry_body) = body(&guard, &user("ada"));
-    retry_sender.send(Bytes::from_static(&[0; 60])).await.unwrap();
+    retry_sender
+        .send(Bytes::from_static(&[0; 60]))
+        .await
+        .unwrap();
     assert_eq!(next_frame_len(&mut retry_body).await, Some(Ok(60)));
 }
 

@@ -108,8 +108,10 @@ fn old_processes(observed: &[OldProcess], counters: Option<&NodeTraffic>) -> Vec
         to_message(old.pid, old.age, connections)
     });
     let just_replaced = counters.iter().flat_map(|counters| &counters.old);
-    let just_replaced = just_replaced.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
-    let just_replaced = just_replaced.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
+    let just_replaced =
+        just_replaced.filter(|(pid, _)| observed.iter().all(|old| old.pid != **pid));
+    let just_replaced =
+        just_replaced.map(|(pid, connections)| to_message(*pid, Duration::ZERO, *connections));
     observed_processes.chain(just_replaced).collect()
 }
 
@@ -180,7 +182,7 @@ impl StatusSource {
         let clock_skews = clocks::skews(view);
         let leader = view.leadership.leader.as_ref();
         let document = self.fleet.specs.document();
-        let spec_digest = document.map(|spec_digest| spec_digest.revision_id().digest);
+        let spec_digest = document.map(|document| document.revision_id().digest);
         let rollout = spec_digest.and_then(|digest| overrides.rollout_for(digest).cloned());
         let nodes = view.members.iter().map(|member| {
             let id = &member.report.id;
@@ -212,9 +214,7 @@ impl StatusSource {
         let conflicts = self.fleet.open_conflicts(DocumentKind::Spec).into_iter();
         let blocked = self.fleet.blocks.unexpired().networks.len();
         let quorum = quorum_size(view.known_count());
-        let ca_serial = self
-            .intermediate_ca()
-            .map(|ca| ca.serial.to_string());
+        let ca_serial = self.intermediate_ca().map(|ca| ca.serial.to_string());
         v1::FleetStatus {
             fleet: self.fleet.name.to_string(),
             node_id: self.fleet.node.to_string(),

@@ -60,7 +60,8 @@ fn unassigned_vip_problem(snapshot: &HealthSnapshot<'_>, address: IpAddr) -> Pro
     let is_candidate = |member: &Member| {
         let vips_without_keepalived = member.report.troubles.get(&NodeCondition::Keepalived);
         member.report.moving.contains_key(&address)
-            || vips_without_keepalived.is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
+            || vips_without_keepalived
+                .is_some_and(|vips| vips.split(", ").any(|vip| vip == subject))
     };
     let check_service = "`systemctl status hafleet-vrrp` on the load balancers";
     let (cause, next) = match snapshot.view.members.iter().find(is_dead_holder) {

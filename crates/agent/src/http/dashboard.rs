@@ -91,7 +91,9 @@ impl Logins {
 
     fn redeem(&self, secret_digest: Digest) -> Option<Caller> {
         let mut pending = self.lock_pending();
-        let index = pending.iter().position(|login| login.secret == secret_digest)?;
+        let index = pending
+            .iter()
+            .position(|login| login.secret == secret_digest)?;
         Some(pending.remove(index).caller)
     }
 
@@ -272,8 +274,8 @@ mod tests {
         let listening = Some((config, port));
         let logins = Logins::new(listening.as_ref(), "192.0.2.1".parse().unwrap()).unwrap();
         let secret_digest = |url: &str| {
-            let secret_digest = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
-            Digest::of(secret_digest.as_bytes())
+            let secret = url.strip_prefix("https://192.0.2.1:7443/enter/").unwrap();
+            Digest::of(secret.as_bytes())
         };
         let (first, ttl) = logins.create_link(ada()).unwrap();
         assert_eq!(logins.redeem(secret_digest(&first)), Some(ada()));

@@ -77,7 +77,9 @@ fn write_membership(
     exposition
         .metric(&catalog::IS_LEADER)
         .sample(&[], u8::from(leadership.leader == status.node_id));
-    exposition.metric(&catalog::TERM).sample(&[], leadership.term);
+    exposition
+        .metric(&catalog::TERM)
+        .sample(&[], leadership.term);
     exposition
         .metric(&catalog::HAS_MAJORITY)
         .sample(&[], u8::from(has_quorum));
@@ -277,7 +279,7 @@ fn write_discovery_and_dns(handles: &HttpHandles, exposition: &mut Exposition) {
         });
         exposition.metric(&catalog::SERVERS_HELD_BACK);
         for backend in &status.backends {
-            let deferred_removals = backend.held.as_ref().map_or(0, |deferred_removals| deferred_removals.going.len());
+            let deferred_removals = backend.held.as_ref().map_or(0, |held| held.going.len());
             exposition.sample(&[("backend", &backend.backend)], deferred_removals);
         }
     }

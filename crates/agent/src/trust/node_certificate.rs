@@ -98,7 +98,10 @@ pub fn load(config: &Config) -> Result<Credentials, NodeCertificateError> {
     }
     let certified_addresses = &credentials.certificate_details().addresses;
     if !certified_addresses.is_empty() && !certified_addresses.contains(&config.address().ip()) {
-        let certified_addresses: Vec<_> = certified_addresses.iter().map(ToString::to_string).collect();
+        let certified_addresses: Vec<_> = certified_addresses
+            .iter()
+            .map(ToString::to_string)
+            .collect();
         return Err(NodeCertificateError::AddressNotGranted {
             certificate: display_path(),
             address: config.address().ip(),

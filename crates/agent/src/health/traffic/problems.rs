@@ -204,9 +204,7 @@ fn find_outliers<'a>(snapshot: &'a HealthSnapshot<'_>) -> Vec<Outlier<'a>> {
             let Some(outlier) = compare(member, stats, &peers) else {
                 continue;
             };
-            let worst_failure_count = outliers
-                .get(id)
-                .map(|worst_failure_count| worst_failure_count.stats.failed);
+            let worst_failure_count = outliers.get(id).map(|worst| worst.stats.failed);
             if !snapshot.is_drained(&member.report)
                 && worst_failure_count.is_none_or(|worst| worst < stats.failed)
             {

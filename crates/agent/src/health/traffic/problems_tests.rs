@@ -115,7 +115,7 @@ fn backend_stats(failed: u64, min_ms: u64) -> Vec<BackendPerformance> {
 #[test]
 fn unrouted_requests_name_the_change_and_suggest_rollback() {
     let view = fleet(3, |_, report| {
-        report.answers = unanswered("web", ProxyKind::Frontend, 33)
+        report.answers = unanswered("web", ProxyKind::Frontend, 33);
     });
     let problems = detect(&view);
     assert_eq!(problems.len(), 1);
@@ -132,7 +132,7 @@ fn unrouted_requests_name_the_change_and_suggest_rollback() {
     assert_eq!(problem.next, "hafleet rollback 4.31 --wait 30s");
     // Revision 4.32 is not the newest, so a rollback would also undo 4.33.
     let view = fleet(3, |_, report| {
-        report.answers = unanswered("web", ProxyKind::Frontend, 32)
+        report.answers = unanswered("web", ProxyKind::Frontend, 32);
     });
     assert_eq!(detect(&view)[0].next, "hafleet spec diff 4.32");
 }
