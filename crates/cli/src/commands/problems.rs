@@ -168,7 +168,6 @@ pub(crate) fn entries(page: &str) -> Vec<Entry> {
 
 enum Block {
     Paragraph(String),
-    /// Preformatted lines.
     Code(String),
     /// Rows of cells, starting with the header.
     Table(Vec<Vec<String>>),

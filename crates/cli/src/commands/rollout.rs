@@ -213,7 +213,6 @@ async fn fetch_rollout(client: &mut Client) -> Result<v1::GetRolloutResponse, Fa
     into_message(client.admin.get_rollout(request).await)
 }
 
-/// Like [`fetch_rollout`], but also succeeds in a fleet whose agents predate rollouts.
 async fn fetch_rollout_if_supported(
     client: &mut Client,
 ) -> Result<v1::GetRolloutResponse, Failure> {
@@ -241,8 +240,7 @@ fn or_no_rollout(
     }
 }
 
-/// Returns whether `rollout` is in its last wave, in which the candidate is already the fleet's spec. Waves count from
-/// 1.
+/// Returns whether `rollout` is in its last wave, in which the candidate is already the fleet's spec.
 fn is_last_wave(rollout: &v1::Rollout) -> bool {
     rollout.wave > 0 && usize::try_from(rollout.wave) == Ok(rollout.waves.len())
 }
@@ -266,8 +264,7 @@ pub(super) async fn wait_for_rollback(
     while Instant::now() < deadline {
         let request = client.request(v1::GetStatusRequest {});
         let status = into_message(client.admin.get_status(request).await)?;
-        // The wait ends if no live node runs a candidate (`tries` is its digest), or if the next rollout has already
-        // started.
+        // Stop if no live node runs a candidate (`tries` is its digest), or if the next rollout has started.
         let has_next_rollout = status
             .rollout
             .is_some_and(|next| next.digest != canary.digest);

@@ -111,7 +111,6 @@ async fn set_state(
     report_and_wait(client, &response, &summary, write, wait, printer).await
 }
 
-/// Prompts for confirmation if `server` is the last available server of its backend.
 async fn confirm_if_last_server(
     consent: ConfirmArgs,
     server: &ServerPath,

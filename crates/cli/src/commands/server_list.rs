@@ -15,7 +15,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, Tone, plain};
 
-/// The time that each load balancer has to respond.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of a server on one load balancer.

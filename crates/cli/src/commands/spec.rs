@@ -16,7 +16,6 @@ use crate::failure::Failure;
 use crate::options::Target;
 use crate::print::{self, Printer, plain};
 
-/// Runs a read-only `spec` subcommand.
 pub(crate) async fn run(
     command: SpecCommand,
     target: &Target,
@@ -181,7 +180,6 @@ fn history_table(history: &v1::ListSpecHistoryResponse) -> String {
     sections.join("\n\n")
 }
 
-/// Converts a rolled-back canary into a row of the history.
 fn canary_history_entry(canary: &v1::TakenBack) -> v1::RevisionInfo {
     let provenance = canary.provenance.clone().unwrap_or_default();
     let nodes = canary.node_ids.join(", ");

@@ -145,7 +145,6 @@ pub(super) fn format_status(status: &v1::FleetStatus) -> String {
     format!("{health_summary}\n\n{}\n\n{nodes}", lines.join("\n"))
 }
 
-/// Formats a floating IP with its holders, and when and why they acquired it.
 fn format_floating_ip(status: &v1::AddressStatus) -> String {
     let holders = status.holders.iter().map(|holder| {
         let since = format_timestamp(holder.since.as_ref());
@@ -284,8 +283,7 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     let notes = nodes.iter().filter_map(node_problem).chain(certificates);
     let local_configs = nodes.iter().filter_map(|node| {
         let config = node.own_configuration.as_ref();
-        // For a canary (`tries` is the digest of its candidate), `own_configuration` is not a user's local
-        // configuration.
+        // Skip canaries (`tries` is the digest of a node's candidate), even if `own_configuration` is set.
         let config = config.filter(|_| node.tries.is_empty())?;
         let (id, description) = (&node.id, describe_local_config(config));
         let error_suffix = match config.error.as_str() {
@@ -311,7 +309,6 @@ pub(crate) fn node_table(nodes: &[v1::NodeStatus]) -> String {
     }
 }
 
-/// Describes the local configuration that a node runs instead of the fleet's spec.
 pub(crate) fn describe_local_config(config: &v1::OwnConfiguration) -> String {
     let comment = match config.comment.as_str() {
         "" => String::new(),

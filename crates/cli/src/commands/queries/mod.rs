@@ -30,7 +30,6 @@ fn exit_code(status: Standing) -> ExitCode {
     ExitCode::from(status.exit_status())
 }
 
-/// Prints `failure` and returns the exit status for UNKNOWN.
 fn exit_unknown(printer: Printer, failure: &Failure) -> ExitCode {
     printer.print_failure(failure);
     exit_code(Standing::Unknown)
@@ -215,12 +214,10 @@ fn format_value(value: &Value) -> String {
     }
 }
 
-/// The progress of `query --wait`.
 #[derive(Debug, Default)]
 struct WaitState {
     consecutive_successes: u32,
     attempts: u32,
-    /// The reason why the last result was unknown.
     unknown_reason: Option<String>,
 }
 

@@ -13,7 +13,6 @@ use crate::client::{Client, into_message};
 use crate::failure::{Exit, Failure};
 use crate::options::Target;
 
-/// A client for checks and queries.
 pub(crate) enum Querier {
     /// Sends requests to any agent, which queries the whole fleet.
     Fleet {
@@ -28,7 +27,7 @@ pub(crate) enum Querier {
 impl Querier {
     /// Connects to the fleet, unless `--stats` names standalone HAProxies.
     pub(super) async fn new(args: &DataSourceArgs, target: &Target) -> Result<Self, Failure> {
-        // clap defers errors in `--stats` values (see `StatsArg`), so report them here.
+        // Parse errors in `--stats` values are deferred (see `StatsArg`), so report them here.
         for stats_arg in &args.stats {
             stats_arg.source()?;
         }

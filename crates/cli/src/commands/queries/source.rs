@@ -17,7 +17,6 @@ pub(crate) struct StatsSource {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum StatsLocation {
     Http(StatsPageUrl),
-    /// A stats socket on this machine.
     Unix(PathBuf),
     /// A stats socket over TCP, as `HOST:PORT`.
     Tcp(String),
@@ -25,7 +24,6 @@ pub(crate) enum StatsLocation {
     File(PathBuf),
 }
 
-/// The URL of an HTTP statistics page.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct StatsPageUrl {
     pub(crate) is_tls: bool,
@@ -43,7 +41,6 @@ impl fmt::Debug for StatsSource {
     }
 }
 
-/// An invalid `--stats` value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SourceError(String);
 

@@ -22,7 +22,6 @@ use crate::client::home_dir;
 /// The maximum size of the statistics: enough for 100,000 servers at about 500 bytes each.
 const MAX_BYTES: u64 = 64 * 1024 * 1024;
 
-/// The trust store for HTTPS statistics pages.
 pub(crate) struct HttpsTrust(Result<ExternalTrust, String>);
 
 impl HttpsTrust {
@@ -126,7 +125,6 @@ fn host_port_prefix(path: &Path) -> Option<&str> {
     (is_host && port.parse::<u16>().is_ok()).then(|| &text[..host.len() + 1 + port.len()])
 }
 
-/// Runs a Runtime API command over a stats socket.
 pub(super) async fn run_socket_command(
     location: &StatsLocation,
     command: &str,
@@ -151,7 +149,6 @@ pub(super) async fn run_socket_command(
     }
 }
 
-/// Sends `command` over a connected stats socket and reads the whole reply.
 async fn exchange(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     command: &str,

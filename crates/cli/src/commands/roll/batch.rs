@@ -47,12 +47,10 @@ enum OnInterrupt {
     KeepWaiting,
 }
 
-/// The reason why a roll stops early.
 pub(super) enum StopReason {
     ServersFailed(Vec<ServerFailure>),
     /// Taking more servers out of service would be unsafe.
     Unsafe(Failure),
-    /// The user interrupted the roll.
     Interrupted,
     /// A request to the fleet failed or did not take effect.
     FleetError(Failure),
@@ -86,7 +84,6 @@ impl fmt::Display for StopReason {
     }
 }
 
-/// The result of waiting for a condition on several servers.
 enum WaitOutcome {
     Satisfied,
     TimedOut(Vec<ServerFailure>),
@@ -103,16 +100,14 @@ impl Roll<'_> {
     ) -> Result<(), StopReason> {
         let mut newly_drained = Vec::new();
         for server in batch {
-            // Write the journal first: restoring a server unnecessarily is harmless, but forgetting a drained server is
-            // not.
+            // Write the journal first: an unnecessary restore is harmless, but a forgotten drained server is not.
             let is_new = !self.journal.record.out.contains(server);
             if is_new {
                 self.journal
                     .update(|record| record.out.push(server.clone()))?;
                 newly_drained.push(server.clone());
             }
-            // Do not drain a server that an earlier run left in maintenance, because a draining server accepts sticky
-            // sessions again.
+            // A server that an earlier run left in maintenance stays there: draining it would admit sticky sessions.
             if is_new || !before.not_in_maintenance_on(server).is_empty() {
                 self.set_state(server, ServerState::Drain).await?;
                 self.events.emit(&Event::Draining { server })?;
@@ -413,8 +408,7 @@ impl Roll<'_> {
         Ok(replaced)
     }
 
-    /// Waits until as many new servers are up as were replaced, so that the next safety check sees the backend at full
-    /// strength.
+    /// Waits until as many new servers are up as were replaced, so that the next safety check counts them.
     async fn wait_for_replacements(
         &mut self,
         replaced: &[String],
@@ -445,7 +439,6 @@ impl Roll<'_> {
         }
     }
 
-    /// Sets a server's state, and ignores the error if the server no longer exists.
     async fn set_state_if_present(
         &mut self,
         server: &str,

@@ -14,7 +14,6 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The time between SIGTERM and SIGKILL.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The server for which a command runs.
 #[derive(Debug, Clone)]
 pub(super) struct CommandTarget {
     pub(super) server: String,
@@ -24,7 +23,6 @@ pub(super) struct CommandTarget {
 }
 
 impl CommandTarget {
-    /// Substitutes the placeholders in `argv`.
     pub(super) fn expand(&self, argv: &[String]) -> Vec<String> {
         let values = [
             ("{server}", &self.server),
@@ -101,8 +99,7 @@ fn spawn(target: &CommandTarget, argv: &[String]) -> Result<Child, String> {
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
-        // A separate process group shields the command from Ctrl-C, and lets the roll terminate it together with its
-        // children.
+        // A separate process group shields the command from Ctrl-C, and lets the roll terminate its children too.
         .process_group(0)
         .kill_on_drop(true);
     command

@@ -18,7 +18,6 @@ pub(super) enum Event<'a> {
         todo: &'a [String],
         done: &'a [String],
     },
-    /// The server is skipped, because it was already out of service.
     LeftAlone { server: &'a str, reason: &'a str },
     /// The safety check allows these servers to be taken out of service.
     Safe {
@@ -29,12 +28,10 @@ pub(super) enum Event<'a> {
     Draining { server: &'a str },
     /// The server is in maintenance on all load balancers.
     Drained { server: &'a str, sessions: u64 },
-    /// The server's command has started.
     Running {
         server: &'a str,
         command: &'a [String],
     },
-    /// The server's command printed a line.
     Output {
         server: &'a str,
         stream: &'static str,
@@ -50,7 +47,6 @@ pub(super) enum Event<'a> {
     Failed { server: &'a str, reason: &'a str },
     /// The server was returned to service before its command ran.
     PutBack { server: &'a str },
-    /// The roll is complete.
     Done {
         backend: &'a str,
         done: &'a [String],
@@ -112,7 +108,6 @@ impl Event<'_> {
     }
 }
 
-/// Prints events in the selected output format.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EventPrinter {
     printer: Printer,

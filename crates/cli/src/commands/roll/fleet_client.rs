@@ -18,7 +18,6 @@ use crate::options::Target;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A reconnecting fleet client for one backend.
 pub(super) struct FleetClient<'a> {
     target: &'a Target,
     backend: &'a str,
@@ -68,7 +67,6 @@ impl<'a> FleetClient<'a> {
         }
     }
 
-    /// Queries the current state of the backend's servers on all load balancers.
     pub(super) async fn snapshot(&mut self) -> Result<BackendSnapshot, Failure> {
         let mut querier = self.take_querier().await?;
         let evaluation = querier.evaluate(&self.query).await?;
@@ -92,7 +90,6 @@ impl<'a> FleetClient<'a> {
         Ok(result)
     }
 
-    /// Fetches the overrides of the backend's servers.
     pub(super) async fn server_overrides(&self) -> Result<Vec<v1::ServerOverride>, Failure> {
         let mut client = Client::connect(self.target).await?;
         let request = client.request(v1::ListOverridesRequest {});
@@ -101,8 +98,7 @@ impl<'a> FleetClient<'a> {
         Ok(servers)
     }
 
-    /// Sets a server's state, and retries while the fleet is unreachable. Succeeds only if a quorum stores the
-    /// override.
+    /// Sets a server's state, retrying while the fleet is unreachable. Fails unless a quorum stores the override.
     pub(super) async fn set_state(&self, server: &str, state: ServerState) -> Result<(), Failure> {
         let deadline = Instant::now() + WRITE_TIMEOUT;
         loop {

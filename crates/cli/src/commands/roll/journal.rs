@@ -27,7 +27,6 @@ pub(super) struct Record {
     /// not rolled too. Empty in the journals of earlier versions.
     #[serde(default)]
     pub(super) servers: Vec<String>,
-    /// The servers that have been rolled.
     pub(super) done: Vec<String>,
     /// The servers that this roll has taken out of service and not yet restored.
     pub(super) out: Vec<String>,
@@ -176,7 +175,6 @@ fn state_home() -> Result<PathBuf, Failure> {
     Ok(state.join("hafleet"))
 }
 
-/// Percent-encodes `name` for use as a path component.
 fn encode_path_component(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
     let encode = |c: char| match is_plain(c) {

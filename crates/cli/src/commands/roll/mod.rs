@@ -66,8 +66,7 @@ impl Roll<'_> {
     async fn run(mut self, args: &RollArgs) -> Result<(), Failure> {
         let snapshot = self.fleet.snapshot().await?;
         if snapshot.names().is_empty() {
-            // Tell an unknown backend from an empty one: for an unknown backend, the check fails and lists the existing
-            // backends.
+            // If the backend is unknown rather than empty, this check fails and lists the existing backends.
             self.check_safety(1, &snapshot).await?;
             return Err(Failure::invalid(format!(
                 "backend {} has no servers",

@@ -82,7 +82,6 @@ pub(super) struct Plan {
     pub(super) settle: Duration,
     /// The time that a server has to come up on all load balancers.
     pub(super) up_timeout: Duration,
-    /// The program and arguments to run for each server.
     pub(super) command: Vec<String>,
 }
 

@@ -8,7 +8,6 @@ use serde_json::Value;
 
 use crate::failure::Failure;
 
-/// The state of one backend's servers on all load balancers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct BackendSnapshot {
     /// The server names in configuration order, with active servers before backups.
@@ -153,7 +152,6 @@ impl BackendSnapshot {
         matching.map(|(lb, _)| lb.as_str()).collect()
     }
 
-    /// Returns the load balancers that still send traffic to `server`.
     pub(super) fn in_rotation_on(&self, server: &str) -> Vec<&str> {
         let sending = self
             .observations(server)
@@ -168,7 +166,6 @@ impl BackendSnapshot {
             .sum()
     }
 
-    /// Returns the load balancers on which the health checks of `server` are failing.
     pub(super) fn failing_on(&self, server: &str) -> Vec<&str> {
         let failing = self
             .observations(server)

@@ -5,7 +5,6 @@ use hafleet_api::v1::{RolloutComparison, RolloutTraffic};
 
 use crate::print::{self, plain};
 
-/// Summarises the traffic of the canaries in one line.
 pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String {
     if !comparison.suspicion.is_empty() {
         let suspicion = print::sanitize_line(&comparison.suspicion);

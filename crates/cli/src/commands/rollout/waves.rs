@@ -83,8 +83,7 @@ pub(crate) async fn apply_queued(
             .unwrap_or_default()
             .clone_into(&mut request.seen_revision);
         may_retry_on_conflict = request.expected_revision.is_empty();
-        // Wait until no staged rollout is in progress. Poll with reads, because every rejected write enters the audit
-        // log.
+        // Wait for the staged rollout to end. Poll with reads, because every rejected write enters the audit log.
         loop {
             if Instant::now() >= deadline {
                 return Err(rejection);
@@ -198,8 +197,7 @@ async fn follow(
             }
             let new_line = summary(rollout, response.comparison.as_ref());
             let phase = Some(RolloutPhase::new(rollout, response.comparison.as_ref()));
-            // Start a new line for each wave. Without a terminal, print only changes of state, not every new counter
-            // value.
+            // Start a new line for each wave. Without a terminal, print only when the phase changes.
             if last_phase.is_some_and(|last| last.wave != rollout.wave) {
                 progress.finish(&line);
                 progress = Progress::start(new_line.clone());
@@ -314,7 +312,6 @@ pub(crate) async fn wait_for_guard(
     Ok(Some(verdict::inconclusive(reason)))
 }
 
-/// Returns the state of `rollout` in one line.
 pub(super) fn summary(rollout: &v1::Rollout, traffic: Option<&v1::RolloutComparison>) -> String {
     let wave = format!("wave {} of {}", rollout.wave, rollout.waves.len());
     if is_last_wave(rollout) {

@@ -16,10 +16,8 @@ use crate::failure::Failure;
 const MAX_AUDIT_RECORDS: u32 = 500;
 /// The maximum number of revisions that are listed and scanned for secrets.
 const MAX_REVISIONS: u32 = 20;
-/// The maximum number of revisions whose traces are included.
 const MAX_TRACES: usize = 5;
 
-/// The expression that returns `show info` for each load balancer.
 const INFO_QUERY: &str = r#"lbs.map(lb, {"node": lb.id, "info": lb.info})"#;
 
 /// Adds the fleet's diagnostics to `bundle`, and returns the fleet's name.
@@ -71,7 +69,6 @@ pub(super) async fn collect(
     Ok(status.fleet)
 }
 
-/// Adds the current spec, the recent revisions and their traces.
 async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle: &mut Bundle) {
     let request = client.request(v1::ListSpecHistoryRequest {
         limit: MAX_REVISIONS,
@@ -111,7 +108,6 @@ async fn collect_revisions(client: &mut Client, redactor: &mut Redactor, bundle:
     );
 }
 
-/// Adds HAProxy's statistics and the results of `hafleet check`.
 async fn collect_statistics(client: &Client, bundle: &mut Bundle) {
     let options = QueryOptions {
         // Tolerate unresponsive load balancers. The results list them.

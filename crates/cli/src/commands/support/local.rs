@@ -98,7 +98,6 @@ async fn versions(config: Option<&Config>) -> String {
     )
 }
 
-/// Reads the agent's recent log from the systemd journal.
 fn read_journal() -> Result<String, String> {
     let mut journal = Command::new("journalctl");
     journal.args([
@@ -176,8 +175,7 @@ async fn query_haproxy(directory: &Path, tokens: &[&str]) -> Result<String, Stri
     Err(last_error)
 }
 
-/// Returns the Runtime API sockets in `directory`, newest first. Each is named `haproxy-N.sock`, and a higher N is
-/// newer.
+/// Returns the Runtime API sockets in `directory`, named `haproxy-N.sock`, newest (highest N) first.
 fn sockets(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut sockets: Vec<_> = entries

@@ -34,7 +34,6 @@ const REDACTION_NOTICE: &str = "Passwords, keys, tokens and header values were r
 /// secrets found during redaction are removed from them.
 const REDACTED_FILES: [&str; 3] = ["spec.yaml", "agent.toml", "haproxy.cfg"];
 
-/// The collected files, and the items that could not be collected.
 #[derive(Debug, Default, Serialize)]
 struct Bundle {
     entries: Vec<Entry>,

@@ -27,7 +27,6 @@ const SECRET_MAPS: [&str; 9] = [
     "vars",
 ];
 
-/// The fields of a spec that contain HAProxy configuration text.
 const HAPROXY_TEXT_FIELDS: [&str; 3] = ["raw", "template", "haproxy_cfg"];
 
 /// The HAProxy directives that contain no secrets, and are kept in full.
@@ -216,7 +215,6 @@ impl Redactor {
         }
     }
 
-    /// Redacts HAProxy configuration text that is not a template.
     pub(super) fn redact_haproxy_config(&mut self, text: &str) -> String {
         let is_template = false;
         let lines = text.lines().map(|line| self.redact_line(line, is_template));

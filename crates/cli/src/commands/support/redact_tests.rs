@@ -119,7 +119,6 @@ fn template_secrets_are_redacted() {
     assert!(output.contains("bind :80"), "{output}");
 }
 
-/// The free-form maps of a spec that hold no secrets.
 const NON_SECRET_MAPS: [&str; 3] = ["tags", "filters", "additional"];
 
 /// Fails if the spec gains a map with user-defined keys that is in neither `SECRET_MAPS` nor `NON_SECRET_MAPS`.

@@ -132,7 +132,6 @@ async fn print_snapshots(
     Ok(())
 }
 
-/// Runs the UI event loop, which handles key presses, refreshes and the results of actions.
 async fn run_ui(
     args: &TopArgs,
     mut poller: Poller<'_>,
@@ -220,7 +219,6 @@ fn spawn_event_reader() -> mpsc::Receiver<Event> {
     receiver
 }
 
-/// Executes `action`, and sends a description of the result to the UI.
 async fn execute_and_report(action: Action, target: Target, outcome_sender: mpsc::Sender<String>) {
     let message = match execute(&action, &target).await {
         Ok(response) if response.unchanged => {

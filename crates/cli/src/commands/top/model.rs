@@ -17,7 +17,6 @@ const PAGE_ROWS: isize = 10;
 pub(super) enum Effect {
     None,
     Quit,
-    /// Send this action to the fleet.
     Execute(Action),
 }
 
@@ -57,8 +56,7 @@ pub(super) struct Model {
     pub(super) filter: String,
     sort_columns: BTreeMap<View, usize>,
     is_reversed: bool,
-    /// The selected row. It is identified by its subject (a node, backend or server), so that the selection survives
-    /// reordering.
+    /// The node, backend or server of the selected row. Unlike a row index, it survives reordering.
     selected: Option<Subject>,
     pub(super) snapshot: Option<Snapshot>,
     /// Errors per second since the previous snapshot.
@@ -101,7 +99,6 @@ impl Model {
         }
     }
 
-    /// Returns the filtered and sorted rows of the current view.
     pub(super) fn rows(&self) -> Vec<Row> {
         let Some(snapshot) = &self.snapshot else {
             return Vec::new();
