@@ -445,7 +445,7 @@ fn format_rollout(response: &v1::GetRolloutResponse) -> String {
     if !rollout.waves.is_empty() {
         let next_step = match (rollout.paused, &rollout.next) {
             (true, _) => "\nto continue: hafleet rollout resume".to_owned(),
-            (false, Some(next_step)) => format!("\nnext wave at {}", format_timestamp(Some(next_step))),
+            (false, Some(time)) => format!("\nnext wave at {}", format_timestamp(Some(time))),
             (false, None) => String::new(),
         };
         return format!(

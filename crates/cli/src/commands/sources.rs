@@ -121,7 +121,7 @@ fn row(source: &v1::SourceStatus, now: Timestamp) -> Vec<(String, Tone)> {
         (None, false) => ("never, failing".to_owned(), Tone::Bad),
     };
     let change = source.change.as_ref().map_or_else(String::new, |change| {
-        let age = change.at.as_ref().map(|age| format_age(age, now));
+        let age = change.at.as_ref().map(|time| format_age(time, now));
         let counts = [
             ("+", change.added),
             ("-", change.removed),

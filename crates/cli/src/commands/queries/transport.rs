@@ -114,7 +114,10 @@ fn find_credentials(page: &StatsPageUrl) -> Option<(String, String)> {
         )?;
         netrc::login(&std::fs::read_to_string(path).ok()?, &page.host)
     };
-    page.credentials.clone().or_else(from_environment).or_else(from_netrc)
+    page.credentials
+        .clone()
+        .or_else(from_environment)
+        .or_else(from_netrc)
 }
 
 /// Returns the leading `HOST:PORT` of `path`, if any. Such a path is probably a URL whose scheme the user forgot.

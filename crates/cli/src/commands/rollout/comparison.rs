@@ -16,7 +16,9 @@ pub(super) fn line(canary_names: &str, comparison: &RolloutComparison) -> String
     let summary = match (traffic.requests, traffic.connections) {
         (0, 0) => "no traffic".to_owned(),
         (0, total) => format!("{total} connections, {} failed", traffic.failed_connections),
-        (total, _) => format!("{total} requests, {responses_5xx} with 5xx, {responses_4xx} with 4xx"),
+        (total, _) => {
+            format!("{total} requests, {responses_5xx} with 5xx, {responses_4xx} with 4xx")
+        }
     };
     format!("{canary_names}, for {seconds} s: {summary}")
 }

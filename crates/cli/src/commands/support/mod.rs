@@ -127,12 +127,15 @@ pub(crate) async fn run(
         missing.reason = scrubber.scrub_text(&missing.reason);
     }
     let now = Timestamp::now();
-    let fleet_suffix = fleet_name.map_or_else(String::new, |fleet_suffix| format!("-{fleet_suffix}"));
-    let bundle_name = format!("hafleet-support{fleet_suffix}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
+    let fleet_suffix = fleet_name.map_or_else(String::new, |name| format!("-{name}"));
+    let bundle_name = format!(
+        "hafleet-support{fleet_suffix}-{}",
+        now.strftime("%Y%m%dT%H%M%SZ")
+    );
     let path = args.out.clone();
     let path = path.unwrap_or_else(|| PathBuf::from(format!("{bundle_name}.tar.gz")));
-    let archive =
-        build_archive(&bundle, &scrubber, &bundle_name, now).context("cannot create the archive")?;
+    let archive = build_archive(&bundle, &scrubber, &bundle_name, now)
+        .context("cannot create the archive")?;
     let result = file::write_new(&path, &archive, file::PRIVATE);
     result.with_context(|| path.display().to_string())?;
 
