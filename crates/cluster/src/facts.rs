@@ -10,7 +10,7 @@ use std::sync::Arc;
 use hafleet_model::report::{
     ApplyState, CertificateState, CertificateWarnings, ChangeReport, CrashLoop, DataPlane,
     DegradedBackends, ElasticIpPlacement, EndpointsState, LocalConfiguration, NodeCondition,
-    NodeReport, VipOwnership,
+    NodeReport, TrafficFailures, VipOwnership,
 };
 use hafleet_model::{Digest, DocumentKind, NodeId, RevisionId, Term};
 use serde::Serialize;
@@ -24,6 +24,8 @@ pub(crate) const MAX_TERM: Term = Term(1 << 53);
 const MAX_TEXT_LEN: usize = 480;
 /// The maximum length of a node condition's message.
 const MAX_CONDITION_LEN: usize = 240;
+const MAX_SHORT_TEXT_LEN: usize = 40;
+const MAX_KEY_CHARS_IN_ERROR: usize = 64;
 /// The bytes reserved per node condition for its name, quotes and JSON escapes.
 const CONDITION_OVERHEAD: usize = 40;
 
@@ -58,14 +60,14 @@ const REVOCATIONS: &str = "revocations";
 const REVOCATION_DIGESTS: &str = "revocation_digests";
 const ADMISSIONS: &str = "admissions";
 const CAPABILITIES: &str = "capabilities";
-const JOIN: &str = "join";
+const JOIN_ADDRESS: &str = "join";
 const PORTS: &str = "ports";
-const MACHINE: &str = "machine";
+const MACHINE_ADDRESSES: &str = "machine";
 const VIPS: &str = "moving";
 const ELASTIC_IPS: &str = "elastic_ips";
-const ISSUERS: &str = "issuers";
-const FILES: &str = "files";
-const CLOCK: &str = "clock";
+const SUPPORTS_ISSUERS: &str = "issuers";
+const SUPPORTS_FILES: &str = "files";
+const CLOCK_OFFSET: &str = "clock";
 const UNSENT_METRICS: &str = "unsent_figures";
 const UNSENT_TRACES: &str = "unsent_traces";
 const CONDITIONS: &str = "troubles";
@@ -180,7 +182,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         .as_ref()
         .map(truncate_local_configuration);
     let certificate_warnings = json_to_fit(&report.served, CertificateWarnings::drop_last);
-    let backend_performance = json_to_fit(&report.paces, |backend_performance| backend_performance.pop().is_some());
+    let backend_performance = json_to_fit(&report.paces, |list| list.pop().is_some());
     let always_set = [
         (DATA_ADDRESS, report.data_address.to_string()),
         (ADDRESSES, json(&report.addresses)),
@@ -189,8 +191,8 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         (CERTIFICATE, json(&certificate)),
         (REVOCATIONS, json(&report.revocations)),
         (REVOCATION_DIGESTS, json(&report.revocation_digests)),
-        (CLOCK, json(&report.clock)),
-        (MACHINE, json(&limit_addresses(&report.machine))),
+        (CLOCK_OFFSET, json(&report.clock)),
+        (MACHINE_ADDRESSES, json(&limit_addresses(&report.machine))),
         (VIPS, json_to_fit(&report.moving, shorten_vips)),
         (
             ELASTIC_IPS,
@@ -208,7 +210,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
     ];
     let optional = [
         (ZONE, report.zone.as_deref().map(truncate)),
-        (WITNESS, report.is_witness.then(|| "yes".to_owned())),
+        (WITNESS, encode_flag(report.is_witness)),
         (INSTANCE, report.instance.as_ref().map(ToString::to_string)),
         (SEALING_KEY, report.sealing_key.as_deref().map(truncate)),
         (UNFIT, report.unfit.as_deref().map(truncate)),
@@ -217,18 +219,21 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
             report.unsent_figures.as_deref().map(truncate),
         ),
         (UNSENT_TRACES, report.unsent_traces.as_deref().map(truncate)),
-        (SETTLING, report.is_settling.then(|| "yes".to_owned())),
-        (NEW, report.is_new.then(|| "yes".to_owned())),
-        (STOPPING, report.is_stopping.then(|| "yes".to_owned())),
-        (ISSUERS, report.knows_issuers.then(|| "yes".to_owned())),
-        (FILES, report.knows_files.then(|| "yes".to_owned())),
+        (SETTLING, encode_flag(report.is_settling)),
+        (NEW, encode_flag(report.is_new)),
+        (STOPPING, encode_flag(report.is_stopping)),
+        (SUPPORTS_ISSUERS, encode_flag(report.knows_issuers)),
+        (SUPPORTS_FILES, encode_flag(report.knows_files)),
         (CLAIM, report.claim.map(|term| term.to_string())),
         (
             ADMISSIONS,
             report.admissions.map(|digest| digest.to_string()),
         ),
-        (JOIN, report.join_address.map(|address| address.to_string())),
-        (LEFT, facts.has_left.then(|| "yes".to_owned())),
+        (
+            JOIN_ADDRESS,
+            report.join_address.map(|address| address.to_string()),
+        ),
+        (LEFT, encode_flag(facts.has_left)),
         (GONE, Some(encode_gone(&facts.gone))),
         (ADMITTED, Some(encode_admitted(&facts.admitted))),
         (SUCCESSOR, facts.successor.as_ref().map(ToString::to_string)),
@@ -251,9 +256,7 @@ pub(crate) fn to_gossip(facts: &Facts) -> BTreeMap<String, String> {
         values.insert(PORTS.to_owned(), json(ports));
     }
     if let Some(traffic_failures) = &report.answers {
-        let text = json_to_fit(traffic_failures, |traffic_failures| {
-            (traffic_failures.failing.pop().or_else(|| traffic_failures.unanswered.pop())).is_some()
-        });
+        let text = json_to_fit(traffic_failures, shorten_traffic_failures);
         values.insert(TRAFFIC_FAILURES.to_owned(), text);
     }
     if let Some(analysis) = &report.analysis {
@@ -298,8 +301,8 @@ pub(crate) fn from_gossip<'a>(
             SETTLING => report.is_settling = !value.is_empty(),
             NEW => report.is_new = !value.is_empty(),
             STOPPING => report.is_stopping = !value.is_empty(),
-            ISSUERS => report.knows_issuers = !value.is_empty(),
-            FILES => report.knows_files = !value.is_empty(),
+            SUPPORTS_ISSUERS => report.knows_issuers = !value.is_empty(),
+            SUPPORTS_FILES => report.knows_files = !value.is_empty(),
             FLEET_ID => {
                 report.knows_origins = true;
                 report.origin = parse_optional(key, value)?;
@@ -329,18 +332,18 @@ pub(crate) fn from_gossip<'a>(
             REVOCATION_DIGESTS => report.revocation_digests = from_json(key, value)?,
             ADMISSIONS => report.admissions = parse_optional(key, value)?,
             CAPABILITIES => report.capabilities = from_json(key, value)?,
-            JOIN => report.join_address = parse_optional(key, value)?,
+            JOIN_ADDRESS => report.join_address = parse_optional(key, value)?,
             PORTS => {
                 let ports: BTreeSet<u16> = from_json(key, value)?;
                 report.ports = Some(ports.into_iter().take(MAX_PORTS).collect());
             }
             VIPS => report.moving = from_json(key, value)?,
             ELASTIC_IPS => report.elastic_ips = from_json(key, value)?,
-            MACHINE => report.machine = limit_addresses(&from_json(key, value)?),
-            CLOCK => report.clock = from_json(key, value)?,
+            MACHINE_ADDRESSES => report.machine = limit_addresses(&from_json(key, value)?),
+            CLOCK_OFFSET => report.clock = from_json(key, value)?,
             LEFT => has_left = !value.is_empty(),
-            GONE => gone = self::parse_gone(value)?,
-            ADMITTED => admitted = self::parse_admitted(value)?,
+            GONE => gone = parse_gone(value)?,
+            ADMITTED => admitted = parse_admitted(value)?,
             SUCCESSOR => successor = parse_optional(key, value)?,
             _ => {
                 if let Some(kind) = kind_after(HEAD_PREFIX, key) {
@@ -394,6 +397,14 @@ fn json_to_fit<T: Clone + Serialize>(value: &T, shorten: impl Fn(&mut T) -> bool
     }
 }
 
+fn encode_flag(is_set: bool) -> Option<String> {
+    is_set.then(|| "yes".to_owned())
+}
+
+fn shorten_traffic_failures(failures: &mut TrafficFailures) -> bool {
+    failures.failing.pop().is_some() || failures.unanswered.pop().is_some()
+}
+
 /// Drops the last alarm, or else shortens the longest text. The first alarm stays, because it may fail the change.
 fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
     if analysis.alarms.len() > 1 {
@@ -411,11 +422,9 @@ fn shorten_analysis(analysis: &mut ChangeReport) -> bool {
 
 /// Clears the longest failover cause of a VIP. Returns `false` if all causes were already empty.
 fn shorten_vips(vips: &mut BTreeMap<IpAddr, Option<VipOwnership>>) -> bool {
-    let mut assignments = vips.values_mut().flatten();
-    let longest = assignments
-        .by_ref()
-        .max_by_key(|assignment| assignment.cause.len());
-    longest.is_some_and(|assignment| !std::mem::take(&mut assignment.cause).is_empty())
+    let ownerships = vips.values_mut().flatten();
+    let longest = ownerships.max_by_key(|ownership| ownership.cause.len());
+    longest.is_some_and(|ownership| !std::mem::take(&mut ownership.cause).is_empty())
 }
 
 /// Clears the longest cause of an Elastic IP move, or drops an address once all causes are empty.
@@ -545,7 +554,7 @@ fn from_json<T: DeserializeOwned>(key: &str, value: &str) -> Result<T, FactsErro
 
 fn invalid_value(key: &str, reason: &str) -> FactsError {
     FactsError::InvalidValue {
-        key: key.chars().take(64).collect(),
+        key: key.chars().take(MAX_KEY_CHARS_IN_ERROR).collect(),
         reason: reason.to_owned(),
     }
 }
@@ -614,7 +623,7 @@ fn truncate_certificate(certificate: &CertificateState) -> CertificateState {
 
 /// Truncates the handover message and three short strings so that together they fit in one value.
 fn truncate_data_plane(data_plane: &DataPlane) -> DataPlane {
-    let shorten = |text: &String| truncate_to(text, 40);
+    let shorten = |text: &String| truncate_to(text, MAX_SHORT_TEXT_LEN);
     DataPlane {
         handover: truncate(&data_plane.handover),
         version: data_plane.version.as_ref().map(shorten),

@@ -2,13 +2,15 @@
 
 use hafleet_model::report::{
     ApplyMethod, BackendPerformance, CanaryState, ClockOffset, DegradedBackend,
-    ExpiringCertificate, ProxyFailures, StallReason, TrafficFailures, UncoveredHosts,
+    ExpiringCertificate, ProxyFailures, StallReason, UncoveredHosts,
 };
 use hafleet_model::spec::{MovingAddress, NodeAddress};
 use hafleet_model::{FleetId, Revision};
 use proptest::prelude::*;
 
 use super::*;
+
+const GENERATION: u64 = 3;
 
 fn address() -> SocketAddr {
     "10.0.0.1:4433".parse().unwrap()
@@ -17,7 +19,7 @@ fn address() -> SocketAddr {
 fn decode(values: &BTreeMap<String, String>) -> Result<Facts, FactsError> {
     from_gossip(
         "lb1",
-        3,
+        GENERATION,
         address(),
         values
             .iter()
@@ -172,7 +174,7 @@ fn full_facts() -> Facts {
             times_ms: Some((100, 120)),
             ..BackendPerformance::default()
         }],
-        ..blank_report(NodeId::new("lb1").unwrap(), 3, address())
+        ..blank_report(NodeId::new("lb1").unwrap(), GENERATION, address())
     };
     Facts {
         report: Arc::new(report),
@@ -191,7 +193,11 @@ fn full_facts() -> Facts {
 fn facts_round_trip() {
     assert_eq!(decode(&to_gossip(&full_facts())).unwrap(), full_facts());
     let blank = Facts {
-        report: Arc::new(blank_report(NodeId::new("lb1").unwrap(), 3, address())),
+        report: Arc::new(blank_report(
+            NodeId::new("lb1").unwrap(),
+            GENERATION,
+            address(),
+        )),
         has_left: false,
         conflict_digests: BTreeMap::new(),
         gone: BTreeMap::new(),
@@ -201,11 +207,15 @@ fn facts_round_trip() {
     assert_eq!(decode(&to_gossip(&blank)).unwrap(), blank);
 }
 
+/// Returns text that exceeds every limit. JSON escapes each `\u{1}` as six bytes.
+fn oversized_text() -> String {
+    "\u{1}".repeat(4000)
+}
+
 #[test]
 fn values_stay_within_the_size_limit() {
     let mut facts = full_facts();
     let report = Arc::make_mut(&mut facts.report);
-    // Fill every variable-length field with oversized content. JSON escapes each `\u{1}` as six bytes.
     report.unfit = Some("\"\\\u{1}ü".repeat(4000));
     let long_addresses =
         (0..99).map(|number| std::net::Ipv6Addr::from_bits(u128::MAX - number).into());
@@ -234,27 +244,27 @@ fn values_stay_within_the_size_limit() {
         NodeCondition::Lists,
         NodeCondition::Lines,
     ] {
-        report.troubles.insert(condition, "\u{1}".repeat(4000));
+        report.troubles.insert(condition, oversized_text());
     }
     report.data_plane = DataPlane {
-        handover: "\u{1}".repeat(4000),
-        version: Some("\u{1}".repeat(4000)),
-        installed: Some("\u{1}".repeat(4000)),
+        handover: oversized_text(),
+        version: Some(oversized_text()),
+        installed: Some(oversized_text()),
         ends: Some(CrashLoop {
             count: u32::MAX,
             since_ms: i64::MIN,
-            how: "\u{1}".repeat(4000),
+            how: oversized_text(),
         }),
         ..DataPlane::default()
     };
     report.served.ending = vec![report.served.ending[0].clone(); 40];
-    report.served.nameless[0].hosts = vec!["\u{1}".repeat(4000)];
-    report.endpoints.error = Some("\u{1}".repeat(4000));
+    report.served.nameless[0].hosts = vec![oversized_text()];
+    report.endpoints.error = Some(oversized_text());
     report.own_configuration = Some(LocalConfiguration {
-        author: "\u{1}".repeat(4000),
-        comment: "\u{1}".repeat(4000),
+        author: oversized_text(),
+        comment: oversized_text(),
         since_ms: i64::MIN,
-        error: Some("\u{1}".repeat(4000)),
+        error: Some(oversized_text()),
     });
     report.apply = ApplyState::Failed {
         revision: Revision::new(Term(1), 1),

@@ -145,7 +145,9 @@ impl<F: Fn(RevisionId) -> bool> FleetIdInputs<'_, F> {
         });
         let has_local_majority = self.is_majority(peers_sharing_history.count() + 1);
         let fleet_ids = self.peers.iter().filter_map(|peer| peer.fleet_id);
-        fleet_ids.max().filter(|_| are_all_live && !has_local_majority)
+        fleet_ids
+            .max()
+            .filter(|_| are_all_live && !has_local_majority)
     }
 }
 
@@ -207,7 +209,10 @@ mod tests {
     #[test]
     fn higher_fleet_id_wins_a_tie_when_all_nodes_are_live() {
         let (lower_id, higher_id) = two_fleet_ids();
-        let (lower, higher) = (node(Some(lower_id), spec(9, 9)), node(Some(higher_id), spec(1, 1)));
+        let (lower, higher) = (
+            node(Some(lower_id), spec(9, 9)),
+            node(Some(higher_id), spec(1, 1)),
+        );
         assert_eq!(
             decide(lower, &[], &[lower, higher, higher], 4),
             FleetIdDecision::Switch(Some(higher_id))
@@ -290,7 +295,12 @@ mod tests {
         };
         // No other node stored the first leader's only write, and the next leader generated a new ID.
         let committed_peer = node(Some(committed_id), spec(2, 1));
-        let decision = decide_for(Some(uncommitted_id), spec(1, 1), &[committed_peer, committed_peer], 3);
+        let decision = decide_for(
+            Some(uncommitted_id),
+            spec(1, 1),
+            &[committed_peer, committed_peer],
+            3,
+        );
         assert_eq!(decision, FleetIdDecision::Switch(Some(committed_id)));
         // A two-node fleet converges regardless of which node has the higher revision.
         for local_spec in [spec(1, 1), spec(9, 9)] {
@@ -305,7 +315,12 @@ mod tests {
         // A majority holds the same spec, but no node has recorded its ID as committed yet.
         let peer_with_same_spec = node(None, spec(1, 1));
         assert_eq!(
-            decide_for(Some(uncommitted_id), spec(1, 1), &[peer_with_same_spec, committed_peer], 3),
+            decide_for(
+                Some(uncommitted_id),
+                spec(1, 1),
+                &[peer_with_same_spec, committed_peer],
+                3
+            ),
             FleetIdDecision::Keep
         );
     }

@@ -19,10 +19,17 @@ use crate::roster::{GossipNode, GossipState};
 #[derive(Debug)]
 pub(crate) struct GossipReader {
     heartbeats: HeartbeatMonitor,
-    parsed: HashMap<ChitchatId, (u64, Option<Arc<Facts>>)>,
+    parsed: HashMap<ChitchatId, ParsedFacts>,
     /// The fingerprint of chitchat's state at the last read.
     last_fingerprint: u64,
     gone: BTreeSet<(NodeId, u64)>,
+}
+
+#[derive(Debug)]
+struct ParsedFacts {
+    version: u64,
+    /// `None` if the node's state was invalid at this version.
+    facts: Option<Arc<Facts>>,
 }
 
 impl GossipReader {
@@ -97,10 +104,10 @@ impl GossipReader {
 
     fn facts(&mut self, id: &ChitchatId, state: &NodeState) -> Option<Arc<Facts>> {
         let version = state.max_version();
-        if let Some((parsed_version, facts)) = self.parsed.get(id)
-            && *parsed_version == version
+        if let Some(cached) = self.parsed.get(id)
+            && cached.version == version
         {
-            return facts.clone();
+            return cached.facts.clone();
         }
         let facts = facts::from_gossip(
             &id.node_id,
@@ -113,7 +120,11 @@ impl GossipReader {
             |error| tracing::trace!(node = ?id, %error, "gossip state is not a valid report"),
         );
         let facts = facts.ok().map(Arc::new);
-        self.parsed.insert(id.clone(), (version, facts.clone()));
+        let cached = ParsedFacts {
+            version,
+            facts: facts.clone(),
+        };
+        self.parsed.insert(id.clone(), cached);
         facts
     }
 }

@@ -101,6 +101,8 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(1);
+    const REACHABLE: bool = true;
+    const UNREACHABLE: bool = false;
 
     struct Fixture {
         monitor: HeartbeatMonitor,
@@ -117,15 +119,10 @@ mod tests {
 
         /// Records the same heartbeat every 250 ms from `from_ms` to `to_ms`, and returns whether the peer is then
         /// considered dead.
-        fn is_dead_after(
-            &mut self,
-            from_ms: u64,
-            to_ms: u64,
-            heartbeat: Heartbeat,
-            is_reachable: bool,
-        ) -> bool {
+        fn is_dead_after(&mut self, from_ms: u64, to_ms: u64, is_reachable: bool) -> bool {
             let address = "10.0.0.1:1".parse().unwrap();
             let id = ChitchatId::new("a", 1, address);
+            let heartbeat = Heartbeat::default();
             let unreachable = HashSet::from_iter((!is_reachable).then_some(address));
             let mut is_dead = false;
             for elapsed_ms in (from_ms..=to_ms).step_by(250) {
@@ -139,21 +136,19 @@ mod tests {
 
     #[test]
     fn peer_is_dead_only_if_silent_and_unreachable() {
-        let heartbeat = Heartbeat::default();
-        assert!(!Fixture::new().is_dead_after(0, 4_000, heartbeat, false));
-        assert!(Fixture::new().is_dead_after(0, 4_250, heartbeat, false));
-        assert!(!Fixture::new().is_dead_after(0, 60_000, heartbeat, true));
+        assert!(!Fixture::new().is_dead_after(0, 4_000, UNREACHABLE));
+        assert!(Fixture::new().is_dead_after(0, 4_250, UNREACHABLE));
+        assert!(!Fixture::new().is_dead_after(0, 60_000, REACHABLE));
     }
 
     #[test]
     fn local_stall_resets_the_silence_timer() {
-        let heartbeat = Heartbeat::default();
         let mut fixture = Fixture::new();
-        assert!(!fixture.is_dead_after(0, 3_000, heartbeat, false));
+        assert!(!fixture.is_dead_after(0, 3_000, UNREACHABLE));
         assert!(
-            !fixture.is_dead_after(9_000, 13_000, heartbeat, false),
-            "paused for 6 s"
+            !fixture.is_dead_after(9_000, 13_000, UNREACHABLE),
+            "the local stall from 3 s to 9 s restarts the timer"
         );
-        assert!(fixture.is_dead_after(13_250, 13_500, heartbeat, false));
+        assert!(fixture.is_dead_after(13_250, 13_500, UNREACHABLE));
     }
 }

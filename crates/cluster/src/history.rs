@@ -135,18 +135,18 @@ impl History {
     }
 
     fn classify_newer(&self, incoming: RevisionId, ancestry: &[RevisionId]) -> Classification {
-        let common_ancestor_index = ancestry
+        let common_ancestor = ancestry
             .iter()
             .position(|revision_id| self.contains(*revision_id));
-        if let Some(common) = common_ancestor_index {
-            let common_ancestor_position = ancestry
-                .get(common)
+        if let Some(ancestry_index) = common_ancestor {
+            let history_index = ancestry
+                .get(ancestry_index)
                 .and_then(|revision_id| self.position(*revision_id))
                 .unwrap_or_default();
-            let between = oldest_first(ancestry.get(..common).unwrap_or_default());
+            let between = oldest_first(ancestry.get(..ancestry_index).unwrap_or_default());
             let lost = self
                 .revision_ids
-                .get(common_ancestor_position + 1..)
+                .get(history_index + 1..)
                 .unwrap_or_default()
                 .to_vec();
             return Classification::Adopt(Adoption { between, lost });

@@ -127,11 +127,15 @@ fn revision_below_the_head_is_known_lost_or_older() {
 #[test]
 fn invalid_ancestries_are_rejected() {
     assert!(check_ancestry(id(2, 3), &[id(2, 2), id(1, 1)]).is_ok());
-    assert!(check_ancestry(id(1, 0), &[]).is_err());
-    assert!(check_ancestry(id(1, 3), &[id(2, 2)]).is_err());
-    assert!(check_ancestry(id(1, 3), &[id(1, 1)]).is_err());
-    assert!(check_ancestry(id(1, 1), &[id(1, 0)]).is_err());
-    assert!(check_ancestry(id(1, u64::MAX), &[id(1, 0)]).is_err());
+    for (case, revision_id, ancestry) in [
+        ("sequence 0", id(1, 0), vec![]),
+        ("parent in a later term", id(1, 3), vec![id(2, 2)]),
+        ("skipped sequence", id(1, 3), vec![id(1, 1)]),
+        ("root with a parent", id(1, 1), vec![id(1, 0)]),
+        ("sequence wraparound", id(1, u64::MAX), vec![id(1, 0)]),
+    ] {
+        assert!(check_ancestry(revision_id, &ancestry).is_err(), "{case}");
+    }
 }
 
 /// Generates revision trees. Each revision is a `(parent index, term increment)` pair, which `paths_of` expands.
@@ -169,15 +173,15 @@ proptest! {
         let (mut stored, mut conflicts) = (BTreeSet::new(), BTreeSet::new());
         for pick in order {
             let path = paths.get(pick % paths.len()).unwrap();
-            let (incoming, before) = path.split_last().unwrap();
-            let mut ancestry: Vec<_> = before.iter().rev().copied().collect();
-            let full = ancestry.clone();
+            let (incoming, ancestors) = path.split_last().unwrap();
+            let mut ancestry: Vec<_> = ancestors.iter().rev().copied().collect();
+            let full_ancestry = ancestry.clone();
             ancestry.truncate(ancestry_len);
             prop_assert!(check_ancestry(*incoming, &ancestry).is_ok());
-            let previous = local.head();
+            let previous_head = local.head();
             let mut classification = local.classify(*incoming, &ancestry);
             if classification == Classification::NeedsAncestry {
-                classification = local.classify(*incoming, &full);
+                classification = local.classify(*incoming, &full_ancestry);
             }
             match classification {
                 Classification::Known => {}
@@ -192,11 +196,11 @@ proptest! {
                 }
                 Classification::Older | Classification::NeedsAncestry => prop_assert!(false, "{classification:?} with all ancestry known"),
             }
-            prop_assert!(local.head() >= previous);
+            prop_assert!(local.head() >= previous_head);
             let in_order = local.revision_ids().windows(2).all(|pair| check_ancestry(pair[1], &pair[..1]).is_ok());
             prop_assert!(in_order);
             for revision_id in &stored {
-                prop_assert!(local.contains(*revision_id) || conflicts.contains(revision_id), "{} is gone", revision_id);
+                prop_assert!(local.contains(*revision_id) || conflicts.contains(revision_id), "{} is neither in the history nor a conflict", revision_id);
             }
         }
     }
@@ -210,8 +214,8 @@ proptest! {
         let mut local = History::default();
         for pick in order.into_iter().chain(0..paths.len()) {
             let path = paths.get(pick % paths.len()).unwrap();
-            let (incoming, before) = path.split_last().unwrap();
-            let ancestry: Vec<_> = before.iter().rev().copied().collect();
+            let (incoming, ancestors) = path.split_last().unwrap();
+            let ancestry: Vec<_> = ancestors.iter().rev().copied().collect();
             if let Classification::Adopt(adoption) = local.classify(*incoming, &ancestry) {
                 local.adopt(*incoming, &adoption);
             }

@@ -72,7 +72,9 @@ pub struct Observation {
 /// A node's role in the election.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Role {
+    /// This node leads the given term.
     Leader(Term),
+    /// The given node leads the given term.
     Follower(NodeId, Term),
     /// No leader is known yet, or this node is about to claim or resume leadership.
     Settling { reason: &'static str },
@@ -155,7 +157,8 @@ impl Leadership {
             return self.step_ineligible(reason, winning_peer_claim);
         }
         if self.claim.is_none()
-            && let Some(term) = self.immediate_claim(elected, winning_peer_claim.as_ref(), observation)
+            && let Some(term) =
+                self.immediate_claim(elected, winning_peer_claim.as_ref(), observation)
         {
             self.role = Role::Settling { reason: CLAIMING };
             return Decision::Claim(term);
@@ -184,8 +187,7 @@ impl Leadership {
         if observation.peers.iter().any(names_this_node) {
             return Some(observation.highest_term.next());
         }
-        // Another node became leader during the election. Follow that node, which will claim a term above the promised
-        // one.
+        // Another node became leader during the election, and that node will claim a term above the promised term.
         if responsive_leader(&observation.peers).is_some() {
             return None;
         }
@@ -269,8 +271,7 @@ impl Leadership {
         if gap <= self.timing.stall_threshold {
             return;
         }
-        // After a stall of under two gossip intervals, a leader continues, because no replacement can have been
-        // elected.
+        // A leader continues after a stall of under two gossip intervals, which is too short to elect a replacement.
         if self.claim.is_some() && gap < self.timing.gossip_interval * 2 {
             return;
         }
@@ -286,7 +287,11 @@ impl Leadership {
         self.vacant_since = self.vacant_since.map(|_| now);
     }
 
-    fn step_ineligible(&mut self, reason: &str, winning_peer_claim: Option<(Term, NodeId)>) -> Decision {
+    fn step_ineligible(
+        &mut self,
+        reason: &str,
+        winning_peer_claim: Option<(Term, NodeId)>,
+    ) -> Decision {
         let had_claim = self.claim.take().is_some();
         match winning_peer_claim {
             Some((term, id)) => self.follow(term, id),
@@ -383,8 +388,7 @@ impl Leadership {
         let Some(unreachable_since) = self.leader_unreachable_since(now, observation) else {
             return (due, reason);
         };
-        // The connection may have failed long ago, which is weak evidence, so the vacancy must also last half the
-        // delay.
+        // An old connection failure is weak evidence, so leadership must also have been vacant for half the delay.
         let unreachable_delay = self.timing.unreachable_election_delay;
         let early_due =
             (unreachable_since + unreachable_delay).max(vacant_since + unreachable_delay / 2);

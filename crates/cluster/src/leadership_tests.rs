@@ -1,6 +1,6 @@
-//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The election delay is 10 s in
-//! *full*, 6 s for an unreachable leader, and 1.5 s (*fast*) for a leader that has exited or once all nodes have
-//! responded. A change is noticed at the next 100 ms step, so a leader that exits at 30,000 ms is replaced at 31,600.
+//! Tests of the election state machine with simulated time. The gossip interval is 1 s. The *full* election delay is
+//! 10 s. The delay is 6 s if the leader is unreachable, and 1.5 s (*fast*) if it has exited or all nodes have responded.
+//! A change is noticed at the next 100 ms step, so a leader that exits at 30,000 ms is replaced at 31,600 ms.
 
 use super::*;
 
@@ -16,13 +16,13 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-fn peer(name: &str, presence: Presence, claim: Option<u64>) -> Candidate {
+fn peer(name: &str, presence: Presence, claim: Option<Term>) -> Candidate {
     Candidate {
         id: id(name),
         presence,
         is_eligible: true,
         is_settling: false,
-        claim: claim.map(Term),
+        claim,
         is_responsive: presence == Presence::Live,
         successor: None,
         unreachable_since: None,
@@ -52,6 +52,7 @@ impl Fixture {
         }
     }
 
+    /// Adds or replaces a peer, and raises the highest seen term to its claim.
     fn set_peer(&mut self, candidate: Candidate) {
         self.observation.highest_term = self
             .observation
@@ -133,7 +134,7 @@ fn higher_ids_claim_at_staggered_times() {
 #[test]
 fn live_claim_is_followed_indefinitely() {
     let mut fixture = Fixture::new("a", &["b", "c"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(4))));
     assert_eq!(fixture.run_until(120_000), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(4)));
 }
@@ -141,11 +142,11 @@ fn live_claim_is_followed_indefinitely() {
 #[test]
 fn highest_term_wins_and_ties_go_to_the_lowest_id() {
     let mut fixture = Fixture::new("d", &["a"]);
-    fixture.set_peer(peer("b", Presence::Live, Some(4)));
-    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    fixture.set_peer(peer("b", Presence::Live, Some(Term(4))));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(4))));
     fixture.step();
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("b"), Term(4)));
-    fixture.set_peer(peer("c", Presence::Live, Some(5)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(5))));
     fixture.step();
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
@@ -153,10 +154,10 @@ fn highest_term_wins_and_ties_go_to_the_lowest_id() {
 #[test]
 fn dead_and_ineligible_claims_only_raise_the_term() {
     let mut fixture = Fixture::new("a", &[]);
-    fixture.set_peer(peer("b", Presence::Silent, Some(7)));
+    fixture.set_peer(peer("b", Presence::Silent, Some(Term(7))));
     fixture.set_peer(Candidate {
         is_eligible: false,
-        ..peer("c", Presence::Live, Some(8))
+        ..peer("c", Presence::Live, Some(Term(8)))
     });
     assert_eq!(
         fixture.run_until(60_000),
@@ -167,9 +168,9 @@ fn dead_and_ineligible_claims_only_raise_the_term() {
 #[test]
 fn exited_leader_is_replaced_quickly() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
-    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("c", Presence::Gone, Some(Term(3))));
     assert_eq!(
         fixture.run_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
@@ -179,9 +180,9 @@ fn exited_leader_is_replaced_quickly() {
 #[test]
 fn silent_leader_gets_the_full_delay() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
-    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(Term(3))));
     assert_eq!(
         fixture.run_until(60_000),
         Some((40_100, Decision::Claim(Term(4))))
@@ -192,12 +193,12 @@ fn silent_leader_gets_the_full_delay() {
 fn with_unreachable_leader(unreachable_ms: u64) -> Fixture {
     let mut fixture = Fixture::new("a", &["b"]);
     fixture.observation.is_majority_connected = true;
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
     let since = fixture.start + Duration::from_millis(unreachable_ms);
     fixture.set_peer(Candidate {
         unreachable_since: Some(since),
-        ..peer("c", Presence::Silent, Some(3))
+        ..peer("c", Presence::Silent, Some(Term(3)))
     });
     fixture
 }
@@ -231,7 +232,7 @@ fn unreachable_leader_is_kept_while_its_heartbeats_arrive() {
     let mut fixture = with_unreachable_leader(28_000);
     fixture.set_peer(Candidate {
         unreachable_since: Some(fixture.start),
-        ..peer("c", Presence::Live, Some(3))
+        ..peer("c", Presence::Live, Some(Term(3)))
     });
     assert_eq!(fixture.run_until(60_000), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
@@ -252,11 +253,11 @@ fn stalled_node_always_waits_the_full_delay() {
 #[test]
 fn confirmed_exit_shortens_the_delay() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     fixture.run_until(30_000);
-    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(Term(3))));
     assert_eq!(fixture.run_until(35_000), None);
-    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("c", Presence::Gone, Some(Term(3))));
     assert_eq!(
         fixture.run_until(60_000),
         Some((35_100, Decision::Claim(Term(4))))
@@ -266,9 +267,9 @@ fn confirmed_exit_shortens_the_delay() {
 #[test]
 fn newly_started_node_delays_replacing_the_leader() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(2_000), None);
-    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("c", Presence::Gone, Some(Term(3))));
     let (elapsed_ms, decision) = fixture.run_until(60_000).unwrap();
     assert_eq!(decision, Decision::Claim(Term(4)));
     assert_eq!(
@@ -280,15 +281,15 @@ fn newly_started_node_delays_replacing_the_leader() {
 #[test]
 fn leader_that_returns_in_time_is_kept() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     fixture.run_until(30_000);
-    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(Term(3))));
     assert_eq!(fixture.run_until(39_000), None);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(39_500), None);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(3)));
     // The delay restarts with the next silence.
-    fixture.set_peer(peer("c", Presence::Silent, Some(3)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(Term(3))));
     assert_eq!(
         fixture.run_until(90_000),
         Some((49_600, Decision::Claim(Term(4))))
@@ -306,25 +307,25 @@ fn joining_lower_id_does_not_preempt_the_leader() {
 #[test]
 fn leader_steps_down_for_a_winning_claim() {
     let mut fixture = Fixture::new_leader("b", &["a", "c"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(1)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(1))));
     assert_eq!(
         fixture.step(),
         Decision::NoChange,
         "an equal claim from a higher ID loses"
     );
-    fixture.set_peer(peer("c", Presence::Live, Some(2)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(2))));
     assert_eq!(fixture.step(), Decision::StepDown);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(2)));
 
     let mut fixture = Fixture::new_leader("b", &["a", "c"]);
-    fixture.set_peer(peer("a", Presence::Live, Some(1)));
+    fixture.set_peer(peer("a", Presence::Live, Some(Term(1))));
     assert_eq!(fixture.step(), Decision::StepDown);
 }
 
 #[test]
 fn leader_claims_above_a_dead_nodes_higher_term() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Silent, Some(9)));
+    fixture.set_peer(peer("c", Presence::Silent, Some(Term(9))));
     assert_eq!(fixture.step(), Decision::Claim(Term(10)));
     assert_eq!(*fixture.leadership.role(), Role::Leader(Term(10)));
     assert_eq!(fixture.step(), Decision::NoChange);
@@ -381,11 +382,11 @@ fn settling_peers_are_skipped_during_failover() {
         ..peer(name, Presence::Live, None)
     };
     let mut fixture = Fixture::new("c", &["a", "b"]);
-    fixture.set_peer(peer("d", Presence::Live, Some(3)));
+    fixture.set_peer(peer("d", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
     fixture.set_peer(settling("a"));
     fixture.set_peer(settling("b"));
-    fixture.set_peer(peer("d", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("d", Presence::Gone, Some(Term(3))));
     assert_eq!(
         fixture.run_until(60_000),
         Some((31_600, Decision::Claim(Term(4))))
@@ -408,10 +409,10 @@ fn settling_peers_are_not_skipped_in_a_new_fleet() {
     assert!(!fixture.leadership.is_settling(fixture.now));
     // Once all nodes have responded, settling ends, so `b` waits one extra fast delay for the lower ID `a`.
     let mut fixture = Fixture::new("b", &[]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
     fixture.set_peer(lower);
-    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("c", Presence::Gone, Some(Term(3))));
     fixture.observation.have_all_responded = true;
     assert_eq!(
         fixture.run_until(60_000),
@@ -422,7 +423,7 @@ fn settling_peers_are_not_skipped_in_a_new_fleet() {
 #[test]
 fn resigned_leader_is_replaced_quickly() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
     fixture.set_peer(Candidate {
         is_eligible: false,
@@ -453,7 +454,7 @@ fn stalled_leader_yields_to_its_replacement() {
     let mut fixture = Fixture::new_leader("a", &["b"]);
     fixture.now += Duration::from_secs(60);
     assert_eq!(fixture.step(), Decision::NoChange);
-    fixture.set_peer(peer("b", Presence::Live, Some(2)));
+    fixture.set_peer(peer("b", Presence::Live, Some(Term(2))));
     assert_eq!(fixture.step(), Decision::StepDown);
 }
 
@@ -473,9 +474,9 @@ fn short_stall_needs_only_a_short_wait() {
 #[test]
 fn stalled_follower_does_not_claim_on_stale_observations() {
     let mut fixture = Fixture::new("a", &["b"]);
-    fixture.set_peer(peer("c", Presence::Live, Some(3)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
-    fixture.set_peer(peer("c", Presence::Gone, Some(3)));
+    fixture.set_peer(peer("c", Presence::Gone, Some(Term(3))));
     fixture.step();
     fixture.now += Duration::from_secs(20);
     fixture.observation.have_all_responded = true;
@@ -508,7 +509,7 @@ fn idle_period_is_not_a_stall() {
 /// Returns node `b` after following `a` for 30 s. `a` now has the given `presence` and is unresponsive.
 fn with_unresponsive_leader(presence: Presence) -> Fixture {
     let mut fixture = Fixture::new("b", &["c"]);
-    fixture.set_peer(peer("a", Presence::Live, Some(3)));
+    fixture.set_peer(peer("a", Presence::Live, Some(Term(3))));
     assert_eq!(fixture.run_until(30_000), None);
     assert!(
         !fixture
@@ -517,7 +518,7 @@ fn with_unresponsive_leader(presence: Presence) -> Fixture {
     );
     fixture.set_peer(Candidate {
         is_responsive: false,
-        ..peer("a", presence, Some(3))
+        ..peer("a", presence, Some(Term(3)))
     });
     fixture
 }
@@ -559,7 +560,7 @@ fn promised_term_is_discarded_after_a_higher_claim() {
     fixture
         .leadership
         .on_succession_finished(fixture.now, Some(Term(4)));
-    fixture.set_peer(peer("c", Presence::Live, Some(5)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(5))));
     assert_eq!(fixture.step(), Decision::NoChange);
     assert_eq!(*fixture.leadership.role(), Role::Follower(id("c"), Term(5)));
 }
@@ -573,7 +574,7 @@ fn election_winner_follows_a_leader_that_appeared_meanwhile() {
             .leadership
             .should_start_succession(fixture.now, &fixture.observation)
     );
-    fixture.set_peer(peer("c", Presence::Live, Some(4)));
+    fixture.set_peer(peer("c", Presence::Live, Some(Term(4))));
     fixture
         .leadership
         .on_succession_finished(fixture.now, Some(Term(5)));
@@ -636,7 +637,7 @@ fn stalled_node_does_not_start_a_succession() {
 fn only_the_named_successor_claims_immediately() {
     for (local_id, expected) in [("b", Decision::Claim(Term(4))), ("c", Decision::NoChange)] {
         let mut fixture = Fixture::new(local_id, &[]);
-        let leader = peer("a", Presence::Live, Some(3));
+        let leader = peer("a", Presence::Live, Some(Term(3)));
         fixture.set_peer(leader.clone());
         assert_eq!(fixture.run_until(5_000), None);
         fixture.set_peer(Candidate {

@@ -39,8 +39,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 /// How long the first connection attempt may run before the peer counts as unreachable. The attempt itself times out
 /// later.
 const UNREACHABLE_AFTER: Duration = Duration::from_millis(1500);
-/// The initial delay between *introductions*: gossip sent to a connected peer that the gossip library does not know
-/// yet.
+/// The initial delay between *introductions*: gossip sent to a connected peer that is not in the gossip state yet.
 const INITIAL_INTRODUCTION_BACKOFF: Duration = Duration::from_millis(200);
 const MAX_INTRODUCTION_BACKOFF: Duration = Duration::from_secs(3);
 /// The maximum number of introductions started at one time.
@@ -91,8 +90,7 @@ struct LinkTable {
     peers: PeerSet,
     /// The addresses of all peers, for lazy connections in a fleet that is too large for a full mesh.
     directory: HashMap<NodeId, SocketAddr>,
-    /// The peers marked for a *push*: they receive the next gossip frame even if a large fleet's sampling would drop
-    /// it.
+    /// The peers marked for a *push*: their next gossip frame bypasses the sampling in `LinkTable::destination`.
     pushes: HashSet<SocketAddr>,
     /// The peers that gossip with this node but have no outgoing link.
     unlinked_peers: HashSet<SocketAddr>,
@@ -107,10 +105,17 @@ struct Link {
     /// The last time at which either end needed the link.
     last_needed_at: Instant,
     created_at: Instant,
-    introduction: Option<(Instant, u32)>,
+    introduction: Option<Introduction>,
     /// Interrupts the reconnection backoff.
     retry_now: Arc<Notify>,
     stop: CancellationToken,
+}
+
+/// The retry state of the introductions to a peer that the gossip library does not know yet.
+#[derive(Debug, Clone, Copy)]
+struct Introduction {
+    due: Instant,
+    attempts: u32,
 }
 
 impl Links {
@@ -264,13 +269,21 @@ impl Links {
                 link.introduction = None;
                 continue;
             }
-            let (due, attempts) = link.introduction.unwrap_or((now, 0));
+            let first = Introduction {
+                due: now,
+                attempts: 0,
+            };
+            let Introduction { due, attempts } = link.introduction.unwrap_or(first);
             if due <= now && started.len() < MAX_INTRODUCTIONS {
                 let attempts = attempts.saturating_add(1);
                 let delay = Backoff::new(INITIAL_INTRODUCTION_BACKOFF, MAX_INTRODUCTION_BACKOFF)
                     .delay(attempts);
-                let delay = delay.mul_f64(rand::rng().random_range(0.5..1.0));
-                link.introduction = Some((now + delay, attempts));
+                let jitter = rand::rng().random_range(0.5..1.0);
+                let delay = delay.mul_f64(jitter);
+                link.introduction = Some(Introduction {
+                    due: now + delay,
+                    attempts,
+                });
                 started.push(*address);
             }
         }
@@ -341,10 +354,10 @@ impl Links {
         let Some(link) = table.links.get_mut(&address) else {
             return;
         };
-        let before = (link.status.state.clone(), link.status.peer.clone());
+        let (old_state, old_peer) = (link.status.state.clone(), link.status.peer.clone());
         change(&mut link.status);
         // A repeated identical failure does not need to wake the driver.
-        let has_changed = before.0 != link.status.state || before.1 != link.status.peer;
+        let has_changed = old_state != link.status.state || old_peer != link.status.peer;
         drop(table);
         if has_changed {
             self.changed.notify_one();

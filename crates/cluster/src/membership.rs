@@ -103,11 +103,24 @@ pub struct Membership {
     joining_since: BTreeMap<NodeId, Instant>,
     /// The Unix time at which this node started.
     started_at_ms: i64,
-    store_error: Option<(Instant, String)>,
+    store_error: Option<TermStoreFailure>,
     /// The reason why this node currently defers leadership to its peers.
     deferral_reason: Option<&'static str>,
-    pending_switch: Option<(Option<FleetId>, Instant)>,
+    pending_switch: Option<PendingFleetSwitch>,
     throttle: LogThrottle,
+}
+
+#[derive(Debug)]
+struct TermStoreFailure {
+    failed_at: Instant,
+    message: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PendingFleetSwitch {
+    /// The fleet to switch to. `None` is a fleet without an ID.
+    fleet_id: Option<FleetId>,
+    decided_at: Instant,
 }
 
 impl Membership {
@@ -270,15 +283,15 @@ impl Membership {
         let is_handing_over =
             self.local_report.is_handing_over() && self.leadership.claim().is_some();
         let mut eligible = observations.iter().filter(can_lead);
-        is_handing_over
-            .then(|| eligible.next())?
-            .map(|(id, _)| id.clone())
+        if !is_handing_over {
+            return None;
+        }
+        eligible.next().map(|(id, _)| id.clone())
     }
 
     /// Returns the new nodes that this node admits, if it is an established leader with a quorum.
     ///
-    /// A node must have been live for `settle_delay` first, which gives the leader time to notice that it has lost its
-    /// quorum.
+    /// A node must first be live for `settle_delay`, so that a partitioned leader notices the loss of its quorum.
     fn admitted_nodes(&mut self, view: &View) -> BTreeSet<NodeId> {
         let now = self.clock.now();
         let joining = view
@@ -381,10 +394,13 @@ impl Membership {
             FleetIdDecision::Switch(fleet_id) => {
                 let previous = self
                     .pending_switch
-                    .filter(|(previous, _)| *previous == fleet_id);
-                let since = previous.map_or(now, |(_, since)| since);
-                self.pending_switch = Some((fleet_id, since));
-                if now.saturating_duration_since(since) < self.settle_delay {
+                    .filter(|pending| pending.fleet_id == fleet_id);
+                let decided_at = previous.map_or(now, |pending| pending.decided_at);
+                self.pending_switch = Some(PendingFleetSwitch {
+                    fleet_id,
+                    decided_at,
+                });
+                if now.saturating_duration_since(decided_at) < self.settle_delay {
                     return;
                 }
                 tracing::warn!(
@@ -493,7 +509,8 @@ impl Membership {
         let local_count = usize::from(!removed.contains(&self.local_id));
         let known_count = local_count + counted.clone().count() + seed_status.unreached_seeds.len();
         let live = counted.filter(|(_, observation)| observation.liveness().is_live());
-        if (local_count + live.count()) * 2 <= known_count || seed_status.seed_shortfall.is_some() {
+        let is_majority_live = (local_count + live.count()) * 2 > known_count;
+        if !is_majority_live || seed_status.seed_shortfall.is_some() {
             return seed_status;
         }
         self.founded_at = Some(self.clock.now());
@@ -502,8 +519,7 @@ impl Membership {
 
     /// Keeps requiring a majority of live seeds until `settle_delay` after the founding, or until a change is stored.
     ///
-    /// If the network is partitioned while a fleet forms, both sides may briefly see the same seed and found a fleet
-    /// each.
+    /// If the network is partitioned while a fleet forms, both sides may briefly have counted the same seed as live.
     fn confirm_founding(
         &mut self,
         observations: &BTreeMap<NodeId, PeerObservation>,
@@ -580,7 +596,10 @@ impl Membership {
         if self.throttle.should_log(now, "term", &message) {
             tracing::error!(%error, "failed to persist the term, so this node cannot lead");
         }
-        self.store_error = Some((now, message));
+        self.store_error = Some(TermStoreFailure {
+            failed_at: now,
+            message,
+        });
     }
 
     fn election_observation(
@@ -609,11 +628,14 @@ impl Membership {
     }
 
     fn unfit_reason(&self) -> Option<String> {
-        let store_error = self.store_error.as_ref().filter(|(since, _)| {
-            self.clock.now().saturating_duration_since(*since) < STORE_ERROR_COOLDOWN
+        let store_error = self.store_error.as_ref().filter(|failure| {
+            self.clock
+                .now()
+                .saturating_duration_since(failure.failed_at)
+                < STORE_ERROR_COOLDOWN
         });
         store_error
-            .map(|(_, reason)| reason.clone())
+            .map(|failure| failure.message.clone())
             .or_else(|| self.local_report.resignation_reason())
             .or_else(|| self.deferral_reason.map(str::to_owned))
             .or_else(|| self.local_report.snapshot().report.unfit.clone())

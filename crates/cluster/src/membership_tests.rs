@@ -144,13 +144,20 @@ fn node_with_an_implausible_term_reports_itself_ineligible() {
     assert_eq!(update.view.leadership.leader, Some(id("a")));
 }
 
-/// Returns a node that followed `a` until its link to `a` failed at 900 ms. `link_state` builds the link's state from
-/// the failure time. The result ends with the inputs after the failure, and the test's clock in milliseconds.
+struct FailedLinkFixture {
+    membership: Membership,
+    documents: Arc<Documents>,
+    inputs: MembershipInputs,
+    /// The node's clock, which the test sets.
+    elapsed_ms: Arc<AtomicU64>,
+}
+
+/// Returns a node that followed `a` until the link failed at 900 ms. `link_state` receives the time of the failure.
 fn with_failed_leader_link(
     directory: &TempDir,
     link_state: impl Fn(Instant) -> LinkState,
     has_recent_heartbeat: bool,
-) -> (Membership, Arc<Documents>, MembershipInputs, Arc<AtomicU64>) {
+) -> FailedLinkFixture {
     let (start_time, elapsed_ms) = (Instant::now(), Arc::new(AtomicU64::new(0)));
     let clock_ms = Arc::clone(&elapsed_ms);
     let now = move || start_time + Duration::from_millis(clock_ms.load(Ordering::Relaxed));
@@ -169,17 +176,27 @@ fn with_failed_leader_link(
         has_recent_heartbeat,
         is_expiring: false,
     });
-    let link_state = LinkStatus::new(link_state(start_time + Duration::from_millis(900)), None);
-    inputs.links.insert(address(2), link_state);
-    (membership, documents, inputs, elapsed_ms)
+    let link = LinkStatus::new(link_state(start_time + Duration::from_millis(900)), None);
+    inputs.links.insert(address(2), link);
+    FailedLinkFixture {
+        membership,
+        documents,
+        inputs,
+        elapsed_ms,
+    }
 }
 
 #[test]
 fn leader_is_kept_if_only_this_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let refused = |since| LinkState::Refused { since };
-    let (mut membership, _, inputs, elapsed_ms) =
-        with_failed_leader_link(&directory, refused, true);
+    let has_recent_heartbeat = true;
+    let FailedLinkFixture {
+        mut membership,
+        inputs,
+        elapsed_ms,
+        ..
+    } = with_failed_leader_link(&directory, refused, has_recent_heartbeat);
     let reachable = || SuccessionOutcome::LeaderReachable(id("a"));
     assert!(membership.refresh(&inputs).should_start_succession);
     assert!(!membership.on_succession_finished(reachable()).is_zero());
@@ -205,7 +222,13 @@ fn elected_node_claims_the_term_and_marks_the_old_leader_dead() {
         reason: "no response".to_owned(),
         rejected_by: None,
     };
-    let (mut membership, documents, inputs, _) = with_failed_leader_link(&directory, broken, false);
+    let has_recent_heartbeat = false;
+    let FailedLinkFixture {
+        mut membership,
+        documents,
+        inputs,
+        ..
+    } = with_failed_leader_link(&directory, broken, has_recent_heartbeat);
     let update = membership.refresh(&inputs);
     assert!(update.should_start_succession);
     assert!(update.view.member(&id("a")).unwrap().liveness.is_live());

@@ -140,6 +140,9 @@ fn mix(number: u64) -> u64 {
 mod tests {
     use super::*;
 
+    const MAX_HOPS: usize = 6;
+    const MAX_AVERAGE_LINKS: usize = 40;
+
     fn fleet(size: usize) -> Vec<TopologyNode> {
         (0..size)
             .map(|number| TopologyNode {
@@ -167,14 +170,18 @@ mod tests {
         let small = fleet(MAX_FULL_MESH_NODES);
         assert!((0..MAX_FULL_MESH_NODES).all(|index| peers_of(&small, index, 0).is_all()));
         let large = fleet(MAX_FULL_MESH_NODES + 1);
-        assert!(!peers_of(&large, 20, 0).is_all());
+        let non_hub = 20;
+        assert!(!peers_of(&large, non_hub, 0).is_all());
     }
 
     #[test]
     fn links_are_symmetric_and_neighbours_reach_all_nodes() {
         for size in [33, 50, 200] {
             let fleet = fleet(size);
-            let peer_sets: Vec<_> = (0..size).map(|index| peers_of(&fleet, index, 20)).collect();
+            let (leader, non_hub) = (20, 30);
+            let peer_sets: Vec<_> = (0..size)
+                .map(|index| peers_of(&fleet, index, leader))
+                .collect();
             let mut links = 0;
             for (from, peers) in peer_sets.iter().enumerate() {
                 for (to, node) in fleet.iter().enumerate() {
@@ -183,10 +190,10 @@ mod tests {
                     links += usize::from(is_linked && from != to);
                 }
             }
-            assert!(links / size < 40, "{size}: {links}");
+            assert!(links / size < MAX_AVERAGE_LINKS, "{size}: {links}");
             // Starting from one node, follow only the links between neighbours, without the hubs.
-            let mut reached = HashSet::from([30]);
-            for _ in 0..6 {
+            let mut reached = HashSet::from([non_hub]);
+            for _ in 0..MAX_HOPS {
                 let next_hop = reached
                     .iter()
                     .flat_map(|from: &usize| match &peer_sets[*from] {
@@ -205,16 +212,17 @@ mod tests {
     #[test]
     fn hubs_connect_to_all_nodes() {
         let mut fleet = fleet(200);
-        fleet[1].can_lead = false;
-        // The hubs are the first three eligible nodes and the leader, 77.
-        for hub in [0, 2, 3, 77] {
-            assert!(peers_of(&fleet, hub, 77).is_all(), "{hub}");
+        let (ineligible, leader, non_hub) = (1, 77, 150);
+        fleet[ineligible].can_lead = false;
+        // The hubs are the first three eligible nodes and the leader.
+        for hub in [0, 2, 3, leader] {
+            assert!(peers_of(&fleet, hub, leader).is_all(), "{hub}");
             assert!(
-                peers_of(&fleet, 150, 77).contains(fleet[hub].address),
+                peers_of(&fleet, non_hub, leader).contains(fleet[hub].address),
                 "{hub}"
             );
         }
-        assert!(!peers_of(&fleet, 1, 77).is_all());
+        assert!(!peers_of(&fleet, ineligible, leader).is_all());
     }
 
     #[test]

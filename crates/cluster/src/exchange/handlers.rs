@@ -72,11 +72,7 @@ pub fn store(
     ancestry: &[RevisionId],
 ) -> Result<AdoptOutcome, HandlerError> {
     require_revocation_check(documents)?;
-    let Leader {
-        id,
-        term,
-        fleet_id: origin,
-    } = leader;
+    let Leader { id, term, fleet_id } = leader;
     if document.revision().term > term {
         return Err(HandlerError::Invalid(
             "the revision's term is higher than its leader's term".to_owned(),
@@ -84,10 +80,11 @@ pub fn store(
     }
     check_term(documents, term)?;
     let (kind, revision_id) = (document.kind(), document.revision_id());
+    let is_ancestry_final = false;
     let adopted = documents.with_promise((id, term), || {
-        match fleet_ids_differ(documents.effective_fleet_id(), origin) {
+        match fleet_ids_differ(documents.effective_fleet_id(), fleet_id) {
             true => documents.store_foreign(document),
-            false => documents.adopt(document, ancestry, false),
+            false => documents.adopt(document, ancestry, is_ancestry_final),
         }
     })?;
     let outcome = adopted
@@ -130,11 +127,12 @@ pub fn fetch(
         None => documents.newest(kind).map(|document| (*document).clone()),
     };
     let document = stored.ok_or(HandlerError::NotFound)?;
-    let document =
-        match local_fleet_id.filter(|_| documents.is_in_history(kind, document.revision_id())) {
-            Some(local_fleet_id) => document.with_fleet_id(local_fleet_id),
-            None => document,
-        };
+    let document = match local_fleet_id {
+        Some(fleet_id) if documents.is_in_history(kind, document.revision_id()) => {
+            document.with_fleet_id(fleet_id)
+        }
+        _ => document,
+    };
     let ancestry = documents.ancestry(kind, document.revision_id());
     Ok((document, ancestry))
 }

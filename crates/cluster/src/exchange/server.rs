@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hafleet_identity::Caller;
-use hafleet_model::{Attachments, DocumentKind, NodeId, RevisionId};
+use hafleet_model::{Attachments, Digest, DocumentKind, NodeId, RevisionId};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -31,6 +31,12 @@ const MAX_KEY_FIELD_LEN: usize = 256;
 
 /// How long `who_leads` waits for a membership refresh to release the lock.
 const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
+
+enum StoreResult {
+    Handled(AdoptOutcome),
+    /// The leader must resend the revision with these attachments.
+    NeedsAttachments(Vec<Digest>),
+}
 
 /// The gRPC service that a node offers to its peers.
 #[derive(Debug)]
@@ -83,7 +89,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::HeadsRequest>,
     ) -> Result<Response<proto::HeadsReply>, Status> {
-        let (leader, _) = calling_node(&request)?;
+        let (leader, _) = require_node_caller(&request)?;
         let term = wire::term(request.get_ref().term).map_err(invalid_message)?;
         let caller_kinds = wire::known_kinds(&request.get_ref().kinds);
         let heads = self
@@ -107,7 +113,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::WhoLeadsRequest>,
     ) -> Result<Response<proto::WhoLeadsReply>, Status> {
-        calling_node(&request)?;
+        require_node_caller(&request)?;
         let membership = Arc::clone(&self.membership);
         let lookup = self.run_handler(move |_| {
             // A refresh that is blocked on the disk counts as a stall.
@@ -127,7 +133,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::StoreDocumentRequest>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = calling_node(&request)?;
+        let (leader, _) = require_node_caller(&request)?;
         self.store(leader, request.into_inner(), Vec::new()).await
     }
 
@@ -136,7 +142,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<proto::StorePart>>,
     ) -> Result<Response<proto::StoreDocumentReply>, Status> {
-        let (leader, _) = calling_node(&request)?;
+        let (leader, _) = require_node_caller(&request)?;
         let mut parts = request.into_inner();
         let first = parts.message().await?.and_then(|part| part.content);
         let Some(Content::Document(document)) = first else {
@@ -165,7 +171,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::FetchDocumentRequest>,
     ) -> Result<Response<proto::FetchDocumentReply>, Status> {
-        calling_node(&request)?;
+        require_node_caller(&request)?;
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
         let revision_id = request
             .get_ref()
@@ -187,7 +193,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::FetchTextRequest>,
     ) -> Result<Response<proto::FetchTextReply>, Status> {
-        calling_node(&request)?;
+        require_node_caller(&request)?;
         let digest = wire::digest(&request.get_ref().digest).map_err(invalid_message)?;
         let text = self.run_handler(move |documents| handlers::attachment(documents, digest));
         let text = text.await?.as_ref().to_owned();
@@ -198,7 +204,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::ConflictsRequest>,
     ) -> Result<Response<proto::ConflictsReply>, Status> {
-        calling_node(&request)?;
+        require_node_caller(&request)?;
         let kind = wire::kind(&request.get_ref().kind).map_err(invalid_message)?;
         let revision_ids = handlers::conflicts(&self.documents, kind);
         Ok(Response::new(proto::ConflictsReply {
@@ -210,7 +216,7 @@ impl Peer for PeerService {
         &self,
         request: Request<proto::ShareKeyRequest>,
     ) -> Result<Response<proto::ShareKeyReply>, Status> {
-        let (caller, _) = calling_node(&request)?;
+        let (caller, _) = require_node_caller(&request)?;
         let proto::ShareKeyRequest { key, recipient } = request.into_inner();
         if key.len() > MAX_KEY_FIELD_LEN || recipient.len() > MAX_KEY_FIELD_LEN {
             return Err(Status::invalid_argument(
@@ -253,19 +259,18 @@ impl PeerService {
             let document = documents.add_attachments(document.with_attachments(&received))?;
             let missing = document.missing_attachments();
             if !missing.is_empty() {
-                // The inner error is not a failure: it asks the leader to resend the revision with these attachments.
-                return Ok(Err(missing));
+                return Ok(StoreResult::NeedsAttachments(missing));
             }
             let leader = Leader {
                 id: &leader,
                 term,
                 fleet_id,
             };
-            handlers::store(documents, leader, document, &ancestry).map(Ok)
+            handlers::store(documents, leader, document, &ancestry).map(StoreResult::Handled)
         });
         let (outcome, missing) = match stored.await? {
-            Err(missing) => (proto::Outcome::NeedsTexts, missing),
-            Ok(outcome) => {
+            StoreResult::NeedsAttachments(missing) => (proto::Outcome::NeedsTexts, missing),
+            StoreResult::Handled(outcome) => {
                 let outcome = match outcome {
                     AdoptOutcome::Adopted { .. } | AdoptOutcome::Known => proto::Outcome::Stored,
                     AdoptOutcome::NeedsAncestry => proto::Outcome::NeedsAncestry,
@@ -289,7 +294,7 @@ impl PeerService {
         &self,
         request: Request<Streaming<proto::Frame>>,
     ) -> Result<(Streaming<proto::Frame>, FrameReceiver, SocketAddr), Status> {
-        let (caller, permitted_ips) = calling_node(&request)?;
+        let (caller, permitted_ips) = require_node_caller(&request)?;
         let mut frames = request.into_inner();
         let Some(proto::Frame {
             content: Some(proto::frame::Content::Opening(opening)),
@@ -349,7 +354,7 @@ impl PeerService {
 }
 
 /// Returns the calling node's ID and the addresses in its certificate. Rejects callers that are not nodes.
-fn calling_node<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
+fn require_node_caller<T>(request: &Request<T>) -> Result<(NodeId, Vec<std::net::IpAddr>), Status> {
     let caller = request.extensions().get::<Caller>();
     let caller =
         caller.ok_or_else(|| Status::unauthenticated("the caller is not authenticated"))?;

@@ -21,6 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::client::peer_client;
+use crate::limits::MAX_FRAME_LEN;
 use crate::links::Links;
 use crate::network::TlsNetwork;
 use crate::proto::peer_client::PeerClient;
@@ -169,6 +170,10 @@ fn gossip(bytes: Vec<u8>) -> proto::Frame {
     }
 }
 
+fn malformed_gossip() -> proto::Frame {
+    gossip(vec![7; 20])
+}
+
 /// Returns `first`, then 8 copies of `frame`. A node closes the stream after 8 consecutive rejected frames.
 fn with_repeated(first: proto::Frame, frame: proto::Frame) -> Vec<proto::Frame> {
     let mut frames = vec![frame; 9];
@@ -212,22 +217,22 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
             "empty frame",
         ),
         (
-            with_repeated(opening(peer_address), gossip(vec![7; 20])),
+            with_repeated(opening(peer_address), malformed_gossip()),
             Code::InvalidArgument,
             "malformed gossip message",
         ),
         (
-            with_repeated(opening(peer_address), gossip(vec![0; 65_508])),
+            with_repeated(opening(peer_address), gossip(vec![0; MAX_FRAME_LEN + 1])),
             Code::InvalidArgument,
             "65508 bytes",
         ),
     ];
-    for (frames, code, expected) in cases {
+    for (frames, expected_code, expected_message) in cases {
         let status = server.gossip_error(frames).await;
-        assert_eq!(status.code(), code, "{status:?}");
+        assert_eq!(status.code(), expected_code, "{status:?}");
         assert!(
-            status.message().contains(expected),
-            "{status:?} does not contain {expected:?}"
+            status.message().contains(expected_message),
+            "{status:?} does not contain {expected_message:?}"
         );
     }
     // The last four cases each had 8 frames rejected. The others failed before any frame was counted.
@@ -238,12 +243,8 @@ async fn malformed_gossip_is_rejected_without_harming_the_node() {
 #[tokio::test]
 async fn single_rejected_frame_keeps_the_stream_open() {
     let server = TestNode::new().await;
-    let frames = vec![opening("10.9.9.9:4433"), gossip(vec![7; 20])];
-    let result = server
-        .peer()
-        .await
-        .gossip(tokio_stream::iter(frames))
-        .await;
+    let frames = vec![opening("10.9.9.9:4433"), malformed_gossip()];
+    let result = server.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
     assert_eq!(server.cluster.rejected_frames(), 1);
 }
@@ -259,11 +260,7 @@ async fn newer_generation_is_fatal_and_raises_the_next_generation() {
         opening("10.9.9.9:4433"),
         gossip(syn_listing("me", newer_generation)),
     ];
-    let result = server
-        .peer()
-        .await
-        .gossip(tokio_stream::iter(frames))
-        .await;
+    let result = server.peer().await.gossip(tokio_stream::iter(frames)).await;
     result.unwrap();
     let failed = tokio::time::timeout(Duration::from_secs(20), server.cluster.failed()).await;
     let error = failed.unwrap();
@@ -280,7 +277,8 @@ fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
     // The magic number, then protocol version 0 and message type 0 (`Syn`).
     let mut bytes = 45_139_u16.to_le_bytes().to_vec();
     bytes.extend([0, 0]);
-    1_u16.serialize(&mut bytes);
+    let node_count = 1_u16;
+    node_count.serialize(&mut bytes);
     let id = ChitchatId::new(name, generation, "10.0.0.1:4433".parse().unwrap());
     id.serialize(&mut bytes);
     // The heartbeat, the last garbage-collected version and the maximum version.
@@ -292,7 +290,7 @@ fn syn_listing(name: &str, generation: u64) -> Vec<u8> {
 }
 
 /// A peer that closes every gossip stream but still responds to `heads`.
-struct GossipRejectingPeer(SocketAddr);
+struct GossipRejectingPeer;
 
 #[tonic::async_trait]
 impl proto::peer_server::Peer for GossipRejectingPeer {
@@ -371,19 +369,19 @@ impl proto::peer_server::Peer for GossipRejectingPeer {
 }
 
 impl GossipRejectingPeer {
-    async fn start(ca: &RootCa, name: &str) -> Self {
+    async fn start(ca: &RootCa, name: &str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let local_credentials =
             credentials(ca, &IssueRequest::node(node(name), vec![address.ip()]));
         let incoming = Incoming::new(listener, &local_credentials).unwrap();
-        let service = proto::peer_server::PeerServer::new(Self(address));
+        let service = proto::peer_server::PeerServer::new(Self);
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
                 .serve_with_incoming(incoming),
         );
-        Self(address)
+        address
     }
 }
 
@@ -391,7 +389,7 @@ impl GossipRejectingPeer {
 #[tokio::test]
 async fn rpcs_work_after_the_gossip_stream_closes() {
     let ca = RootCa::create(FleetName::new("shop").unwrap()).unwrap();
-    let address = GossipRejectingPeer::start(&ca, "rejecting").await.0;
+    let address = GossipRejectingPeer::start(&ca, "rejecting").await;
     let local_credentials = credentials(&ca, &IssueRequest::node(node("me"), Vec::new()));
     let links = Links::new(
         TlsNetwork::new(local_credentials),

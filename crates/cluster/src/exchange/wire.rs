@@ -130,7 +130,9 @@ pub(crate) fn fleet_id(text: &str) -> Result<Option<FleetId>, WireError> {
 }
 
 pub(crate) fn fleet_id_message(fleet_id: Option<FleetId>) -> String {
-    fleet_id.map(|fleet_id| fleet_id.to_string()).unwrap_or_default()
+    fleet_id
+        .map(|fleet_id| fleet_id.to_string())
+        .unwrap_or_default()
 }
 
 pub(crate) fn revision_ids(messages: &[proto::Stamp]) -> Result<Vec<RevisionId>, WireError> {
@@ -188,11 +190,11 @@ pub(crate) fn document_message(document: &Document) -> proto::Document {
 }
 
 fn header(message: &proto::Header) -> Result<Header, WireError> {
-    let check_length = |field: &'static str, check_length: &String| {
-        if check_length.len() > MAX_COMMENT_LEN {
+    let bounded_text = |field: &'static str, text: &String| {
+        if text.len() > MAX_COMMENT_LEN {
             Err(invalid_field(field, "too long"))
         } else {
-            Ok(check_length.clone())
+            Ok(text.clone())
         }
     };
     Ok(Header {
@@ -204,8 +206,8 @@ fn header(message: &proto::Header) -> Result<Header, WireError> {
                 .ok_or(WireError::Missing { field: "stamp" })?,
         )?,
         parent: message.parent.as_ref().map(revision_id).transpose()?,
-        author: check_length("author", &message.author)?,
-        comment: check_length("comment", &message.comment)?,
+        author: bounded_text("author", &message.author)?,
+        comment: bounded_text("comment", &message.comment)?,
         written_at_ms: message.written_at_ms,
         origin: fleet_id(&message.origin)?,
         kept: digests(&message.kept)?,

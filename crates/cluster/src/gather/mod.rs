@@ -56,9 +56,8 @@ impl ConflictGatherer {
         loop {
             let view = Arc::clone(&self.view.borrow_and_update());
             let wait = match state.next(&view, &self.documents, Instant::now()) {
-                GatherAction::Sync(sync) => {
+                GatherAction::Sync(mut sync) => {
                     let stop = self.stop.clone();
-                    let mut sync = sync;
                     let result = tokio::select! {
                         () = stop.cancelled() => return,
                         result = self.sync_with_peer(&mut sync) => result,
@@ -94,8 +93,7 @@ impl ConflictGatherer {
                 }
                 Err(error) => Err(RepairError::Call(error)),
             };
-            // RPC errors go to `on_fetched`, which skips a conflict that the peer no longer has. Other errors end the
-            // sync.
+            // Only RPC errors go to `on_fetched`, which skips a conflict that the peer no longer has.
             let fetched = match fetched {
                 Err(RepairError::Call(error)) => Err(error),
                 Err(RepairError::Store(error)) => return Err(GatherError::Store(error)),

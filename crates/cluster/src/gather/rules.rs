@@ -105,14 +105,13 @@ impl GatherState {
         self.retry_at.retain(|_, until| now < *until);
         let mut wait = None;
         for (peer, kind, digest) in self.unsynced(view, documents) {
-            let key = (peer, kind);
-            if let Some(until) = self.retry_at.get(&key) {
+            if let Some(until) = self.retry_at.get(&(peer.clone(), kind)) {
                 let remaining = *until - now;
                 wait = Some(wait.map_or(remaining, |wait: Duration| wait.min(remaining)));
                 continue;
             }
             return GatherAction::Sync(ConflictSync {
-                peer: key.0,
+                peer,
                 kind,
                 digest,
                 pending: VecDeque::new(),
@@ -145,7 +144,9 @@ impl GatherState {
             peer, kind, digest, ..
         } = sync;
         match result {
-            Ok(()) => drop(self.synced.insert((peer, kind), digest)),
+            Ok(()) => {
+                self.synced.insert((peer, kind), digest);
+            }
             Err(error) => {
                 tracing::debug!(%kind, node = %peer, %error, "failed to fetch the peer's conflicts; will retry");
                 self.retry_at.insert((peer, kind), now + self.retry_delay);

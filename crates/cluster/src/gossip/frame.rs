@@ -12,7 +12,7 @@
 //! - A newer generation of this node. Peers that know it ignore the current generation, so
 //!   [`FrameRules::newer_generation`] reports the rejection.
 //!
-//! A generation identifies one run of a node's agent, and increases with each restart.
+//! A *digest* lists the known nodes and their latest versions. A *delta* carries the values that the receiver lacks.
 //!
 //! State that one peer relays about another cannot be verified, and the code that uses it allows for that.
 
@@ -45,8 +45,13 @@ const MAX_BLOCK_LEN: usize = u16::MAX as usize;
 const PREAMBLE_LEN: usize = 4;
 /// The length of the three counters in a digest entry.
 const COUNTERS_LEN: usize = 24;
+const GENERATION_LEN: usize = 8;
+const PORT_LEN: usize = 2;
+const MAX_FLEET_CHARS_IN_ERROR: usize = 80;
+/// The highest valid status of a value. The statuses are `Set` (0), `Deleted` (1) and `DeleteAfterTtl` (2).
+const MAX_VALUE_STATUS: u8 = 2;
 
-// The tags of message types, delta operations and block types in chitchat's wire format.
+// The tags of message types, delta operations, block types and address families in chitchat's wire format.
 const MESSAGE_SYN: u8 = 0;
 const MESSAGE_SYN_ACK: u8 = 1;
 const MESSAGE_ACK: u8 = 2;
@@ -56,6 +61,8 @@ const OP_SET_MAX_VERSION: u8 = 2;
 const BLOCK_END: u8 = 0;
 const BLOCK_COMPRESSED: u8 = 1;
 const BLOCK_UNCOMPRESSED: u8 = 2;
+const FAMILY_IPV4: u8 = 4;
+const FAMILY_IPV6: u8 = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
@@ -129,8 +136,7 @@ impl FrameRules {
         self.saw_forged_state.load(Ordering::SeqCst)
     }
 
-    /// Replaces the known nodes with chitchat's current set, so that forgotten nodes no longer count towards the
-    /// digest.
+    /// Replaces the known nodes with chitchat's current set, so that forgotten nodes free their space in the digest.
     pub(crate) fn set_known<'a>(&self, ids: impl ExactSizeIterator<Item = &'a ChitchatId> + Clone) {
         let mut known = self.known.lock();
         let mut serialized = Vec::new();
@@ -169,7 +175,7 @@ impl FrameRules {
                 let fleet: String = read(&mut input)?;
                 if fleet != self.fleet.as_str() {
                     return Err(FrameError::OtherFleet {
-                        found: fleet.chars().take(80).collect(),
+                        found: fleet.chars().take(MAX_FLEET_CHARS_IN_ERROR).collect(),
                     });
                 }
             }
@@ -231,12 +237,14 @@ impl FrameRules {
                     let id: ChitchatId = read(&mut input)?;
                     version_limit = self.version_limit(&id)?;
                     let last_gc_version = check_counter(read(&mut input)?, "a version")?;
-                    check_counter(read(&mut input)?, "a version")?;
+                    let from_version = read(&mut input)?;
+                    check_counter(from_version, "a version")?;
                     reject_unpublished_version(last_gc_version, version_limit)?;
                     latest_version = Some(0);
                 }
                 OP_KEY_VALUE => {
-                    let previous = latest_version.ok_or_else(|| malformed("a value precedes its node"))?;
+                    let previous =
+                        latest_version.ok_or_else(|| malformed("a value precedes its node"))?;
                     latest_version = Some(reject_unpublished_version(
                         check_value(&mut input, previous)?,
                         version_limit,
@@ -303,7 +311,7 @@ fn check_value(input: &mut &[u8], previous: u64) -> Result<u64, FrameError> {
     if key.len() > MAX_KEY_LEN || value.len() > MAX_VALUE_LEN {
         return Err(FrameError::OutOfBounds { what: "a value" });
     }
-    if version <= previous || status > 2 {
+    if version <= previous || status > MAX_VALUE_STATUS {
         return Err(FrameError::OutOfBounds {
             what: "a value's version",
         });
@@ -343,13 +351,13 @@ fn check_counter(counter: u64, field: &'static str) -> Result<u64, FrameError> {
 fn take_serialized_id<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let start = *input;
     let name_len = usize::from(read::<u16>(input)?);
-    skip(input, name_len + 8)?;
+    skip(input, name_len + GENERATION_LEN)?;
     let ip_len = match read::<u8>(input)? {
-        4 => 4,
-        6 => 16,
+        FAMILY_IPV4 => 4,
+        FAMILY_IPV6 => 16,
         _ => return Err(malformed("unknown address family")),
     };
-    skip(input, ip_len + 2)?;
+    skip(input, ip_len + PORT_LEN)?;
     Ok(start.get(..start.len() - input.len()).unwrap_or_default())
 }
 

@@ -9,6 +9,10 @@ const SYN: u8 = 0;
 const SYN_ACK: u8 = 1;
 const ACK: u8 = 2;
 const BAD_CLUSTER: u8 = 3;
+const UNKNOWN_MESSAGE_TYPE: u8 = 9;
+const STATUS_SET: u8 = 0;
+/// The digest counters of a node that has sent one heartbeat and no values.
+const HEARTBEAT_ONLY: [u64; 3] = [1, 0, 0];
 
 /// Returns the validator of node `me`, generation 5, in the fleet `shop`.
 fn rules() -> FrameRules {
@@ -57,9 +61,11 @@ impl Message {
         for operation in operations {
             operation.write(&mut block);
         }
-        let mut message = self.put(&2_u8).put(&u16::try_from(block.len()).unwrap());
+        let mut message = self
+            .put(&BLOCK_UNCOMPRESSED)
+            .put(&u16::try_from(block.len()).unwrap());
         message.0.extend(block);
-        message.put(&0_u8)
+        message.put(&BLOCK_END)
     }
 }
 
@@ -72,24 +78,33 @@ enum Operation<'a> {
     SetMaxVersion(u64),
 }
 
-impl Operation<'_> {
+impl<'a> Operation<'a> {
+    /// Starts the values of the node `id`, from its first version.
+    fn node(id: ChitchatId) -> Self {
+        Self::Node(id, 0, 0)
+    }
+
+    fn set(key: &'a str, value: &'a str, version: u64) -> Self {
+        Self::KeyValue(key, value, version, STATUS_SET)
+    }
+
     fn write(&self, block: &mut Vec<u8>) {
         match self {
             Self::Node(id, last_gc_version, from_version) => {
-                block.push(0);
+                block.push(OP_NODE);
                 id.serialize(block);
                 last_gc_version.serialize(block);
                 from_version.serialize(block);
             }
             Self::KeyValue(key, value, version, status) => {
-                block.push(1);
+                block.push(OP_KEY_VALUE);
                 (*key).to_owned().serialize(block);
                 (*value).to_owned().serialize(block);
                 version.serialize(block);
                 block.push(*status);
             }
             Self::SetMaxVersion(version) => {
-                block.push(2);
+                block.push(OP_SET_MAX_VERSION);
                 version.serialize(block);
             }
         }
@@ -109,8 +124,8 @@ fn valid_messages_are_accepted() {
         .put(&fleet);
     rules().check(&syn.0).unwrap();
     let operations = [
-        Operation::Node(node("a", 1), 0, 0),
-        Operation::KeyValue("zone", "b", 1, 0),
+        Operation::node(node("a", 1)),
+        Operation::set("zone", "b", 1),
         Operation::SetMaxVersion(4),
     ];
     rules()
@@ -126,8 +141,8 @@ fn valid_messages_are_accepted() {
 #[test]
 fn max_version_below_a_value_is_rejected() {
     let operations = [
-        Operation::Node(node("a", 1), 0, 0),
-        Operation::KeyValue("k", "v", 10, 0),
+        Operation::node(node("a", 1)),
+        Operation::set("k", "v", 10),
         Operation::SetMaxVersion(5),
     ];
     assert_eq!(
@@ -142,11 +157,11 @@ fn max_version_below_a_value_is_rejected() {
 #[test]
 fn max_version_below_a_value_panics_chitchat() {
     let syn = Message::new(SYN)
-        .digest(&[(node("a", 1), [1, 0, 0])])
+        .digest(&[(node("a", 1), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
     let operations = [
-        Operation::Node(node("a", 1), 0, 0),
-        Operation::KeyValue("k", "v", 10, 0),
+        Operation::node(node("a", 1)),
+        Operation::set("k", "v", 10),
         Operation::SetMaxVersion(5),
     ];
     let messages = [syn, Message::new(ACK).delta(&operations)];
@@ -158,8 +173,8 @@ fn max_version_below_a_value_panics_chitchat() {
 #[test]
 fn counters_near_overflow_are_rejected() {
     let operations = [
-        Operation::Node(node("a", 1), 0, 0),
-        Operation::KeyValue("k", "v", u64::MAX, 0),
+        Operation::node(node("a", 1)),
+        Operation::set("k", "v", u64::MAX),
     ];
     assert!(matches!(
         rejection(Message::new(ACK).delta(&operations)),
@@ -175,7 +190,7 @@ fn counters_near_overflow_are_rejected() {
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
     let syn = Message::new(SYN)
-        .digest(&[(node("a", u64::MAX), [1, 0, 0])])
+        .digest(&[(node("a", u64::MAX), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::OutOfBounds { .. }));
 }
@@ -183,18 +198,15 @@ fn counters_near_overflow_are_rejected() {
 #[test]
 fn forged_local_state_is_rejected() {
     let operations = [
-        Operation::Node(node("me", 5), 0, 0),
-        Operation::KeyValue("claim", "9", 99, 0),
+        Operation::node(node("me", 5)),
+        Operation::set("claim", "9", 99),
     ];
     assert_eq!(
         rejection(Message::new(ACK).delta(&operations)),
         FrameError::ForgedLocalState
     );
     // Peers may still hold this node's older generations.
-    let operations = [
-        Operation::Node(node("me", 4), 0, 0),
-        Operation::SetMaxVersion(3),
-    ];
+    let operations = [Operation::node(node("me", 4)), Operation::SetMaxVersion(3)];
     rules()
         .check(&Message::new(ACK).delta(&operations).0)
         .unwrap();
@@ -208,7 +220,7 @@ fn only_published_local_versions_may_be_echoed() {
     let echo = |version| {
         [
             Operation::Node(node("me", 5), 0, 6),
-            Operation::KeyValue("apply", "…", version, 0),
+            Operation::set("apply", "…", version),
         ]
     };
     let accepted = rules.check(&Message::new(ACK).delta(&echo(7)).0).unwrap();
@@ -265,7 +277,7 @@ fn newer_local_generation_is_recorded() {
         rules.check(&digest(6).0).unwrap_err(),
         FrameError::NewerGeneration { generation: 6 }
     );
-    let operations = [Operation::Node(node("me", 9), 0, 0)];
+    let operations = [Operation::node(node("me", 9))];
     assert_eq!(
         rules
             .check(&Message::new(ACK).delta(&operations).0)
@@ -287,7 +299,7 @@ fn digest_overflow_is_rejected() {
     let mut first_error = None;
     for round in 0..100_u64 {
         let nodes: Vec<_> = (0..100)
-            .map(|number| (node("x", round * 100 + number), [1, 0, 0]))
+            .map(|number| (node("x", round * 100 + number), HEARTBEAT_ONLY))
             .collect();
         let syn = Message::new(SYN).digest(&nodes).put(&"shop".to_owned());
         if let Err(error) = rules.check(&syn.0) {
@@ -299,7 +311,7 @@ fn digest_overflow_is_rejected() {
     // Nodes that chitchat has forgotten free their space.
     rules.set_known([].iter());
     let syn = Message::new(SYN)
-        .digest(&[(node("y", 1), [1, 0, 0])])
+        .digest(&[(node("y", 1), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
     rules.check(&syn.0).unwrap();
 }
@@ -315,7 +327,7 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
         Err(FrameError::TooLarge { len: 65_508 })
     ));
     let syn = Message::new(SYN)
-        .digest(&[(node("a b", 1), [1, 0, 0])])
+        .digest(&[(node("a b", 1), HEARTBEAT_ONLY)])
         .put(&"shop".to_owned());
     assert!(matches!(rejection(syn), FrameError::InvalidNodeId(_)));
     assert!(matches!(
@@ -323,19 +335,16 @@ fn foreign_oversized_and_malformed_frames_are_rejected() {
         FrameError::Malformed { .. }
     ));
     assert!(matches!(
-        rejection(Message::new(9)),
+        rejection(Message::new(UNKNOWN_MESSAGE_TYPE)),
         FrameError::Malformed { .. }
     ));
     let long = "x".repeat(MAX_VALUE_LEN + 1);
-    let operations = [
-        Operation::Node(node("a", 1), 0, 0),
-        Operation::KeyValue("k", &long, 1, 0),
-    ];
+    let operations = [Operation::node(node("a", 1)), Operation::set("k", &long, 1)];
     assert_eq!(
         rejection(Message::new(ACK).delta(&operations)),
         FrameError::OutOfBounds { what: "a value" }
     );
-    let orphan = [Operation::KeyValue("k", "v", 1, 0)];
+    let orphan = [Operation::set("k", "v", 1)];
     assert!(matches!(
         rejection(Message::new(ACK).delta(&orphan)),
         FrameError::Malformed { .. }
@@ -348,11 +357,11 @@ fn decompression_bomb_is_rejected() {
     let mut message = Message::new(ACK);
     for _ in 0..60 {
         message = message
-            .put(&1_u8)
+            .put(&BLOCK_COMPRESSED)
             .put(&u16::try_from(compressed.len()).unwrap());
         message.0.extend(&compressed);
     }
-    let message = message.put(&0_u8);
+    let message = message.put(&BLOCK_END);
     assert_eq!(
         rejection(message),
         FrameError::OutOfBounds {
@@ -375,13 +384,13 @@ proptest! {
     #[test]
     fn accepted_messages_never_panic_chitchat(deltas in prop::collection::vec(deltas(), 1..6)) {
         let rules = rules();
-        let mut passed = Vec::new();
-        let everyone: Vec<_> = (0..3).map(|number| (node(&format!("n{number}"), 1), [1, 0, 0])).collect();
-        passed.push(rules.check(&Message::new(SYN).digest(&everyone).put(&"shop".to_owned()).0).unwrap());
+        let mut accepted = Vec::new();
+        let all_nodes: Vec<_> = (0..3).map(|number| (node(&format!("n{number}"), 1), HEARTBEAT_ONLY)).collect();
+        accepted.push(rules.check(&Message::new(SYN).digest(&all_nodes).put(&"shop".to_owned()).0).unwrap());
         for operations in &deltas {
-            passed.extend(rules.check(&Message::new(ACK).delta(operations).0).ok());
+            accepted.extend(rules.check(&Message::new(ACK).delta(operations).0).ok());
         }
-        prop_assert!(chitchat_survives(passed));
+        prop_assert!(chitchat_survives(accepted));
     }
 }
 

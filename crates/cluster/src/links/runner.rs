@@ -60,7 +60,8 @@ impl LinkRunner {
                     let connected_at = Instant::now();
                     self.run_connection(connection).await;
                     let is_short = connected_at.elapsed() < MIN_STABLE_DURATION;
-                    let is_flapping = std::mem::replace(&mut previous_was_short, is_short) && is_short;
+                    let is_flapping = previous_was_short && is_short;
+                    previous_was_short = is_short;
                     if !is_flapping {
                         // The peer may have just exited, even right after starting. Reconnect immediately to find out.
                         self.backoff.reset();
@@ -69,7 +70,9 @@ impl LinkRunner {
                 }
                 Err(error) => {
                     // A refusal means that the process exited, so its short connection does not count towards flapping.
-                    previous_was_short &= !error.is_refused();
+                    if error.is_refused() {
+                        previous_was_short = false;
+                    }
                     self.record_failure(&error);
                 }
             }
@@ -223,13 +226,11 @@ impl LinkRunner {
     fn log_failure(&mut self, error: &ConnectError) {
         let message = error.to_string();
         match error {
-            ConnectError::RejectedLocally {
-                rejection: refusal, ..
-            }
-            | ConnectError::RejectedByPeer {
-                rejection: refusal, ..
-            } if self.last_logged_error.as_ref() != Some(&message) => {
-                tracing::warn!(address = %self.address, "{message}; {}", refusal.remedy());
+            ConnectError::RejectedLocally { rejection, .. }
+            | ConnectError::RejectedByPeer { rejection, .. }
+                if self.last_logged_error.as_ref() != Some(&message) =>
+            {
+                tracing::warn!(address = %self.address, "{message}; {}", rejection.remedy());
                 self.last_logged_error = Some(message);
             }
             _ => tracing::debug!(address = %self.address, "connection failed: {message}"),

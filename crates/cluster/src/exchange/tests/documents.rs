@@ -11,12 +11,14 @@ use crate::exchange::client::peer_client;
 use crate::exchange::wire;
 use crate::{WriteRequest, proto};
 
+const VALID_BODY: &str = "one";
+
 /// Builds a spec revision whose header always has the digest of `VALID_BODY`, so that any other `body` is invalid.
 fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     let revision_id = |sequence| proto::Stamp {
         term,
         sequence,
-        digest: Digest::of(b"one").to_string(),
+        digest: Digest::of(VALID_BODY.as_bytes()).to_string(),
     };
     let header = proto::Header {
         kind: "spec".into(),
@@ -34,10 +36,10 @@ fn document(term: u64, sequence: u64, body: &str) -> proto::Document {
     }
 }
 
-fn push_request(term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
+fn push_request(leader_term: u64, document: proto::Document) -> proto::StoreDocumentRequest {
     proto::StoreDocumentRequest {
         origin: String::new(),
-        term,
+        term: leader_term,
         document: Some(document),
         ancestry: Vec::new(),
     }
@@ -51,25 +53,26 @@ async fn invalid_pushes_are_rejected() {
         header: None,
         body: String::new(),
     };
-    let mut unknown_kind = document(5, 1, "one");
+    let mut unknown_kind = document(5, 1, VALID_BODY);
     unknown_kind.header.as_mut().unwrap().kind = "unknown".into();
     let cases = [
-        push_request(5, without_header),
-        push_request(5, document(5, 1, "another body")),
-        push_request(5, document(5, 0, "one")),
-        push_request(5, document(6, 1, "one")),
-        push_request(u64::MAX, document(5, 1, "one")),
-        push_request(5, unknown_kind),
+        ("no header", 5, without_header),
+        ("wrong digest", 5, document(5, 1, "another body")),
+        ("sequence 0", 5, document(5, 0, VALID_BODY)),
+        ("term above the leader's", 5, document(6, 1, VALID_BODY)),
+        ("term out of range", u64::MAX, document(5, 1, VALID_BODY)),
+        ("unknown kind", 5, unknown_kind),
     ];
-    for case in cases {
-        let status = peer.store_document(case.clone()).await.unwrap_err();
-        assert_eq!(status.code(), Code::InvalidArgument, "{case:?}: {status:?}");
+    for (case, leader_term, revision) in cases {
+        let request = push_request(leader_term, revision);
+        let status = peer.store_document(request).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument, "{case}: {status:?}");
     }
     // A revision cannot be its own ancestor. The node checks the term before the ancestry, and on a busy machine it may
     // already have claimed a later term, so retry with higher terms until the ancestry is checked.
     let mut term = 5;
     let status = loop {
-        let revision = document(term, 2, "one");
+        let revision = document(term, 2, VALID_BODY);
         let revision_id = revision.header.clone().unwrap().stamp.unwrap();
         let mut own_ancestor = push_request(term, revision);
         own_ancestor.ancestry = vec![revision_id];
@@ -91,7 +94,7 @@ async fn stale_terms_are_rejected() {
     let mut peer = server.peer().await;
     peer.heads(heads_request(9)).await.unwrap();
     let status = peer
-        .store_document(push_request(8, document(8, 1, "one")))
+        .store_document(push_request(8, document(8, 1, VALID_BODY)))
         .await
         .unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
@@ -101,7 +104,7 @@ async fn stale_terms_are_rejected() {
     // the node claims the next term. In that case, retry above the term in the rejection.
     let mut term = 9;
     let heads = loop {
-        let stored = peer.store_document(push_request(term, document(term, 1, "one")));
+        let stored = peer.store_document(push_request(term, document(term, 1, VALID_BODY)));
         match stored.await {
             Ok(reply) => {
                 assert_eq!(reply.into_inner().outcome(), proto::Outcome::Stored);
@@ -117,7 +120,7 @@ async fn stale_terms_are_rejected() {
         stamp: None,
     };
     let fetched = peer.fetch_document(request).await.unwrap().into_inner();
-    assert_eq!(fetched.document.unwrap().body, "one");
+    assert_eq!(fetched.document.unwrap().body, VALID_BODY);
     // The node then leads in a term above the promised one.
     server
         .wait_for_view(|view| view.leadership.is_leader() && view.leadership.term.0 > term + 100)
@@ -134,19 +137,19 @@ async fn heads_lists_only_kinds_known_to_the_caller() {
     for kind in [DocumentKind::Spec, DocumentKind::Blocks] {
         let request = WriteRequest {
             kind,
-            ..forced_write("one")
+            ..forced_write(VALID_BODY)
         };
         server.cluster.write(request).await.unwrap();
     }
     let mut peer = server.peer().await;
     // The terms are far apart because, after each promise, the node soon claims the next term itself.
-    for (term, kinds, expected) in [
+    for (term, caller_kinds, expected) in [
         (1_000, vec![], vec!["spec"]),
         (2_000, vec!["blocks", "unknown"], vec!["blocks"]),
         (3_000, vec!["spec", "blocks"], vec!["spec", "blocks"]),
     ] {
         let request = proto::HeadsRequest {
-            kinds: kinds.into_iter().map(str::to_owned).collect(),
+            kinds: caller_kinds.into_iter().map(str::to_owned).collect(),
             term,
         };
         let heads = peer.heads(request).await.unwrap().into_inner().heads;
@@ -162,7 +165,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     let mut peer = server.peer().await;
     let heads = peer.heads(heads_request(900)).await;
     let stored = peer
-        .store_document(push_request(900, document(900, 1, "one")))
+        .store_document(push_request(900, document(900, 1, VALID_BODY)))
         .await;
     for status in [
         heads.map(|_| ()).unwrap_err(),
@@ -176,7 +179,7 @@ async fn promises_and_pushes_require_the_revocation_check() {
     // Only a retry succeeds. The first requests were not queued, because their caller could turn out to be revoked.
     server.cluster.revocation_check().finish();
     let stored = peer
-        .store_document(push_request(900, document(900, 1, "one")))
+        .store_document(push_request(900, document(900, 1, VALID_BODY)))
         .await;
     let stored = stored.unwrap().into_inner();
     assert_eq!(stored.outcome(), proto::Outcome::Stored);
@@ -194,7 +197,10 @@ async fn leader_learns_a_higher_term_from_a_follower() {
         .await;
     leader.wait_for_view(|view| view.live_count() == 2).await;
     // A candidate obtained only the follower's promise for term 50, and then disappeared.
-    let candidate = credentials(&leader.ca, &IssueRequest::node(node("candidate"), Vec::new()));
+    let candidate = credentials(
+        &leader.ca,
+        &IssueRequest::node(node("candidate"), Vec::new()),
+    );
     let connection = connect(
         &candidate,
         &follower.address.to_string(),
