@@ -36,7 +36,7 @@ fn member(id: &str, liveness: Liveness) -> Member {
 }
 
 fn suspect(id: &str) -> Member {
-    let reason = "no answer".to_owned();
+    let reason = "no response".to_owned();
     member(id, Liveness::Suspect { reason })
 }
 
@@ -45,7 +45,7 @@ fn leader_state(others: Vec<Member>) -> ServiceState {
     let own = Member {
         is_self: true,
         link: None,
-        ..member("own", Liveness::Live)
+        ..member("leader", Liveness::Live)
     };
     let view = View {
         members: others.into_iter().chain([own]).collect(),
@@ -101,7 +101,7 @@ fn broken_link_counts_only_while_most_links_are_up() {
 #[test]
 fn quorum_decides_when_no_listener_can_be_probed() {
     let dead = || {
-        let reason = "no answer".to_owned();
+        let reason = "no response".to_owned();
         member("a", Liveness::Dead { reason })
     };
     let with_quorum = leader_state(vec![dead(), member("b", Liveness::Live)]);

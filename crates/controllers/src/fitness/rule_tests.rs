@@ -62,7 +62,7 @@ fn denied_leader_steps_down_and_stays_unfit_during_hold() {
 #[test]
 fn unreachable_has_longer_grace_period_than_denied() {
     let mut fixture = Fixture::denied_leader();
-    let unreachable = JobFault::Unreachable("no answer".into());
+    let unreachable = JobFault::Unreachable("no response".into());
     fixture.faults = [(zone(), unreachable)].into();
     assert_eq!((fixture.decide_at(0), fixture.due()), (None, Some(30)));
     assert_eq!(fixture.decide_at(29), None);

@@ -30,7 +30,7 @@ fn host_check(data_dir: PathBuf) -> HostCheck {
 fn disk_check_names_unwritable_directory() {
     let directory = tempfile::tempdir().unwrap();
     assert_eq!(check_disk_space(directory.path()), None);
-    let missing = directory.path().join("gone");
+    let missing = directory.path().join("missing");
     let Some(JobFault::Denied(reason)) = check_disk_space(&missing) else {
         panic!("the disk check passed for a missing directory");
     };

@@ -17,7 +17,7 @@ fn id(name: &str) -> NodeId {
 fn member(name: &str, is_live: bool, is_counted: bool) -> Member {
     let address: std::net::IpAddr = [192, 0, 2, 1].into();
     let report = blank_report(id(name), 5, (address, 7440).into());
-    let reason = "gone".to_owned();
+    let reason = "no response".to_owned();
     Member {
         report: report.into(),
         liveness: match is_live {

@@ -17,7 +17,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     };
     let is_live = !matches!(
         status,
-        PublicationState::OutOfService("silent") | PublicationState::Uncertain(_)
+        PublicationState::OutOfService("unreachable") | PublicationState::Uncertain(_)
     );
     let node = Node {
         status,
@@ -105,7 +105,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
     for (status, reason) in [
         (PublicationState::Draining, "lb1 is drained"),
         (
-            PublicationState::OutOfService("silent"),
+            PublicationState::OutOfService("unreachable"),
             "lb1 is unreachable",
         ),
         (
@@ -122,7 +122,7 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
                 .any(|(id, to, cause)| id == "a" && to != "lb1" && cause == reason),
             "{actual:?}"
         );
-        assert_eq!(snapshot.stranded(&nodes).len(), 2, "a and c");
+        assert_eq!(snapshot.stranded(&nodes).len(), 2, "the addresses a and c are on no node in service");
     }
     let mut nodes = all_in_service();
     nodes.extend([
