@@ -23,16 +23,17 @@ impl<R, S> Default for TaskHandle<R, S> {
 }
 
 impl<R, S> TaskHandle<R, S> {
-    /// Queues a request for the task's next iteration.
+    /// Queues a request for the task's next round.
     pub fn send(&self, request: R) {
         self.requests.lock().push(request);
         self.notify.notify_one();
     }
 
-    /// Queues a request and waits for the response. Returns `None` if this node is not the leader or loses leadership.
-    pub async fn call<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
+    /// Queues the request that `build_request` makes from a reply channel, and waits for the reply. Returns `None` if
+    /// this node is not the leader or loses leadership.
+    pub async fn call<T>(&self, build_request: impl FnOnce(oneshot::Sender<T>) -> R) -> Option<T> {
         let (reply, response) = oneshot::channel();
-        self.send(request(reply));
+        self.send(build_request(reply));
         response.await.ok()
     }
 

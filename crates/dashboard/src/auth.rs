@@ -1,8 +1,8 @@
 //! Browser authentication and protection against cross-site requests.
 //!
-//! Any website can make a browser send requests here, any local program can connect on loopback, and cookies are shared
-//! with every other port on the host. A browser must therefore present a client certificate or use a login link. A link
-//! grants a secret path prefix and a cookie scoped to that prefix, and each request needs both.
+//! Any website can make a browser send requests here, and any local program can connect on loopback. A browser must
+//! therefore present a client certificate or use a login link. A cookie alone is not enough, because browsers share
+//! cookies with every port on the host. A link thus grants a secret path prefix and a cookie, and requests need both.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -143,9 +143,9 @@ impl Authenticator {
     }
 
     fn handle_login(&self, secret: &str, peer: Option<&HttpPeer>) -> Response {
-        let secret = Digest::of(secret.as_bytes());
+        let secret_digest = Digest::of(secret.as_bytes());
         let session = peer.and_then(|peer| {
-            let by_link = self.provider.redeem_link(secret, peer);
+            let by_link = self.provider.redeem_link(secret_digest, peer);
             by_link.or_else(|| self.provider.certificate_session(peer))
         });
         let Some(session) = session else {

@@ -31,7 +31,7 @@ use crate::conditions::ConditionReporter;
 use crate::fitness::Fitness;
 use crate::fitness::resources::ResourceKind;
 
-/// Sources wake the task, so the timer is only a fallback. A failed write is retried quickly.
+/// A response from a source wakes the task, so the timer is only a fallback. A failed write is retried quickly.
 pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(500, 10_000);
 
 const CONDITIONS: &[NodeCondition] = &[
@@ -41,7 +41,6 @@ const CONDITIONS: &[NodeCondition] = &[
     NodeCondition::Loopback,
 ];
 
-/// The leader task for service discovery.
 pub struct DiscoveryController {
     fleet: Fleet,
     fitness: Fitness,
@@ -51,22 +50,21 @@ pub struct DiscoveryController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     endpoints: watch::Receiver<Option<Arc<Document>>>,
-    /// Watched because the overrides hold the canary spec.
+    /// Watched because the overrides hold a rollout's candidate spec, whose sources are also polled.
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// The membership at the start of the last iteration.
+    /// The membership at the start of the last round.
     membership: Option<MembershipSnapshot>,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
 }
 
-/// An approval whose caller is waiting for the endpoints to be written.
+/// A user's approval of deferred server removals. The reply is sent once the endpoints have been written.
 struct PendingApproval {
     removed: Vec<String>,
     reply: oneshot::Sender<Result<Approval, ApprovalError>>,
 }
 
 impl DiscoveryController {
-    /// Creates the controller, which starts sources through `source_factory`.
     pub fn new(
         certificates: CertificateWriter,
         handle: DiscoveryHandle,
@@ -109,7 +107,7 @@ impl DiscoveryController {
         term_state.configure(&document, candidate, &self.fleet.specs)
     }
 
-    /// Handles the queued requests. Returns the approvals that wait for a write, and the author of the last one.
+    /// Handles the queued requests. Returns the approvals that await a write, and the user who made the last approval.
     fn handle_requests(&mut self) -> (Vec<PendingApproval>, Option<String>) {
         let (mut pending, mut approver) = (Vec::new(), None);
         let Some(term_state) = &mut self.term_state else {
@@ -177,9 +175,9 @@ impl DiscoveryController {
             term_state.forget_former_members(current, members);
             term_state.engine.set_agents(agents.clone());
         }
-        let decision = term_state.engine.evaluate(current).clone();
+        let evaluation = term_state.engine.evaluate(current).clone();
         self.publish_status();
-        Some(decision)
+        Some(evaluation)
     }
 
     fn publish_status(&mut self) {
@@ -309,14 +307,14 @@ impl MembershipSnapshot {
 async fn store_certificates(
     writer: &CertificateWriter,
     author: &str,
-    decision: &Evaluation,
+    evaluation: &Evaluation,
 ) -> Result<(), (BTreeSet<CertificateName>, String)> {
-    if decision.certificates.is_empty() {
+    if evaluation.certificates.is_empty() {
         return Ok(());
     }
     let secrets = writer.fleet.secrets.decrypt_newest().unwrap_or_default();
     let (mut missing, mut reasons) = (BTreeSet::new(), Vec::new());
-    for (name, pem) in &decision.certificates {
+    for (name, pem) in &evaluation.certificates {
         if secrets.get(name) == Some(pem) {
             continue;
         }

@@ -25,7 +25,6 @@ pub struct Launcher {
 }
 
 impl Launcher {
-    /// Creates the launcher with this agent's credentials.
     pub fn new(ec2: Ec2Factory, etcd: EtcdSettings, certificates: SecretStore) -> Self {
         Self {
             ec2: ec2(Ec2Settings::default()),

@@ -12,7 +12,7 @@ use crate::task_handle::TaskHandle;
 /// The request queue and status of the discovery controller.
 pub type DiscoveryHandle = Arc<TaskHandle<DiscoveryRequest, v1::ListSourcesResponse>>;
 
-/// A request that the controller handles in its next iteration.
+/// A request that the controller handles in its next round.
 pub enum DiscoveryRequest {
     /// Reports the containers of a node's Docker engine.
     Publish {
@@ -24,7 +24,7 @@ pub enum DiscoveryRequest {
     /// implausible.
     Confirm {
         backend: String,
-        /// The removals that the user saw. If empty, any held removals are approved.
+        /// The servers that the user expects to be removed. If the list is empty, all held removals are approved.
         expected: Vec<String>,
         author: String,
         reply: oneshot::Sender<Result<Approval, ApprovalError>>,

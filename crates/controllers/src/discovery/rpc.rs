@@ -64,7 +64,7 @@ pub async fn confirm(
     }))
 }
 
-/// Handles `PublishFound`: accepts the containers of the calling node.
+/// Handles `PublishFound`: queues the calling node's Docker containers. `said` is the released name of that report.
 pub async fn publish(
     fleet: &Fleet,
     discovery: &DiscoveryHandle,

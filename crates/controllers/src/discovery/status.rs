@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::container_messages::encode_skipped;
 
-/// Builds the response that `hafleet source list` displays.
+/// Builds the response that `hafleet source list` displays. The callers fill in `leader` and `endpoints`.
 pub(super) fn list_response(status: Status) -> v1::ListSourcesResponse {
     let clock = Clock::now();
     let backends = status.backends.into_iter();
@@ -123,7 +123,7 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
         sources.filter(|source| source.error.is_some())
     };
     let error = failing().next().and_then(|source| source.error.as_ref());
-    let sources = error.map(|(_, error)| {
+    let failure_message = error.map(|(_, error)| {
         let names = failing().map(|source| source.name.as_str());
         format!("{}: {error}", abridged(names, 1))
     });
@@ -136,16 +136,16 @@ pub(crate) fn source_conditions(status: &Status) -> BTreeMap<NodeCondition, Stri
         });
     let held: Vec<_> = held.collect();
     let removals: usize = held.iter().map(|(_, removals)| removals).sum();
-    let held = (!held.is_empty()).then(|| {
+    let deferral_message = (!held.is_empty()).then(|| {
         let names = abridged(held.iter().map(|(name, _)| *name), 1);
         format!("{names}: {removals} would be removed at once")
     });
-    let kinds = [
-        (NodeCondition::Sources, sources),
-        (NodeCondition::Held, held),
+    let messages = [
+        (NodeCondition::Sources, failure_message),
+        (NodeCondition::Held, deferral_message),
     ];
-    let kinds = kinds.into_iter();
-    kinds
+    let messages = messages.into_iter();
+    messages
         .filter_map(|(kind, message)| Some((kind, message?)))
         .collect()
 }

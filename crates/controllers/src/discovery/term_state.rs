@@ -20,7 +20,7 @@ pub(super) struct TermState {
     pub(super) engine: Engine,
     /// The revision of the spec that the engine is configured with.
     pub(super) spec: Option<RevisionId>,
-    /// The digest of the canary spec, whose sources the engine also polls.
+    /// The digest of the rollout's candidate spec, whose sources the engine also polls.
     candidate: Option<Digest>,
     /// The former members whose containers have been removed from the engine.
     forgotten: BTreeSet<NodeId>,
@@ -37,7 +37,7 @@ impl TermState {
         }
     }
 
-    /// Configures the engine with the sources of the spec in `document` and of the canary spec `candidate`.
+    /// Configures the engine with the sources of the spec in `document` and of the rollout's `candidate` spec.
     pub(super) fn configure(
         &mut self,
         document: &Document,
@@ -63,22 +63,22 @@ impl TermState {
         self.engine.publish(node, result);
     }
 
-    /// Approves the held removals of `backend` and returns the removed servers. Unless `expected` is empty, it must
-    /// match those servers.
+    /// Approves the deferred server removals of `backend`, and returns the names of those servers. Fails if `expected`
+    /// is neither empty nor the same set of names.
     pub(super) fn confirm(
         &mut self,
         backend: &str,
         expected: &[String],
     ) -> Result<Vec<String>, ApprovalError> {
         let status = self.engine.status();
-        let state = status.backends.iter().find(|state| state.name == backend);
-        let Some(state) = state else {
-            let known = status.backends.into_iter().map(|state| state.name);
+        let backend_status = status.backends.iter().find(|backend_status| backend_status.name == backend);
+        let Some(backend_status) = backend_status else {
+            let known = status.backends.into_iter().map(|other| other.name);
             return Err(ApprovalError::UnknownBackend {
                 known: known.collect(),
             });
         };
-        let removals: Vec<_> = match &state.state {
+        let removals: Vec<_> = match &backend_status.state {
             BackendState::Deferred(held) => held.items.iter().cloned().collect(),
             BackendState::InSync | BackendState::Waiting(_) => Vec::new(),
         };
@@ -120,8 +120,8 @@ pub(super) fn inaccessible_sources(status: &Status) -> BTreeMap<String, JobFault
     inaccessible.collect()
 }
 
-/// Adds the sources of `candidate` to `spec`, for backends that have no sources in `spec`. Nodes that run `spec` ignore
-/// the resulting servers.
+/// Adds the sources of a rollout's `candidate` to `spec`, so that the canaries get their servers. A backend that
+/// already has sources in `spec` keeps them. Nodes that run `spec` ignore the additional servers.
 fn add_sources(spec: &mut Spec, candidate: &Spec) {
     let sourced = candidate.backends.iter();
     for backend in sourced.filter(|backend| !backend.sources.is_empty()) {

@@ -1,7 +1,7 @@
 //! The leader task that keeps DNS records in sync with the nodes in service.
 //!
-//! Each iteration probes HAProxy on nodes whose agent is unreachable, rather than relying on gossip alone, and then
-//! runs the publisher, which compares and writes the records. In a steady state no probes are sent.
+//! Each round probes HAProxy on nodes whose agent is unreachable, and then runs the `Publisher`, which compares and
+//! writes the records. A *rival* is another leader of this fleet whose writes the publisher has found in DNS.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,14 +33,13 @@ use crate::fitness::rule::JobFault;
 /// Changes in the fleet wake the task. The timer detects listeners that stop responding.
 pub const SCHEDULE: Schedule = Schedule::every_ms(2_000).backoff_ms(1_000, 10_000);
 
-/// The delay before the next iteration while the state of a node or the quorum is uncertain.
+/// The delay before the next round while the state of a node or the quorum is uncertain.
 const RECHECK_DELAY: Duration = Duration::from_millis(500);
 /// How long the leader waits for a quorum to respond before it removes an unreachable node.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::Unpublished, NodeCondition::Names];
 
-/// The leader task that publishes DNS records.
 pub struct DnsController {
     fleet: Fleet,
     fitness: Fitness,
@@ -52,7 +51,7 @@ pub struct DnsController {
     view: watch::Receiver<Arc<View>>,
     spec: watch::Receiver<Option<Arc<Document>>>,
     overrides: watch::Receiver<Option<Arc<Document>>>,
-    /// The service state at the start of the last iteration.
+    /// The state of the nodes at the start of the last round.
     service_state: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
@@ -158,10 +157,10 @@ impl DnsController {
         Ok(())
     }
 
-    /// Probes the nodes whose agents are unreachable.
+    /// Probes the nodes whose agents are unreachable, and returns an observation of every node.
     ///
-    /// An isolated leader detects the loss of its peers one at a time, and would blame the first for the partition.
-    /// While the view still shows a quorum, a failed probe therefore counts only if that quorum responds.
+    /// A leader that is cut off notices the loss of its peers one by one, so its view briefly shows a quorum and one
+    /// failed node. To keep that healthy node in DNS, a failed probe counts only if the quorum actually responds.
     async fn observe_nodes(
         &self,
         term_state: &TermState,
@@ -188,7 +187,7 @@ impl DnsController {
         nodes
     }
 
-    /// Collects the publisher's input for this iteration.
+    /// Collects the publisher's input for this round.
     async fn publication_input(
         &self,
         term_state: &TermState,
@@ -215,15 +214,15 @@ impl DnsController {
         let Some(mut term_state) = self.term_state.take() else {
             return Outcome::Idle("this node is not the leader");
         };
-        let is_idle = term_state.publication.records.is_empty();
-        if !term_state.is_confirmed && !is_idle {
+        let has_no_records = term_state.publication.records.is_empty();
+        if !term_state.is_confirmed && !has_no_records {
             term_state.is_confirmed = self.fleet.cluster.confirm_term(term_state.term).await;
         }
         let input = self.publication_input(&term_state, state).await;
-        let is_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
-        let mut plans = Vec::new();
+        let is_quorum_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
+        let mut plan_replies = Vec::new();
         for request in self.handle.take_requests() {
-            handle_request(&mut term_state.publisher, &input, request, &mut plans).await;
+            handle_request(&mut term_state.publisher, &input, request, &mut plan_replies).await;
         }
         let round = term_state.publisher.run_round(&input).await;
         let (rival, next_round_in) = (round.rival.clone(), round.next_round_in);
@@ -235,14 +234,14 @@ impl DnsController {
         self.handle
             .set_status(Some(list_response(&input.claimant, &input.nodes, round)));
         let report_result = self.report_rival(&mut term_state, rival).await;
-        self.serve_plans(&mut term_state.publisher, &input, plans)
+        self.serve_plans(&mut term_state.publisher, &input, plan_replies)
             .await;
-        let is_uncertain = input
+        let has_uncertain_node = input
             .nodes
             .values()
             .any(|node| matches!(node.publication_state(), PublicationState::Uncertain(_)));
         self.term_state = Some(term_state);
-        let (delay, reason) = match is_uncertain || is_unconfirmed {
+        let (delay, reason) = match has_uncertain_node || is_quorum_unconfirmed {
             true => (
                 next_round_in.min(RECHECK_DELAY),
                 "the state of a node or the quorum is uncertain",
@@ -251,14 +250,14 @@ impl DnsController {
         };
         match report_result {
             Err(error) => Outcome::Failed(error),
-            Ok(()) if is_idle => Outcome::Idle("the spec has no DNS records"),
+            Ok(()) if has_no_records => Outcome::Idle("the spec has no DNS records"),
             Ok(()) if delay < SCHEDULE.interval => Outcome::defer(delay, reason),
             Ok(()) => Outcome::Done,
         }
     }
 
-    /// Responds to all waiting `dns plan` calls with one read. If the fleet changes meanwhile, the calls are queued
-    /// again so that the write happens first.
+    /// Responds to all waiting `hafleet dns plan` calls with a single read of the zones. If the fleet changes during
+    /// the read, the calls are queued again, so that they do not delay the next DNS write.
     async fn serve_plans(
         &mut self,
         publisher: &mut Publisher,
@@ -350,17 +349,17 @@ fn inaccessible_zones(round: &RoundReport) -> BTreeMap<String, JobFault> {
     zones.collect()
 }
 
-/// Executes an operator's request, except that a request for a plan is queued in `plans`.
+/// Executes a user's request. A request for a plan is only added to `plan_replies`, to be served after the round.
 async fn handle_request(
     publisher: &mut Publisher,
     input: &PublicationInput,
     request: DnsRequest,
-    plans: &mut Vec<Reply<Vec<NamePlan>>>,
+    plan_replies: &mut Vec<Reply<Vec<NamePlan>>>,
 ) {
     // A send fails only if the caller has stopped waiting.
     match request {
         _ if input.publication.records.is_empty() => respond_without_records(request),
-        DnsRequest::Plan(reply) => plans.push(reply),
+        DnsRequest::Plan(reply) => plan_replies.push(reply),
         DnsRequest::Adopt(name, reply) => {
             let adopted = publisher.adopt(input, &name).await;
             drop(reply.send(adopted.map_err(DnsRequestError::Publisher)));

@@ -15,8 +15,8 @@ use hafleet_model::{Document, NodeId};
 use super::probe::probe;
 use super::service_state::NodeServiceState;
 
-/// The timeout of one probe. A response within a region takes about 1% of this, and a lost packet would only be
-/// retransmitted after 1 s.
+/// The timeout of one probe. It is about 100 times the round trip within a region. Waiting slightly longer would not
+/// help, because TCP retransmits a lost packet only after 1 s.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum number of ports probed per node. More would add little, because a node's listeners fail together.
@@ -31,12 +31,12 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Selects the ports of the health checks in `publication`. Without health checks, selects the leader's HTTP
-    /// listeners that are reachable at its address, since all nodes have the same listeners. Other listeners are
-    /// skipped because a connection to them would reach a backend server.
+    /// Selects the ports of the health checks in `publication`. Without health checks, selects the HTTP listeners in
+    /// `local_listeners` that accept connections on `local_address`, since all nodes have the same listeners. Non-HTTP
+    /// listeners are skipped, because HAProxy would forward the probe's connection to a backend server.
     pub(crate) fn new(
         publication: &Publication,
-        local: &[Listener],
+        local_listeners: &[Listener],
         local_address: IpAddr,
     ) -> Self {
         let is_reachable = |listener: &&Listener| {
@@ -44,33 +44,33 @@ impl Listeners {
                 .address
                 .is_none_or(|address| address == local_address || address.is_unspecified())
         };
-        let reachable: Vec<_> = local.iter().filter(is_reachable).collect();
-        let tls = reachable
+        let reachable: Vec<_> = local_listeners.iter().filter(is_reachable).collect();
+        let tls_ports = reachable
             .iter()
-            .filter(|local| local.tls)
-            .map(|local| local.port);
-        let tls = tls.collect();
+            .filter(|listener| listener.tls)
+            .map(|listener| listener.port);
+        let tls = tls_ports.collect();
         let checks = publication.records.iter().filter_map(|record| {
             let check = record.health_check.as_ref()?;
             Some((check.port, HttpCheck::for_name(record, &tls)))
         });
         let mut targets: BTreeSet<_> = checks.collect();
         if targets.is_empty() {
-            let http = reachable.iter().filter(|local| local.http);
-            targets = http.map(|local| (local.port, None)).collect();
+            let http = reachable.iter().filter(|listener| listener.http);
+            targets = http.map(|listener| (listener.port, None)).collect();
         }
         Self { targets, tls }
     }
 
     /// Selects the listeners for the spec in `document`, as rendered for this node.
     pub(crate) fn from_spec(renderer: &Renderer, document: &Document) -> Result<Self, String> {
-        let candidate = renderer.read(document.body(), SpecOrigin::Stored);
-        let candidate = candidate.map_err(|error| error.to_string())?;
-        let publication = &candidate.spec.dns;
+        let config = renderer.read(document.body(), SpecOrigin::Stored);
+        let config = config.map_err(|error| error.to_string())?;
+        let publication = &config.spec.dns;
         let local_address = renderer.inspector.node().address;
         Ok(Self::new(
             publication,
-            candidate.rendered().listeners(),
+            config.rendered().listeners(),
             local_address,
         ))
     }

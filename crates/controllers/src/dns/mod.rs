@@ -1,6 +1,6 @@
-//! DNS records that follow the nodes in service. `hafleet-dns` plans the changes and fences leaders.
+//! DNS records that list the nodes in service. `hafleet-dns` plans the changes and keeps replaced leaders from writing.
 //!
-//! The leader's [`controller`] supplies its inputs: the [`service_state`] of each node, and a [`probe`] of nodes whose agent is unreachable.
+//! The leader's [`controller`] gives that crate the [`service_state`] of each node and the results of [`probe`]s.
 
 pub mod controller;
 pub(crate) mod listeners;

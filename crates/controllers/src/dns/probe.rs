@@ -14,14 +14,13 @@ use tokio::time::timeout;
 /// The maximum length of the HTTP status line, in bytes.
 const MAX_STATUS_LINE_LEN: usize = 256;
 
-/// Probes `address` once: with the HTTP request `check` if given, otherwise with a TCP connect. `limit` bounds the
-/// whole probe. Cancel-safe.
+/// Probes `address` once: with the HTTP request `check` if given, otherwise with a TCP connect. Cancel-safe.
 pub(super) async fn probe(
     address: SocketAddr,
     check: Option<&HttpCheck>,
-    limit: Duration,
+    time_limit: Duration,
 ) -> ProbeResult {
-    let result = timeout(limit, connect_and_check(address, check)).await;
+    let result = timeout(time_limit, connect_and_check(address, check)).await;
     match result {
         Ok(Some(())) => ProbeResult::Succeeded,
         Ok(None) | Err(_) => ProbeResult::Failed,
@@ -44,14 +43,14 @@ async fn connect_and_check(address: SocketAddr, check: Option<&HttpCheck>) -> Op
 
 /// Sends the request `check`, and returns `Some` if the status is 2xx or 3xx.
 async fn check_http(stream: impl AsyncRead + AsyncWrite + Unpin, check: &HttpCheck) -> Option<()> {
-    let has_status =
+    let has_status_line =
         |response: &[u8]| response.contains(&b'\n') || response.len() >= MAX_STATUS_LINE_LEN;
     let line = hafleet_kit::http::get(
         stream,
         &check.host,
         &check.path,
         "User-Agent: hafleet\r\n",
-        has_status,
+        has_status_line,
     );
     let line = line.await.ok()?;
     let status = line.strip_prefix("HTTP/1.")?.split(' ').nth(1)?;
@@ -94,13 +93,13 @@ mod tests {
     async fn tcp_connect_suffices_without_a_path() {
         let address = listener("").await;
         assert_eq!(probe(address, None, LIMIT).await, ProbeResult::Succeeded);
-        let short = Duration::from_millis(50);
-        let no_response = probe(address, Some(&http_check("/")), short).await;
+        let short_limit = Duration::from_millis(50);
+        let no_response = probe(address, Some(&http_check("/")), short_limit).await;
         assert_eq!(no_response, ProbeResult::Failed);
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let closed = free.local_addr().unwrap();
-        drop(free);
-        assert_eq!(probe(closed, None, LIMIT).await, ProbeResult::Failed);
+        let unused_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let closed_address = unused_listener.local_addr().unwrap();
+        drop(unused_listener);
+        assert_eq!(probe(closed_address, None, LIMIT).await, ProbeResult::Failed);
     }
 
     #[tokio::test]

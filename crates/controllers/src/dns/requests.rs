@@ -11,7 +11,7 @@ use crate::task_handle::TaskHandle;
 /// The request queue and status of the DNS controller.
 pub type DnsHandle = Arc<TaskHandle<DnsRequest, v1::ListDnsResponse>>;
 
-/// A request that the controller handles in its next iteration.
+/// A request that the controller handles in its next round.
 pub enum DnsRequest {
     /// Computes the pending changes without applying them.
     Plan(Reply<Vec<NamePlan>>),
@@ -41,7 +41,6 @@ impl TaskHandle<DnsRequest, v1::ListDnsResponse> {
         plan.unwrap_or(Err(DnsRequestError::NotLeader))
     }
 
-    /// Takes ownership of `name`.
     pub(crate) async fn adopt(&self, name: String) -> Result<(), DnsRequestError> {
         let adopted = self.call(|reply| DnsRequest::Adopt(name, reply)).await;
         adopted.unwrap_or(Err(DnsRequestError::NotLeader))

@@ -15,7 +15,7 @@ pub(crate) struct ServiceState {
     /// The current term, if this node is the leader.
     pub(crate) term: Option<Term>,
     pub(crate) has_quorum: bool,
-    /// The state of all known nodes except witnesses, before probing.
+    /// The state of all known nodes, before probing. Witnesses, which run no HAProxy, are omitted.
     pub(crate) nodes: BTreeMap<NodeId, NodeServiceState>,
 }
 
@@ -34,10 +34,10 @@ pub(crate) struct NodeServiceState {
 impl ServiceState {
     pub(crate) fn from_view(view: &View, drained: &BTreeSet<NodeId>) -> Self {
         let connected = view.members.iter().filter(|member| is_connected(member));
-        // If most connections are broken, this node is more likely to be the partitioned one.
+        // A broken connection counts against a peer only while this node is connected to a quorum. Otherwise this node
+        // is probably the partitioned one, and relies on gossip instead.
         let connected = connected.map(|member| &member.report.id);
         let trusts_links = view.forms_quorum(connected);
-        // A witness is never in service.
         let members = view.members.iter();
         let members = members.filter(|member| !member.report.is_witness);
         let has_quorum = view.has_quorum();
@@ -61,7 +61,6 @@ impl ServiceState {
         }
     }
 
-    /// Returns whether the agent of any node does not respond.
     pub(super) fn has_unreachable_node(&self) -> bool {
         self.nodes.values().any(|node| !node.observation.is_live)
     }
@@ -69,7 +68,7 @@ impl ServiceState {
 
 /// Returns the nodes that must receive no clients: drained nodes, and removed nodes, whose HAProxy may still run.
 ///
-/// The write that records a node's removal also ends its drain, but the view reflects the removal slightly later.
+/// Removing a node also deletes its drain. The node stays in the view a little longer, and must not be published again.
 pub(crate) fn drained_nodes(overrides: &OverridesCache) -> BTreeSet<NodeId> {
     let active = overrides.unexpired();
     let removed = active.removed.into_keys();
@@ -84,8 +83,8 @@ fn is_connected(member: &Member) -> bool {
 impl NodeServiceState {
     fn from_member(member: &Member, is_live: bool, is_drained: bool) -> Self {
         let report = &member.report;
-        // A newly started agent has applied nothing yet, although its HAProxy may be configured. If the agent has
-        // stored a spec, the node's state depends on whether HAProxy is serving.
+        // A restarted agent has applied nothing yet, although its HAProxy may be serving. A stored spec (`held`) or a
+        // local configuration (`own_configuration`) therefore also counts as having a spec.
         let has_spec = report.apply != ApplyState::Waiting
             || report.held.contains_key(&DocumentKind::Spec)
             || report.own_configuration.is_some();
@@ -98,7 +97,7 @@ impl NodeServiceState {
                 addresses: report.addresses.clone(),
                 weight: report.weight,
                 is_live,
-                // Clients cannot reach an address that the machine has lost.
+                // `NodeCondition::Address` means that the machine has lost the address that clients connect to.
                 is_serving: health == DataPlaneHealth::Up
                     && !report.troubles.contains_key(&NodeCondition::Address),
                 has_spec,

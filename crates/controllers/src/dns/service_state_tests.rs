@@ -40,15 +40,15 @@ fn suspect(id: &str) -> Member {
     member(id, Liveness::Suspect { reason })
 }
 
-/// Returns the state as the leader `own` sees it, with the node named `drained` drained.
+/// Returns the state as a leader with the peers `others` sees it. A peer with the ID `drained` is drained.
 fn leader_state(others: Vec<Member>) -> ServiceState {
-    let own = Member {
+    let leader = Member {
         is_self: true,
         link: None,
         ..member("leader", Liveness::Live)
     };
     let view = View {
-        members: others.into_iter().chain([own]).collect(),
+        members: others.into_iter().chain([leader]).collect(),
         unreached_seeds: Vec::new(),
         seed_shortfall: None,
         leadership: LeadershipStatus {
@@ -100,21 +100,21 @@ fn broken_link_counts_only_while_most_links_are_up() {
 
 #[test]
 fn quorum_decides_when_no_listener_can_be_probed() {
-    let dead = || {
+    let dead_node_a = || {
         let reason = "no response".to_owned();
         member("a", Liveness::Dead { reason })
     };
-    let with_quorum = leader_state(vec![dead(), member("b", Liveness::Live)]);
+    let with_quorum = leader_state(vec![dead_node_a(), member("b", Liveness::Live)]);
     let state_of_a = |state: &ServiceState| publication_state(state, "a", None);
     assert!(matches!(
         state_of_a(&with_quorum),
         service::PublicationState::OutOfService(_)
     ));
-    let partitioned = Member {
+    let dead_node_b = Member {
         report: member("b", Liveness::Live).report,
-        ..dead()
+        ..dead_node_a()
     };
-    let without_quorum = leader_state(vec![dead(), partitioned]);
+    let without_quorum = leader_state(vec![dead_node_a(), dead_node_b]);
     assert!(matches!(
         state_of_a(&without_quorum),
         service::PublicationState::Uncertain(_)
@@ -123,15 +123,15 @@ fn quorum_decides_when_no_listener_can_be_probed() {
 
 #[test]
 fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
-    let mut waiting = member("a", Liveness::Live);
-    let report = Arc::make_mut(&mut waiting.report);
+    let mut without_spec = member("a", Liveness::Live);
+    let report = Arc::make_mut(&mut without_spec.report);
     report.apply = ApplyState::Waiting;
     report.data_plane = DataPlane::default();
     let revision_id = hafleet_model::RevisionId {
         revision: hafleet_model::Revision::new(Term(1), 1),
         digest: hafleet_model::Digest::of(b"x"),
     };
-    let mut with_spec = waiting.clone();
+    let mut with_spec = without_spec.clone();
     let report = Arc::make_mut(&mut with_spec.report);
     report.held.insert(DocumentKind::Spec, revision_id);
     let state_of = |member: Member| {
@@ -142,7 +142,7 @@ fn restarted_agent_is_uncertain_with_a_spec_and_out_of_service_without() {
         service::PublicationState::Uncertain(_)
     ));
     assert!(matches!(
-        state_of(waiting),
+        state_of(without_spec),
         service::PublicationState::OutOfService(_)
     ));
 }

@@ -1,4 +1,4 @@
-//! Converts the status of the DNS publisher to API messages and node conditions.
+//! Converts the DNS publisher's status to node conditions and to API messages, whose fields keep their released names.
 
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -45,8 +45,8 @@ pub(crate) fn plan_response(names: Vec<NamePlan>) -> v1::PlanDnsResponse {
 }
 
 fn name_message(status: NameStatus) -> v1::DnsName {
-    let last = status.last_change;
-    let in_sync_at = last.and_then(|last| last.in_sync_at);
+    let last_change = status.last_change;
+    let in_sync_at = last_change.and_then(|last_change| last_change.in_sync_at);
     v1::DnsName {
         zone: status.zone,
         name: status.name,
@@ -54,7 +54,7 @@ fn name_message(status: NameStatus) -> v1::DnsName {
         published: status.published.into_iter().map(record_message).collect(),
         nodes: status.nodes.iter().map(ToString::to_string).collect(),
         read_at: status.read_at.map(timestamp),
-        changed_at: last.map(|last| timestamp(last.at)),
+        changed_at: last_change.map(|last_change| timestamp(last_change.at)),
         in_sync_at: in_sync_at.map(timestamp),
         holder: status.holder.as_ref().map(holder_message),
         held_back: status.held_back,
@@ -85,8 +85,8 @@ fn node_message(id: &NodeId, node: &NodeObservation) -> v1::DnsNode {
     }
 }
 
-fn record_message(set: RecordSet) -> v1::DnsRecord {
-    let (routing, weight) = match set.policy {
+fn record_message(record_set: RecordSet) -> v1::DnsRecord {
+    let (routing, weight) = match record_set.policy {
         RoutingPolicy::Simple => ("simple", None),
         RoutingPolicy::Multivalue => ("multivalue", None),
         RoutingPolicy::Weighted(weight) => ("weighted", Some(weight)),
@@ -94,33 +94,33 @@ fn record_message(set: RecordSet) -> v1::DnsRecord {
         RoutingPolicy::Secondary => ("secondary", None),
         RoutingPolicy::Other => ("other", None),
     };
-    let (ttl, values, alias) = match set.data {
+    let (ttl, values, alias) = match record_set.data {
         RecordData::Values { ttl, values } => (ttl, values.into_iter().collect(), String::new()),
         RecordData::Alias { target, .. } => (0, Vec::new(), target),
     };
     v1::DnsRecord {
-        name: set.key.name,
-        r#type: set.key.record_type.as_str().to_owned(),
-        identifier: set.key.identifier.unwrap_or_default(),
+        name: record_set.key.name,
+        r#type: record_set.key.record_type.as_str().to_owned(),
+        identifier: record_set.key.identifier.unwrap_or_default(),
         ttl,
         values,
         alias,
         routing: routing.to_owned(),
         weight: weight.map(u32::from),
-        health_check: set.health_check.unwrap_or_default(),
+        health_check: record_set.health_check.unwrap_or_default(),
     }
 }
 
 fn change_message(change: Change) -> v1::DnsChange {
     use v1::dns_change::Action;
-    let (action, set) = match change {
-        Change::Create(set) => (Action::Create, set),
-        Change::Delete(set) => (Action::Delete, set),
-        Change::Upsert(set) => (Action::Replace, set),
+    let (action, record_set) = match change {
+        Change::Create(record_set) => (Action::Create, record_set),
+        Change::Delete(record_set) => (Action::Delete, record_set),
+        Change::Upsert(record_set) => (Action::Replace, record_set),
     };
     v1::DnsChange {
         action: action.into(),
-        record: Some(record_message(set)),
+        record: Some(record_message(record_set)),
     }
 }
 
@@ -146,12 +146,12 @@ pub(crate) fn name_conditions(round: &RoundReport) -> BTreeMap<NodeCondition, St
             abridged(names.iter().map(|name| name.name.as_str()), 1)
         ))
     };
-    let kinds = [
+    let messages = [
         (NodeCondition::Unpublished, describe(missing)),
         (NodeCondition::Names, describe(outdated)),
     ];
-    let kinds = kinds.into_iter();
-    kinds
+    let messages = messages.into_iter();
+    messages
         .filter_map(|(kind, message)| Some((kind, message?)))
         .collect()
 }

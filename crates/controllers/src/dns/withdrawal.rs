@@ -31,7 +31,8 @@ impl Withdrawal {
         }
     }
 
-    /// Returns whether the spec has DNS records, and another node is live to take this node's clients.
+    /// Returns whether this node can be removed from DNS: the spec has records, and a live peer can take over the
+    /// clients.
     fn may_be_unpublished(&self) -> bool {
         let spec = self.fleet.specs.newest();
         spec.is_some_and(|loaded| !loaded.spec.dns.records.is_empty())

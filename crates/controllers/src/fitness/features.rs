@@ -1,14 +1,14 @@
-//! Keeps a binary that lacks a feature from leading a fleet whose spec needs that feature.
+//! Keeps a binary that was built without a feature, such as `ec2`, from leading a fleet whose spec needs that feature.
 
 use hafleet_state::{Features, Fleet};
 
 use super::resources::{Revisions, active_specs, revisions};
 
-/// Compares the fleet's spec and the canary spec with this binary's features.
+/// Compares the fleet's spec and any rollout's candidate spec with this binary's features.
 pub struct FeatureCheck {
     features: Features,
     fleet: Fleet,
-    /// The last result. Gossip triggers a check far more often than the documents change.
+    /// The last result of `check`, and the revisions that it applies to. Gossip changes far more often than documents.
     cached: Option<(Revisions, Option<String>)>,
 }
 

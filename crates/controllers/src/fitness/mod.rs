@@ -1,9 +1,9 @@
 //! Decides whether this node is fit to lead. A leader has *jobs*: it must be able to publish DNS records, query EC2,
 //! write to its disk, and check the validity period of certificates.
 //!
-//! A leader that cannot do a job steps down by reporting itself as unfit, but only if another node can do better: a
-//! leader that cannot publish is better than none. The exception is a binary that lacks a feature which the spec needs:
-//! it never leads.
+//! A leader that cannot do a job steps down, and stays unfit for a period called the *hold*. It steps down only if
+//! another node can do better, because an impaired leader is better than none. However, a binary that lacks a feature
+//! which the spec needs never leads.
 
 pub mod features;
 pub mod resources;
@@ -44,7 +44,7 @@ pub struct Fitness {
 }
 
 impl Fitness {
-    /// Replaces the resources of `kind` that this node cannot access, given by name.
+    /// Replaces all recorded faults for resources of `kind` with `resources`, which maps resource names to faults.
     pub(crate) fn set_inaccessible(
         &self,
         kind: ResourceKind,
@@ -223,8 +223,8 @@ impl Reconcile for FitnessLoop {
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
         let leadership = leadership_state(&self.view.borrow_and_update());
-        // The leader's disk check writes a file, so it runs only on the timer. Followers reuse their reported
-        // condition.
+        // The leader's disk check writes a file, so it runs only on the timer. A follower writes nothing, and uses the
+        // disk condition in its own report.
         if activation == Activation::Timer || !leadership.is_leader {
             let storage_fault = match self.cluster.storage_error() {
                 Some(error) => Some(JobFault::Denied(error)),

@@ -52,7 +52,7 @@ pub(crate) enum Probe {
     ElasticIps(Vec<String>),
 }
 
-/// The revisions of the spec and of the overrides, which hold the canary spec.
+/// The revision IDs of the spec and of the overrides, in that order. The overrides hold a rollout's candidate spec.
 pub(crate) type Revisions = [Option<RevisionId>; 2];
 
 pub(crate) fn revisions(fleet: &Fleet) -> Revisions {
@@ -64,11 +64,11 @@ pub(crate) fn revisions(fleet: &Fleet) -> Revisions {
     })
 }
 
-/// Returns the fleet's spec and the canary spec, if they exist.
+/// Returns the fleet's spec and the rollout's candidate spec, if they exist.
 pub(crate) fn active_specs(fleet: &Fleet) -> impl Iterator<Item = Arc<LoadedSpec>> {
-    let canary = fleet.rollout();
-    let canary = canary.and_then(|(_, text)| fleet.specs.read_text(&text).ok());
-    fleet.specs.newest().into_iter().chain(canary)
+    let candidate = fleet.rollout();
+    let candidate = candidate.and_then(|(_, text)| fleet.specs.read_text(&text).ok());
+    fleet.specs.newest().into_iter().chain(candidate)
 }
 
 /// The resources of the active specs, computed again only when the documents change.
@@ -132,7 +132,8 @@ fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
     probes
 }
 
-/// Returns whether a node that may lead can access `resource`. An older agent does not probe, and is assumed to have access.
+/// Returns whether a peer that is fit to lead can access `resource`. Older agents report no `access`, and count as
+/// able.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();

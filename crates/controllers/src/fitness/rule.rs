@@ -12,11 +12,11 @@ use super::resources::Resource;
 
 /// How long access must be denied before the leader steps down. This tolerates a renewal of credentials.
 const DENIED_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// How long a disk must keep hanging after its check has timed out.
+/// How long a disk must keep hanging, after its check has timed out, before the leader steps down.
 const HUNG_GRACE_PERIOD: Duration = Duration::from_millis(500);
-/// How long a service must be unreachable. This is long because no node can do better if the service itself is down.
+/// The grace period for an unreachable service. It is long because no node can do better if the service itself is down.
 const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// How long a node stays unfit after it first steps down. The hold doubles each further time.
+/// The first *hold*: how long a node stays unfit after it steps down. The hold doubles with each further step-down.
 const INITIAL_HOLD: Duration = Duration::from_secs(600);
 const MAX_HOLD: Duration = Duration::from_secs(7_200);
 /// How long a node must lead without faults before the hold is reset to its initial length.
@@ -66,7 +66,6 @@ pub(crate) struct LeadershipState {
 pub(crate) struct FitnessRule {
     /// The time at which each job started to fail.
     failing_since: BTreeMap<Job, Instant>,
-    /// The job that made this node unfit, the reason, and the end of the hold.
     unfit: Option<(Job, String, Instant)>,
     /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.
     hold_backoff: Backoff,
@@ -130,7 +129,7 @@ impl FitnessRule {
                 self.due = Some(*until);
                 return Some(reason.clone());
             }
-            // The hold is over, so earlier faults must be detected again.
+            // The hold has expired, or no other node can lead. Faults that persist get a new grace period.
             self.unfit = None;
             self.failing_since.clear();
         }
@@ -168,7 +167,7 @@ impl FitnessRule {
         Some(reason)
     }
 
-    /// Releases the hold if the resource that caused it is no longer required.
+    /// Ends the hold early if `is_required` returns `false` for the resource whose fault caused it.
     pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
         let cause = self.unfit.as_ref().and_then(|(job, ..)| job.resource());
         if cause.is_some_and(|resource| !is_required(resource)) {

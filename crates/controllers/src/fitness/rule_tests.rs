@@ -1,4 +1,5 @@
-//! Tests the grace periods (3 s if denied, 30 s if unreachable) and the hold (initially 600 s).
+//! Tests the grace period before a leader steps down (3 s if denied, 30 s if unreachable), and the *hold* for which it
+//! then stays unfit (initially 600 s).
 use super::*;
 use crate::fitness::resources::ResourceKind;
 

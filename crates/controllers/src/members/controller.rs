@@ -1,9 +1,9 @@
 //! The leader task that maintains the membership: it readmits nodes that return, and removes those that are permanently
 //! gone.
 //!
-//! A removal needs a quorum, so that the two sides of a partition can never both shrink the fleet to themselves. The
-//! exception is a fleet whose lost majority was replaced by new nodes: EC2 proves that a terminated instance is on
-//! neither side of a partition.
+//! A removal needs a quorum, so that the two sides of a partition can never both shrink the fleet to themselves. There
+//! is one exception. If most machines were replaced by new nodes, the leader removes without a quorum the members that
+//! EC2 reports as terminated, because those cannot be on the other side of a partition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,24 +21,22 @@ use tokio::time::Instant;
 use super::instances::TerminationTracker;
 use super::plan::{self, MembershipChange};
 
-/// View changes wake the task. The timer handles retention expiry and EC2 polling.
+/// View changes wake the task. The timer serves to poll EC2 and to notice nodes that have been dead for too long.
 pub const SCHEDULE: Schedule = Schedule::every_ms(5_000).backoff_ms(2_000, 30_000);
 
 /// The retry delay while the last change is not known to be stored by a quorum.
 const UNCOMMITTED_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The leader task that readmits and removes nodes.
 pub struct MembersController {
     fleet: Fleet,
     view: watch::Receiver<Arc<View>>,
     terminations: TerminationTracker,
-    /// How long a dead node remains a member.
+    /// How long a dead node remains a member before it is removed.
     retention: Duration,
     clock: ClockJumpDetector,
 }
 
 impl MembersController {
-    /// Creates the controller, which removes members that have been dead for longer than `retention`.
     pub fn new(fleet: &Fleet, retention: Duration, ec2: Ec2Factory) -> Self {
         Self {
             fleet: fleet.clone(),
@@ -71,7 +69,7 @@ impl MembersController {
         format!("{} (members)", self.fleet.node)
     }
 
-    /// Removes a terminated member without a quorum, if the fleet has a quorum without its terminated members.
+    /// Removes one terminated member without a quorum, if removing all terminated members would restore the quorum.
     async fn recover_quorum(&mut self) -> Outcome {
         let view = Arc::clone(&self.view.borrow());
         let terminated = self
@@ -131,7 +129,7 @@ impl LeaderTask for MembersController {
     }
 
     async fn lead(&mut self, _: Term, _: &View) -> Outcome {
-        // Read after `observe`, so that no change of the view is missed.
+        // Fetch the view again, because the one passed in may predate a change that `observe` has marked as seen.
         let view = self.fleet.view();
         if view.lacks_admitted_members() {
             return self.recover_quorum().await;
@@ -139,7 +137,6 @@ impl LeaderTask for MembersController {
         if !view.has_quorum() {
             return Outcome::Idle("removing a node requires a quorum");
         }
-        // Assign the fleet ID (`origin`) if the fleet has none yet.
         if let Err(error) = self.fleet.cluster.ensure_fleet_id(&self.author()).await {
             return Outcome::Failed(with_causes(&error));
         }
@@ -210,12 +207,11 @@ struct ClockJumpDetector {
 }
 
 impl ClockJumpDetector {
-    /// Records that the wall clock shows `now_ms` at `now`, and returns whether it has not jumped within the last
-    /// `span`.
+    /// Records that the wall clock shows `now_ms` at `now`. Returns `false` if the clock jumped within the last `span`.
     fn is_stable_for(&mut self, span: Duration, now: Instant, now_ms: i64) -> bool {
-        if let Some((at, ms)) = self.last.replace((now, now_ms)) {
-            let elapsed_ms = i64::try_from((now - at).as_millis()).unwrap_or(i64::MAX);
-            let drift_ms = now_ms.saturating_sub(ms).saturating_sub(elapsed_ms);
+        if let Some((last_instant, last_ms)) = self.last.replace((now, now_ms)) {
+            let elapsed_ms = i64::try_from((now - last_instant).as_millis()).unwrap_or(i64::MAX);
+            let drift_ms = now_ms.saturating_sub(last_ms).saturating_sub(elapsed_ms);
             if drift_ms.unsigned_abs() > MAX_CLOCK_DRIFT_MS {
                 tracing::warn!(
                     seconds = drift_ms / 1_000,
@@ -224,7 +220,7 @@ impl ClockJumpDetector {
                 self.jumped_at = Some(now);
             }
         }
-        self.jumped_at.is_none_or(|at| now - at > span)
+        self.jumped_at.is_none_or(|jumped_at| now - jumped_at > span)
     }
 }
 
@@ -236,9 +232,9 @@ mod tests {
     fn clock_is_unstable_for_a_full_span_after_a_jump() {
         let (start, day) = (Instant::now(), Duration::from_secs(86_400));
         let mut detector = ClockJumpDetector::default();
-        let mut is_stable = |seconds: u64, clock_s: i64| {
-            let now = start + Duration::from_secs(seconds);
-            detector.is_stable_for(day, now, clock_s * 1_000)
+        let mut is_stable = |monotonic_secs: u64, wall_clock_secs: i64| {
+            let now = start + Duration::from_secs(monotonic_secs);
+            detector.is_stable_for(day, now, wall_clock_secs * 1_000)
         };
         // The arguments are the monotonic and wall-clock seconds. A drift of 8 s is tolerated.
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));

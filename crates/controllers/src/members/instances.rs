@@ -41,8 +41,8 @@ impl TerminationTracker {
         }
     }
 
-    /// Returns the nodes in `dead` whose instances are terminated. Queries EC2 only if `dead` is not empty, and has
-    /// changed or is due for another query.
+    /// Returns the nodes in `dead` whose instances are terminated. First queries EC2, unless `dead` is empty or the
+    /// same instances were queried recently.
     pub(super) async fn terminated(
         &mut self,
         dead: BTreeMap<Ec2Instance, NodeId>,
@@ -52,7 +52,7 @@ impl TerminationTracker {
         let is_recent = self
             .last_query
             .as_ref()
-            .is_some_and(|(until, queried)| Instant::now() < *until && *queried == dead);
+            .is_some_and(|(next_query_at, queried)| Instant::now() < *next_query_at && *queried == dead);
         if dead.is_empty() || is_recent {
             return &self.terminated;
         }

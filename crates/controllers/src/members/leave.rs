@@ -48,10 +48,10 @@ pub struct LeaveOutcome {
 impl LeaveSignal {
     /// Waits until this node has left the fleet.
     pub async fn wait(&self) -> LeaveOutcome {
-        let mut left = self.outcome.subscribe();
-        let result = left.wait_for(Option::is_some).await;
-        match result.ok().and_then(|left| *left) {
-            Some(left) => left,
+        let mut receiver = self.outcome.subscribe();
+        let result = receiver.wait_for(Option::is_some).await;
+        match result.ok().and_then(|outcome| *outcome) {
+            Some(outcome) => outcome,
             None => std::future::pending().await,
         }
     }
@@ -60,14 +60,14 @@ impl LeaveSignal {
 /// Handles `LeaveFleet`: removes this node from the fleet, after which the agent exits.
 pub async fn leave<A: Admin>(
     fleet: &Fleet,
-    leaving: &LeaveSignal,
+    signal: &LeaveSignal,
     client: &InProcessClient<A>,
     request: Request<v1::LeaveFleetRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
     let (audit, author, request) = split_write_request(request)?;
     validate_node_id(&request.node_id)?;
     audit.set_subject(fleet.node.as_str());
-    let _guard = leaving.lock.lock().await;
+    let _guard = signal.lock.lock().await;
     if fleet.live_peers().is_empty() {
         return Err(Failure::LastNode(fleet.node.clone()).into());
     }
@@ -76,7 +76,7 @@ pub async fn leave<A: Admin>(
     match request_removal(fleet, client, &request).await {
         Ok(response) => {
             let stops_haproxy = request.stop_haproxy;
-            leaving
+            signal
                 .outcome
                 .send_replace(Some(LeaveOutcome { stops_haproxy }));
             let revision = response.revision.as_ref();
@@ -97,7 +97,7 @@ pub async fn accept(
     local: &LocalNode,
     request: Request<v1::AcceptLeaveRequest>,
 ) -> RpcResult<v1::WriteOverrideResponse> {
-    // `via` is the forwarding node. Without it, the leaving node handled its own call as the leader.
+    // `via` is the node that forwarded the call, which is the leaving node. It is `None` if that node is the leader.
     let node = caller(&request)?.via.clone();
     let node = node.ok_or_else(|| Failure::NoLeader {
         reason: format!("{} became the leader again while leaving", local.fleet.node),

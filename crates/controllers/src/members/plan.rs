@@ -75,10 +75,10 @@ pub(crate) fn removal_restoring_quorum(
     })
 }
 
-/// Returns whether a removed node has returned.
+/// Returns whether a removed node has returned: it is live, and has either restarted or is connected to this node.
 ///
-/// A node with an unchanged generation must also be connected, because gossip shows a crashed node as live for a few
-/// more seconds. A node that left must have restarted, because it stays live while it shuts down.
+/// Being live is not enough, because gossip shows a crashed node as live for a few more seconds. For a node that left
+/// voluntarily only a restart counts, because it stays connected while it shuts down.
 fn has_returned(member: &Member, removed: &BTreeMap<NodeId, Removal>) -> bool {
     let Some(removal) = removed.get(&member.report.id) else {
         return false;

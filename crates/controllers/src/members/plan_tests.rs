@@ -13,7 +13,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns a connected node of generation 5, last seen 30 s ago. Removed nodes have `is_counted` false.
+/// Returns a live, connected member of generation 5 that was last seen 30 s ago.
 fn member(name: &str, is_live: bool, is_counted: bool) -> Member {
     let address: std::net::IpAddr = [192, 0, 2, 1].into();
     let report = blank_report(id(name), 5, (address, 7440).into());
@@ -70,10 +70,10 @@ fn plan_change(
 #[test]
 fn crashed_node_still_live_in_gossip_is_not_readmitted() {
     let removed = removed("b", RemovalReason::Forgotten, 5);
-    let mut dying = member("b", true, false);
-    dying.link = Some(LinkState::Connecting);
+    let mut crashed = member("b", true, false);
+    crashed.link = Some(LinkState::Connecting);
     assert_eq!(
-        plan_change(vec![member("a", true, true), dying], &removed, &[], NOW_MS),
+        plan_change(vec![member("a", true, true), crashed], &removed, &[], NOW_MS),
         None
     );
 }
@@ -81,7 +81,7 @@ fn crashed_node_still_live_in_gossip_is_not_readmitted() {
 #[test]
 fn returning_node_is_readmitted_but_leaving_node_is_not() {
     let readmit = Some(MembershipChange::Readmit { node: id("b") });
-    // A removal at generation 4 means that the node has restarted since.
+    // The node's current generation is 5, so a removal at generation 4 means that the node has restarted since.
     for (reason, generation, is_readmitted) in [
         (RemovalReason::Left, 5, false),
         (RemovalReason::Left, 4, true),

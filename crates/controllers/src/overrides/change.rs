@@ -14,8 +14,8 @@ use hafleet_state::OverridesUpdate;
 
 use super::targets::{KnownServers, OverrideTargets, suggest};
 
-/// The lifetime of an explicit `ready` override, which re-enables a server that was disabled before the agent adopted
-/// HAProxy.
+/// The lifetime of an explicit `ready` override. Normally `ready` only clears an override, but a server that was
+/// disabled in HAProxy before the agent took over has no override to clear.
 const READY_OVERRIDE_TTL: Duration = Duration::from_secs(600);
 
 /// Applies `write` to the overrides that are `active` at `now_ms`. Returns `None` if nothing changes. Fails if the node
@@ -53,8 +53,7 @@ pub(crate) fn rewrite(
             let existing = active.servers.get(server);
             let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
-                // There is no override to clear, but nodes keep the server disabled until they receive an explicit
-                // `ready`.
+                // Nodes keep such a server disabled until they receive an explicit `ready` override.
                 AdminState::Ready
                     if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) =>
                 {
@@ -212,7 +211,6 @@ impl WriteContext<'_> {
                 provenance.comment.clone_from(&existing.provenance.comment);
             }
         }
-        // The pattern shadows the changed setting, and the other setting keeps its value.
         let (state, weight) = match setting {
             ServerSetting::State(state) => (state, weight),
             ServerSetting::Weight(weight) => (state, weight),

@@ -22,7 +22,7 @@ fn write(change: OverrideChange, comment: &str) -> OverrideWrite {
     }
 }
 
-/// Returns a request with the comment "disks".
+/// Returns a request to set the state of a server, with the comment "disk swap".
 fn set_state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWrite {
     let change = OverrideChange::State {
         server: server(name),
@@ -192,9 +192,9 @@ fn unknown_target_is_rejected_unless_it_has_an_override() {
 #[test]
 fn state_and_weight_share_one_expiry() {
     let (path, until_ms) = (server("app/s1"), Some(NOW_MS + 5));
-    let drains = draining("app/s1", until_ms);
-    assert!(apply(&drains, &set_weight("app/s1", Some(3), Some(9))).is_err());
-    let both = apply(&drains, &set_weight("app/s1", Some(3), None));
+    let drained = draining("app/s1", until_ms);
+    assert!(apply(&drained, &set_weight("app/s1", Some(3), Some(9))).is_err());
+    let both = apply(&drained, &set_weight("app/s1", Some(3), None));
     let both = both.unwrap().unwrap().overrides;
     let entry = &both.servers[&path];
     assert_eq!(entry.state, Some(AdminState::Drain));
@@ -217,13 +217,13 @@ fn state_and_weight_share_one_expiry() {
 fn server_disabled_before_adoption_gets_explicit_ready_override() {
     let ready = set_state("app/s1", AdminState::Ready, None);
     let servers = KnownServers::from_names("app", &["s1"]);
-    let known = |disabled: Option<&str>| OverrideTargets {
+    let targets_with = |disabled: Option<&str>| OverrideTargets {
         servers: servers.clone(),
         disabled_before_adoption: disabled.map(server),
         ..targets()
     };
     let set_ready = |active: &Overrides, disabled| {
-        rewrite(active.clone(), &ready, &known(disabled), NOW_MS).unwrap()
+        rewrite(active.clone(), &ready, &targets_with(disabled), NOW_MS).unwrap()
     };
     assert!(set_ready(&Overrides::default(), None).is_none());
     let overrides = set_ready(&Overrides::default(), Some("app/s1"))
@@ -239,9 +239,9 @@ fn server_disabled_before_adoption_gets_explicit_ready_override() {
 
 #[test]
 fn new_state_replaces_expiry_and_clearing_unset_weight_is_noop() {
-    let drains = draining("app/s1", Some(NOW_MS + 5));
+    let drained = draining("app/s1", Some(NOW_MS + 5));
     let replaced = set_state("app/s1", AdminState::Maint, Some(60));
-    let replaced = apply(&drains, &replaced).unwrap().unwrap().overrides;
+    let replaced = apply(&drained, &replaced).unwrap().unwrap().overrides;
     let entry = &replaced.servers[&server("app/s1")];
     assert_eq!(entry.state, Some(AdminState::Maint));
     assert_eq!(entry.provenance.until_ms, Some(NOW_MS + 60_000));

@@ -16,7 +16,7 @@ use hafleet_state::{
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The task sleeps until the next expiry. The timer covers an entry that expires earlier than computed.
+/// The task sleeps until the next expiry. The timer is a fallback in case an entry expires earlier than computed.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(5_000, 60_000);
 
 /// How long an expired entry stays in the document. This exceeds the tolerated clock skew between nodes.
@@ -25,7 +25,7 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(3);
 /// The maximum number of entries listed in the revision comment.
 const MAX_LISTED: usize = 10;
 
-/// The leader task that removes expired overrides and stale rollouts.
+/// The leader task that removes expired overrides, and *stale* rollouts, whose base spec has been replaced.
 pub struct ExpiryController {
     node: NodeId,
     cache: OverridesCache,
@@ -35,7 +35,7 @@ pub struct ExpiryController {
 
     /// The time of the next removal.
     due: Option<Instant>,
-    /// The time at which this node noticed that the rollout's base spec was replaced.
+    /// The time at which this node noticed that the rollout is stale.
     replaced_since: Option<Instant>,
 }
 
@@ -84,9 +84,9 @@ impl LeaderTask for ExpiryController {
     fn observe(&mut self, _: &View) {
         self.overrides.mark_unchanged();
         let spec = self.spec.borrow_and_update().clone();
-        let replaced = stale_rollout_reason(&self.cache.newest().value, spec.as_deref());
+        let stale_reason = stale_rollout_reason(&self.cache.newest().value, spec.as_deref());
         let since = self.replaced_since.unwrap_or_else(Instant::now);
-        self.replaced_since = replaced.map(|_| since);
+        self.replaced_since = stale_reason.map(|_| since);
         self.due = None;
     }
 
@@ -116,8 +116,8 @@ impl LeaderTask for ExpiryController {
     }
 }
 
-/// Returns the reason why the rollout in `overrides` is stale, if the newest `spec` is neither its base nor its
-/// promoted candidate.
+/// Returns why the rollout in `overrides` is stale, or `None` if `spec` is still the spec that the rollout started from
+/// or the result of promoting its candidate.
 fn stale_rollout_reason(overrides: &Overrides, spec: Option<&Document>) -> Option<String> {
     let (rollout, spec) = (overrides.rollout.as_ref()?, spec?);
     let header = spec.header();
@@ -136,27 +136,27 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     let servers = stored.servers.iter();
     let servers = servers.filter(|(_, server)| !server.provenance.is_active(now_ms));
     let rollout = stored.rollout.as_ref();
-    let replaced = stale_rollout_reason(stored, spec);
-    let rollout =
-        rollout.filter(|rollout| replaced.is_some() || !rollout.provenance.is_active(now_ms));
+    let stale_reason = stale_rollout_reason(stored, spec);
+    let ended_rollout =
+        rollout.filter(|rollout| stale_reason.is_some() || !rollout.provenance.is_active(now_ms));
     let expired = nodes
         .map(|(node, _)| node.to_string())
         .chain(servers.map(|(path, _)| path.to_string()))
-        .chain(rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
+        .chain(ended_rollout.map(|rollout| format!("what {} tried", rollout.provenance.author)));
     let expired: Vec<_> = expired.collect();
     if expired.is_empty() {
         return None;
     }
     let comment = format!("over: {}", abridged(expired, MAX_LISTED));
     let mut overrides = stored.clone();
-    let spec = spec.map(|spec| spec.revision_id().digest);
-    match rollout {
-        // The candidate has become the spec, so this is no rollback.
-        Some(rollout) if spec.is_some_and(|spec| rollout.has_candidate(spec)) => {
+    let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
+    match ended_rollout {
+        // The candidate has become the spec, so the rollout is dropped without recording a rollback.
+        Some(rollout) if spec_digest.is_some_and(|spec| rollout.has_candidate(spec)) => {
             overrides.drop_rollout();
         }
         Some(_) => overrides.roll_back(
-            replaced.unwrap_or_else(|| "its time was over".to_owned()),
+            stale_reason.unwrap_or_else(|| "its time was over".to_owned()),
             now_ms,
         ),
         None => {}
@@ -222,8 +222,8 @@ mod tests {
             ..Overrides::default()
         };
         let later = now_ms() + 3_600_000;
-        // The base spec is "a" and the candidate "b". `None` means no update, and `Some(None)` an update without a
-        // rollback.
+        // The rollout changes the spec "a" to "b", and `text` is the current spec. Returns `None` if the rollout
+        // continues, and `Some(None)` if it ends without a rollback. `tried` is the record of the last rollback.
         let rollback_reason = |until_ms, text| {
             let update = remove_expired(&stored(until_ms), Some(&spec(text)))?;
             assert_eq!(update.comment, "over: what ada (admin) tried");

@@ -1,4 +1,5 @@
-//! Overrides of server states and weights, and drained nodes. [`change`] computes an update, and [`expiry`] removes expired entries.
+//! Overrides: temporary server states and weights, and node drains. [`change`] computes updates; [`expiry`] removes old
+//! ones.
 
 mod change;
 pub mod expiry;

@@ -30,7 +30,7 @@ pub async fn list(
     let overrides = local.fleet.overrides.unexpired();
     let servers = known_servers(local);
     let document = local.fleet.overrides.document();
-    let node = |(id, drain): (NodeId, NodeDrain)| {
+    let node_message = |(id, drain): (NodeId, NodeDrain)| {
         let without_effect =
             (!local.fleet.is_member(&id)).then(|| "there is no such node".to_owned());
         v1::NodeOverride {
@@ -39,16 +39,16 @@ pub async fn list(
             without_effect: without_effect.unwrap_or_default(),
         }
     };
-    let server = |(path, server): (ServerPath, ServerOverride)| v1::ServerOverride {
+    let server_message = |(path, server_message): (ServerPath, ServerOverride)| v1::ServerOverride {
         without_effect: servers.describe_missing(&path).unwrap_or_default(),
         backend: path.backend,
         server: path.server,
-        state: server
+        state: server_message
             .state
             .map_or(v1::ServerState::Unspecified, state_message)
             .into(),
-        weight: server.weight.map(u32::from),
-        provenance: Some(server.provenance.into()),
+        weight: server_message.weight.map(u32::from),
+        provenance: Some(server_message.provenance.into()),
     };
     let conflicts = local
         .fleet
@@ -56,8 +56,8 @@ pub async fn list(
         .into_iter();
     Ok(Response::new(v1::ListOverridesResponse {
         revision: document.map(|document| document.header().clone().into()),
-        nodes: overrides.nodes.into_iter().map(node).collect(),
-        servers: overrides.servers.into_iter().map(server).collect(),
+        nodes: overrides.nodes.into_iter().map(node_message).collect(),
+        servers: overrides.servers.into_iter().map(server_message).collect(),
         conflicts: conflicts.map(Into::into).collect(),
     }))
 }
@@ -141,7 +141,8 @@ pub async fn dismiss(
     .await
 }
 
-/// Applies `write` to the overrides document. Fails unless this node is the leader.
+/// Applies `write` to the overrides document. Fails unless this node is the leader. `disabled_before_adoption` is the
+/// server that `write` enables, if that server was disabled in HAProxy before the agent took over.
 pub(crate) async fn write_override(
     local: &LocalNode,
     write: OverrideWrite,
@@ -194,7 +195,7 @@ pub(crate) async fn write_override(
 fn expiry_time(local: &LocalNode, change: &OverrideChange) -> Option<pbjson_types::Timestamp> {
     let overrides = local.fleet.overrides.newest().value;
     let provenance = match change {
-        // The server stays ready permanently, even though an explicit `ready` override expires.
+        // Report no expiry: the server stays ready even after an explicit `ready` override has expired.
         OverrideChange::State {
             state: AdminState::Ready,
             ..
@@ -234,7 +235,7 @@ fn override_targets(local: &LocalNode) -> OverrideTargets {
     }
 }
 
-/// Returns whether any live node keeps `server` disabled because it was disabled before the agent adopted HAProxy.
+/// Returns whether any live node lists `server` in `taken_out`: it was disabled in HAProxy before the agent took over.
 async fn was_disabled_before_adoption<A: Admin>(
     fleet: &Fleet,
     client: &InProcessClient<A>,
@@ -254,8 +255,8 @@ async fn was_disabled_before_adoption<A: Admin>(
     details.any(|detail| detail.taken_out.contains(&server))
 }
 
-/// Returns the servers of the fleet's spec, including discovered ones, of the canary spec, and of this node's local
-/// configuration.
+/// Returns the servers of the fleet's spec (including discovered servers), of a rollout's candidate spec, and of this
+/// node's local configuration.
 fn known_servers(local: &LocalNode) -> KnownServers {
     let local_config = local.local_config.current();
     let local_config = local_config.and_then(|local_config| {

@@ -18,7 +18,8 @@ pub(crate) struct OverrideTargets {
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
     pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
-    /// The server in the request, if it was disabled before the agent adopted HAProxy.
+    /// The server in the request, if it was already disabled in HAProxy when the agent took over (*adopted*) the
+    /// process.
     pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 
@@ -89,8 +90,7 @@ impl KnownServers {
         }
     }
 
-    /// Returns whether the server at `path` is defined in raw text or a template, so that only its state can be
-    /// overridden.
+    /// Returns whether the server at `path` is defined in raw text or a template. Its weight cannot be overridden.
     pub(crate) fn is_raw(&self, path: &ServerPath) -> bool {
         self.raw.contains(path)
     }

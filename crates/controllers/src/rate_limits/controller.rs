@@ -27,7 +27,7 @@ const COUNTS_TTL: Duration = Duration::from_secs(3);
 /// Per-client request counts, keyed by the stick table name of the rate limit.
 pub(crate) type CountsByLimit = BTreeMap<String, ClientRates>;
 
-/// The latest counts that the leader has received from each node. Clones share the same state.
+/// The latest counts that the leader has received from each node, with their arrival time. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct FleetCounts(Arc<Mutex<BTreeMap<NodeId, (Instant, CountsByLimit)>>>);
 
@@ -40,7 +40,7 @@ impl FleetCounts {
         now: Instant,
     ) -> CountsByLimit {
         let mut by_node = self.0.lock();
-        by_node.retain(|_, (at, _)| now.saturating_duration_since(*at) < COUNTS_TTL);
+        by_node.retain(|_, (received_at, _)| now.saturating_duration_since(*received_at) < COUNTS_TTL);
         let mut others = CountsByLimit::new();
         for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
             for (table, clients) in counts {
@@ -71,26 +71,25 @@ pub struct RateLimitController {
 impl RateLimitController {
     async fn exchange(&self, limits: &[SharedRateLimit], leader: &NodeId) -> Result<(), String> {
         let (fleet, inspector) = (&self.renderer.fleet, &self.renderer.inspector);
-        // The number of nodes that share each limit.
         let node_count = self.renderer.shared_limits.share_count();
-        let mut local = CountsByLimit::new();
+        let mut local_counts = CountsByLimit::new();
         for limit in limits {
             let clients = inspector.client_rates(limit, node_count).await;
             let clients = clients.map_err(|error| with_causes(&error))?;
-            local.insert(limit.table.clone(), clients);
+            local_counts.insert(limit.table.clone(), clients);
         }
-        let others = match *leader == fleet.node {
+        let remote_counts = match *leader == fleet.node {
             true => {
                 let node = fleet.node.clone();
-                self.counts.exchange(node, local, Instant::now())
+                self.counts.exchange(node, local_counts, Instant::now())
             }
             false => {
-                let others = Peer::share_counts(&fleet.cluster, leader, to_messages(local));
-                from_messages(others.await?)?
+                let remote_counts = Peer::share_counts(&fleet.cluster, leader, to_messages(local_counts));
+                from_messages(remote_counts.await?)?
             }
         };
         for limit in limits {
-            if let Some(clients) = others.get(&limit.table) {
+            if let Some(clients) = remote_counts.get(&limit.table) {
                 let result = inspector.set_remote_client_rates(limit, clients).await;
                 result.map_err(|error| with_causes(&error))?;
             }
@@ -166,7 +165,7 @@ mod tests {
         assert_eq!(exchange("n2", 20, 0), 100);
         assert_eq!(exchange("n3", 3, 1), 120);
         assert_eq!(exchange("n1", 101, 1), 23);
-        // At 3 s only the counts of n1 and n3, sent at 1 s, are summed.
+        // At 3 s the response sums the counts that n1 and n3 sent at 1 s: 101 + 3.
         assert_eq!(exchange("n2", 20, 3), 104);
         assert_eq!(
             exchange("n3", 3, 30),

@@ -10,14 +10,14 @@ use hafleet_state::Fleet;
 /// Returns the holders of each floating IP. Nodes report their own VIPs, and the leader reports the Elastic IPs.
 pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus> {
     let spec = fleet.specs.newest();
-    let addresses = spec.iter().flat_map(|loaded| loaded.spec.virtual_routers());
-    let addresses = addresses.map(|(address, _)| {
+    let vips = spec.iter().flat_map(|loaded| loaded.spec.virtual_routers());
+    let vips = vips.map(|(address, _)| {
         let holders = holders_of(view, address).filter_map(|member| {
-            let held = member.report.moving.get(&address)?.as_ref()?;
+            let ownership = member.report.moving.get(&address)?.as_ref()?;
             Some(v1::AddressHolder {
                 node_id: member.report.id.to_string(),
-                since: Some(timestamp(held.since_ms)),
-                cause: held.cause.clone(),
+                since: Some(timestamp(ownership.since_ms)),
+                cause: ownership.cause.clone(),
             })
         });
         v1::AddressStatus {
@@ -28,10 +28,10 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
     let leader = view.leadership.leader.as_ref();
     let mut members = view.members.iter();
     let leader = members.find(|member| Some(&member.report.id) == leader);
-    let elastic = leader
+    let elastic_ips = leader
         .into_iter()
         .flat_map(|leader| &leader.report.elastic_ips);
-    let elastic = elastic.map(|(address, placement)| {
+    let elastic_ips = elastic_ips.map(|(address, placement)| {
         let holder = placement.node.iter().map(|node| v1::AddressHolder {
             node_id: node.to_string(),
             since: Some(timestamp(placement.since_ms)),
@@ -42,7 +42,7 @@ pub fn floating_ip_statuses(fleet: &Fleet, view: &View) -> Vec<v1::AddressStatus
             holders: holder.collect(),
         }
     });
-    addresses.chain(elastic).collect()
+    vips.chain(elastic_ips).collect()
 }
 
 /// Returns the live nodes that report holding the VIP `address`. `moving` is the released name of a report's VIPs.

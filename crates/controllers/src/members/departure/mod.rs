@@ -55,7 +55,8 @@ struct DepartureWatcher<A> {
 }
 
 impl<A: Admin> DepartureWatcher<A> {
-    /// Waits until the progress changes. The stream ends once the node may be stopped, or after a permanent error.
+    /// Waits for the next progress message, and returns it with the next state for `stream::unfold`. That state is
+    /// `None`, which ends the stream, once the node may be stopped or after a permanent error.
     async fn next(watcher: Option<Self>) -> Option<(Result<v1::Departure, Status>, Option<Self>)> {
         let mut watcher = watcher?;
         loop {
@@ -91,7 +92,7 @@ impl<A: Admin> DepartureWatcher<A> {
     }
 }
 
-/// Separates transient errors, whose message becomes the inner `Err`, from permanent ones.
+/// Returns a permanent error as the outer `Err`, and the message of a transient error as the inner `Err`.
 fn split_transient<T>(result: Result<Response<T>, Status>) -> Result<Result<T, String>, Status> {
     match result {
         Ok(response) => Ok(Ok(response.into_inner())),

@@ -11,8 +11,8 @@ use hafleet_api::v1;
 use hafleet_model::NodeId;
 use tokio::time::Instant;
 
-/// The assumed propagation time of a change whose sync time the current leader does not know. Route53 propagates
-/// changes within 60 s under normal conditions (Developer Guide, "Adding records").
+/// The assumed propagation time of a change that an earlier leader made. Route53 propagates changes within 60 s under
+/// normal conditions (Developer Guide, "Adding records").
 const ASSUMED_PROPAGATION_TIME: Duration = Duration::from_secs(60);
 
 /// The drain progress of one node.
@@ -106,15 +106,16 @@ impl Departure {
             let message = format!("{} has not been read yet", name.name);
             return DnsProgress::Unknown(with_reasons(&message, &name.held_back));
         }
-        // The TTL starts once the removal has propagated. Without `changed_at`, an earlier leader made the change.
-        let since = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
-            (Some(since), _, _) => since,
+        // The TTL starts once the removal has propagated (`in_sync_at`). No `changed_at` means an earlier leader made
+        // it.
+        let propagated_at = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
+            (Some(removed_at), _, _) => removed_at,
             (None, Some(_), None) => return DnsProgress::Propagating(name.name.clone()),
             (None, Some(_), Some(_)) => now,
             (None, None, _) => now + ASSUMED_PROPAGATION_TIME,
         };
-        history.removed_at = Some(since);
-        let remaining = (since + history.ttl).saturating_duration_since(now);
+        history.removed_at = Some(propagated_at);
+        let remaining = (propagated_at + history.ttl).saturating_duration_since(now);
         match remaining.is_zero() {
             true => DnsProgress::Removed,
             false => DnsProgress::Cached(remaining),

@@ -1,5 +1,5 @@
-//! The leader's control loop that keeps Elastic IPs associated with nodes in service. It queries EC2 whenever the last
-//! snapshot calls for a move, and also periodically, because users can move addresses too.
+//! The leader task that keeps Elastic IPs associated with nodes in service. It keeps a *snapshot* of their state in
+//! EC2, and refreshes it before every move and also periodically, because users can move addresses too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -42,7 +42,6 @@ const EC2_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const CONDITIONS: &[NodeCondition] = &[NodeCondition::Stranded, NodeCondition::Immovable];
 
-/// The leader task that moves Elastic IPs to nodes in service.
 pub struct ElasticIpController {
     fitness: Fitness,
     renderer: Renderer,
@@ -55,7 +54,7 @@ pub struct ElasticIpController {
     observed: ServiceState,
     term_state: Option<TermState>,
     conditions: ConditionReporter,
-    /// The term in which this node holds every DNS ownership record.
+    /// The term in which the DNS controller holds all its leases, which shows that no other leader is active.
     leases_held: watch::Receiver<Option<Term>>,
 }
 
@@ -63,13 +62,14 @@ pub struct ElasticIpController {
 #[derive(Default)]
 struct TermState {
     term: Term,
-    /// The revision ID of the spec from which the next three fields were derived.
+    /// The revision ID of the spec from which `allocation_ids`, `lease_ttl` and `listeners` were derived.
     spec: Option<RevisionId>,
     allocation_ids: BTreeSet<String>,
     lease_ttl: Duration,
     listeners: Listeners,
     snapshot: Ec2Snapshot,
     read_at: Option<Instant>,
+    /// Delays moves while another leader may still be moving the same addresses.
     fence: Fence<Association>,
     last_move_error: Option<SourceError>,
     /// The cause of each unfinished move, by allocation ID. The address may currently be disassociated.
@@ -80,7 +80,6 @@ struct TermState {
 }
 
 impl TermState {
-    /// Returns the error of the last permission check, if permission was denied.
     fn permission_error(&self) -> Option<&SourceError> {
         self.permission_check.as_ref()?.1.as_ref()
     }
@@ -94,7 +93,6 @@ enum MoveOutcome {
 }
 
 impl ElasticIpController {
-    /// Creates the controller. `leases_held` comes from the DNS controller.
     pub fn new(
         renderer: Renderer,
         fitness: Fitness,
@@ -170,12 +168,12 @@ impl ElasticIpController {
         });
         let nodes: BTreeMap<_, _> = nodes.collect();
 
-        let is_due = term_state
+        let is_refresh_due = term_state
             .read_at
             .is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL);
         let mut error = None;
         // Never move an address based on a cached snapshot.
-        if is_due || !term_state.snapshot.moves(&nodes).is_empty() {
+        if is_refresh_due || !term_state.snapshot.moves(&nodes).is_empty() {
             match self
                 .fetch_snapshot(term_state, &nodes, state.has_quorum)
                 .await
@@ -210,7 +208,8 @@ impl ElasticIpController {
         }
     }
 
-    /// Queries EC2 for the Elastic IPs and their possible targets, and passes each association through the fence.
+    /// Queries EC2 for the Elastic IPs and their possible targets. The fence records each association, and corrects any
+    /// that EC2 still reports from before this leader's last move.
     async fn fetch_snapshot(
         &self,
         term_state: &mut TermState,
@@ -238,14 +237,14 @@ impl ElasticIpController {
         view_has_quorum: bool,
         blockers: &mut BTreeMap<String, String>,
     ) -> bool {
-        let mut due = term_state.snapshot.moves(nodes);
+        let mut moves = term_state.snapshot.moves(nodes);
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
         let is_quorum_confirmed =
-            view_has_quorum && (due.is_empty() || self.cluster.confirm_term(term_state.term).await);
+            view_has_quorum && (moves.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
         term_state.fence.set_quorum(is_quorum_confirmed, now);
-        let holds_dns = *self.leases_held.borrow() == Some(term_state.term);
-        due.retain(|planned| {
+        let holds_dns_leases = *self.leases_held.borrow() == Some(term_state.term);
+        moves.retain(|planned| {
             let id = &planned.address.id;
             // Without permission to associate the address again, disassociating it would leave it on no node.
             let denied = term_state
@@ -254,22 +253,22 @@ impl ElasticIpController {
             let denied = denied.map(ToString::to_string);
             let hold = term_state
                 .fence
-                .hold_reason(id, holds_dns, term_state.lease_ttl, now);
+                .hold_reason(id, holds_dns_leases, term_state.lease_ttl, now);
             let blocker = denied.or_else(|| hold.map(|hold| hold.to_string()));
             let may_move = blocker.is_none();
             blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
             may_move
         });
         // A failed move may leave the address disassociated, so its retry must remember the original cause.
-        for planned in &due {
+        for planned in &moves {
             let id = planned.address.id.clone();
             let cause = term_state.pending_causes.entry(id);
             cause.or_insert_with(|| planned.cause.to_string());
         }
-        let outcomes = join_all(due.iter().map(|planned| self.move_address(planned))).await;
+        let outcomes = join_all(moves.iter().map(|planned| self.move_address(planned))).await;
         let mut is_settled = is_quorum_confirmed == view_has_quorum;
         term_state.last_move_error = None;
-        for (planned, outcome) in due.iter().zip(outcomes) {
+        for (planned, outcome) in moves.iter().zip(outcomes) {
             let Move { address, node, .. } = planned;
             is_settled = false;
             term_state.read_at = None;
@@ -327,13 +326,13 @@ impl ElasticIpController {
         let is_recent = term_state
             .permission_check
             .as_ref()
-            .is_some_and(|(at, denied)| {
+            .is_some_and(|(checked_at, denied)| {
                 let interval = if denied.is_some() {
                     DENIED_RECHECK_INTERVAL
                 } else {
                     PERMITTED_RECHECK_INTERVAL
                 };
-                at.elapsed() < interval
+                checked_at.elapsed() < interval
             });
         if is_recent {
             return;
@@ -343,7 +342,8 @@ impl ElasticIpController {
         };
         let denied = self.ec2.dry_run_move(address, target).await.err();
         let denied = denied.filter(|error| matches!(error, SourceError::Denied { .. }));
-        // An unassociated address cannot test the permission to disassociate, so that success is not cached.
+        // A dry run on an unassociated address does not test the permission to disassociate, so its success is not
+        // cached.
         if denied.is_some() || address.association.is_some() {
             term_state.permission_check = Some((Instant::now(), denied));
         }
@@ -486,7 +486,8 @@ impl LeaderTask for ElasticIpController {
                 self.cluster
                     .update_report(|report| report.elastic_ips.clear());
             }
-            // Only clear the reported faults; the term state is restored below.
+            // This node still leads. `step_down` is only used to clear the reported faults, so the term state is
+            // restored.
             self.step_down();
             self.term_state = Some(term_state);
             return Outcome::Idle("the spec has no Elastic IPs");

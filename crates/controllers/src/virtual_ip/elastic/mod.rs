@@ -1,6 +1,7 @@
-//! Elastic IPs. The leader's [`controller`] keeps each on a node in service, as [`plan`] decides.
+//! Elastic IPs. The leader's [`controller`] keeps each address on a node in service, as [`plan`] decides.
 //!
-//! EC2 prevents two leaders from undoing each other's moves, because a move never takes an address from a new association.
+//! Two leaders cannot undo each other's moves: EC2 rejects a move if another client has associated the address
+//! meanwhile.
 
 pub mod controller;
 mod plan;

@@ -1,4 +1,5 @@
-//! Plans the moves of Elastic IPs, and finds what would prevent a failover. The module performs no I/O.
+//! Plans the moves of Elastic IPs, and finds what would prevent a failover. The module performs no I/O. EC2 attaches an
+//! Elastic IP to one private address of an instance, which is called the *target*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -30,10 +31,10 @@ impl Node {
     }
 
     /// Returns the node's eligibility. A node whose health is uncertain keeps its addresses but receives no new ones.
-    fn eligibility(&self, holds_any: bool) -> Eligibility {
+    fn eligibility(&self, holds_an_address: bool) -> Eligibility {
         match self.status {
             PublicationState::InService => Eligibility::InService,
-            PublicationState::Uncertain(_) if holds_any => Eligibility::InService,
+            PublicationState::Uncertain(_) if holds_an_address => Eligibility::InService,
             PublicationState::Draining => Eligibility::Drained,
             PublicationState::Uncertain(_) | PublicationState::OutOfService(_) if self.is_live => {
                 Eligibility::Failing
@@ -112,11 +113,11 @@ impl Ec2Snapshot {
                 _ => self.targets(node).count(),
             };
             let regions: BTreeSet<_> = self.targets(node).map(|target| &target.region).collect();
-            let reachable = self.addresses.values();
-            let reachable = reachable.filter(|address| regions.contains(&address.region));
+            let in_region = self.addresses.values();
+            let in_region = in_region.filter(|address| regions.contains(&address.region));
             let host = FailoverHost {
                 eligibility: node.eligibility(held_count > 0),
-                assignable: reachable.map(|address| address.id.clone()).collect(),
+                assignable: in_region.map(|address| address.id.clone()).collect(),
                 capacity,
             };
             (id.clone(), host)
@@ -128,16 +129,16 @@ impl Ec2Snapshot {
     /// a later round.
     pub(super) fn moves(&self, nodes: &Nodes) -> Vec<Move> {
         let (hosts, holders) = self.hosts(nodes);
-        let mut used = BTreeSet::new();
+        let mut used_targets = BTreeSet::new();
         let rankings = floating_ip::plan(&hosts, &holders).into_iter();
         let moves = rankings.filter_map(|(id, ranking)| {
             let (cause, node) = (ranking.cause?, ranking.nodes.into_iter().next()?);
             let is_free = |target: &&PrivateAddress| {
                 !self.is_taken(target)
-                    && !used.contains(&(target.interface.clone(), target.address))
+                    && !used_targets.contains(&(target.interface.clone(), target.address))
             };
             let to = self.targets(nodes.get(&node)?).find(is_free)?.clone();
-            used.insert((to.interface.clone(), to.address));
+            used_targets.insert((to.interface.clone(), to.address));
             let address = self.addresses.get(&id)?.clone();
             Some(Move {
                 address,
@@ -149,7 +150,8 @@ impl Ec2Snapshot {
         moves.collect()
     }
 
-    /// Returns an address and a target in its region, for a dry run that checks the permissions.
+    /// Returns an address, preferably an associated one, and a target in its region for a dry run that checks
+    /// permissions.
     pub(super) fn sample_move(&self) -> Option<(&ElasticIp, &PrivateAddress)> {
         let pairs = self.addresses.values().filter_map(|address| {
             let target = self
@@ -179,7 +181,7 @@ impl Ec2Snapshot {
         nodes: &Nodes,
         allocation_ids: &BTreeSet<String>,
     ) -> Vec<(String, String)> {
-        let missing = allocation_ids
+        let missing_addresses = allocation_ids
             .iter()
             .filter(|id| !self.private_addresses.is_empty() && !self.addresses.contains_key(*id))
             .map(|id| {
@@ -196,7 +198,7 @@ impl Ec2Snapshot {
         };
         let any_has_public_ip = nodes.values().any(|node| has_public_ip(node) == Some(true));
         let live = nodes.iter().filter(|(_, node)| node.is_live);
-        let nodes = live.filter_map(|(id, node)| {
+        let node_obstacles = live.filter_map(|(id, node)| {
             let capacity = self.targets(node).count();
             let reason = if node.instance.is_none() {
                 "EC2 instance unknown; set `instance` in the node's agent.toml".to_owned()
@@ -214,7 +216,7 @@ impl Ec2Snapshot {
             };
             Some((id.to_string(), reason))
         });
-        missing.chain(nodes).collect()
+        missing_addresses.chain(node_obstacles).collect()
     }
 }
 

@@ -9,7 +9,7 @@ fn id(node: &str) -> NodeId {
     NodeId::new(node).unwrap()
 }
 
-/// Returns a node, which is not live if `status` is `Uncertain` or `OutOfService("silent")`.
+/// Returns a node, whose agent is not live if `status` is `Uncertain` or `OutOfService("unreachable")`.
 fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     let instance = Ec2Instance {
         region: None,
@@ -28,8 +28,8 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
 }
 
 /// Returns a node's primary private address and `spare` secondary addresses.
-fn addresses(name: &str, spare: u8) -> Vec<PrivateAddress> {
-    let addresses = (0..=spare).map(|number| PrivateAddress {
+fn addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
+    let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
         instance: format!("i-{name}"),
         interface: format!("eni-{name}"),
@@ -40,11 +40,12 @@ fn addresses(name: &str, spare: u8) -> Vec<PrivateAddress> {
     addresses.collect()
 }
 
-/// Builds a snapshot of the nodes `lb1` to `lb3`, with the Elastic IPs `a`, `b`, … associated with `holders`.
-fn snapshot_with(holders: &[Option<&str>], spare: u8) -> Ec2Snapshot {
+/// Builds a snapshot of `lb1` to `lb3`. Each element of `holders` is the node, if any, that holds Elastic IP `a`, `b`,
+/// ….
+fn snapshot_with(holders: &[Option<&str>], secondary_count: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
-        .flat_map(|name| addresses(name, spare))
+        .flat_map(|name| addresses(name, secondary_count))
         .collect();
     let mut addresses = BTreeMap::new();
     for (number, (holder, id)) in (1..).zip(holders.iter().zip('a'..)) {
@@ -97,10 +98,10 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
     let snapshot = snapshot_with(&[Some("lb1"), Some("lb2"), None], 3);
     let expected =
         |id: &str, to: &str, reason: &str| (id.to_owned(), to.to_owned(), reason.to_owned());
-    let free = expected("c", "lb3", "previously unassigned");
+    let unassigned_move = expected("c", "lb3", "previously unassigned");
     assert_eq!(
         moves(&snapshot, &all_in_service()),
-        std::slice::from_ref(&free)
+        std::slice::from_ref(&unassigned_move)
     );
     for (status, reason) in [
         (PublicationState::Draining, "lb1 is drained"),
@@ -137,23 +138,23 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
 
 #[test]
 fn moves_use_distinct_free_targets() {
-    let roomy = snapshot_with(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
+    let with_free_targets = snapshot_with(&[Some("lb1"), Some("lb1"), Some("lb2")], 3);
     let mut nodes = all_in_service();
     nodes.extend([
         node("lb1", PublicationState::Draining),
         node("lb3", PublicationState::Draining),
     ]);
-    let moves = roomy.moves(&nodes);
-    let to: BTreeSet<_> = moves.iter().map(|planned| planned.to.address).collect();
-    assert_eq!((moves.len(), to.len()), (2, 2), "{moves:?}");
+    let moves = with_free_targets.moves(&nodes);
+    let targets: BTreeSet<_> = moves.iter().map(|planned| planned.to.address).collect();
+    assert_eq!((moves.len(), targets.len()), (2, 2), "{moves:?}");
 
-    let full = snapshot_with(&[Some("lb1"), Some("lb2")], 1);
+    let without_free_targets = snapshot_with(&[Some("lb1"), Some("lb2")], 1);
     assert!(
-        full.moves(&nodes).is_empty(),
+        without_free_targets.moves(&nodes).is_empty(),
         "lb2 has no free private address"
     );
     assert_eq!(
-        full.stranded(&nodes),
+        without_free_targets.stranded(&nodes),
         [("a".to_owned(), Ipv4Addr::new(192, 0, 2, 1))]
     );
 }
@@ -162,8 +163,8 @@ fn moves_use_distinct_free_targets() {
 fn failover_obstacles_are_reported_in_advance() {
     let allocation_ids: BTreeSet<String> = ["a", "b", "x"].map(str::to_owned).into();
     let mut snapshot = snapshot_with(&[Some("lb1"), None], 3);
-    let lost = snapshot.private_addresses.iter_mut();
-    for target in lost.filter(|target| target.instance == "i-lb3") {
+    let targets = snapshot.private_addresses.iter_mut();
+    for target in targets.filter(|target| target.instance == "i-lb3") {
         target.public = None;
     }
     snapshot

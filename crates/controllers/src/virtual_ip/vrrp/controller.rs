@@ -1,4 +1,5 @@
-//! Derives this node's VRRP priority for each VIP from gossip, writes it for keepalived, and reports the VIPs that the node holds.
+//! Configures keepalived for the spec's VIPs, and reports which VIPs this node holds. For each VIP, every agent derives
+//! the same failover order from gossip. A node's position in that order, its *rank*, sets its VRRP priority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +26,7 @@ use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
 pub const SCHEDULE: Schedule = Schedule::every_ms(500).backoff_ms(1_000, 10_000);
-/// VIPs are not rebalanced to a node until its supervisor has run for this long, in case it is in a crash loop.
+/// VIPs are not rebalanced to a node until its supervisor (`hafleet agent vrrp`) has run this long without crashing.
 const MIN_UPTIME_FOR_REBALANCE: Duration = Duration::from_secs(10);
 /// For this long after a VIP has moved, newer gossip may still correct the recorded cause.
 const CAUSE_SETTLE_MS: i64 = 10_000;
@@ -33,8 +34,7 @@ const CAUSE_SETTLE_MS: i64 = 10_000;
 /// The polling interval while the spec has no VIPs.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The VIPs that this node cannot take over because no supervisor runs, as a comma-separated list for the node's
-/// conditions.
+/// The VIPs that this node cannot take over because no supervisor runs, comma-separated for the node's conditions.
 pub type UnsupervisedVips = Arc<Mutex<Option<String>>>;
 
 /// The last known state of a VIP on another node, kept to explain a later move to this node.
@@ -45,7 +45,6 @@ struct RemoteVip {
     planned: Option<MoveReason>,
 }
 
-/// The control loop that configures keepalived and sets this node's VRRP priorities.
 pub struct VrrpController {
     fleet: Fleet,
     files: VrrpFiles,
@@ -80,15 +79,14 @@ impl VrrpController {
         }
     }
 
-    /// Configures keepalived for the `desired` VIPs with their virtual router IDs, then updates the report and the
-    /// ranks.
+    /// Configures keepalived for `desired` (VIP, virtual router ID) pairs, then updates the report and the ranks.
     fn sync_vips(&mut self, desired: &[(IpAddr, u8)]) -> Result<(), String> {
         let view = Arc::clone(&self.view.borrow_and_update());
         let networks = Networks::read();
         let vips = desired.iter().filter_map(|(address, id)| {
             let interface = networks.interface(*address)?.to_owned();
             let (address, id) = (*address, *id);
-            // Skip a node's own address, which keepalived would remove from the interface.
+            // Skip an address that belongs to a node's machine, because keepalived would remove it from the interface.
             address_owner(&view, address)
                 .is_none()
                 .then_some(VrrpInstance {
@@ -160,13 +158,13 @@ impl VrrpController {
             let since_ms = since_ms.or(recorded.map(|recorded| recorded.since_ms));
             let since_ms = since_ms.unwrap_or(now_ms);
             let recorded = recorded.filter(|recorded| recorded.since_ms == since_ms);
-            let is_settled = now_ms.saturating_sub(since_ms) > CAUSE_SETTLE_MS;
+            let is_cause_final = now_ms.saturating_sub(since_ms) > CAUSE_SETTLE_MS;
             let cause = match (recorded, self.remote.get(&vip.address)) {
-                (Some(recorded), _) if is_settled => recorded.cause.clone(),
+                (Some(recorded), _) if is_cause_final => recorded.cause.clone(),
                 (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
                 (Some(recorded), None) => recorded.cause.clone(),
-                // Without a known previous holder, the cause is known only if the VIP arrived while this agent was
-                // running.
+                // No previous holder is known. If the VIP arrived while this agent was running, it was unassigned
+                // before.
                 (None, None) if since_ms >= self.started_ms => MoveReason::Unassigned.to_string(),
                 (None, None) => String::new(),
             };
@@ -223,7 +221,7 @@ impl VrrpController {
                 holders.insert(vip.address, holder.clone());
             }
         }
-        let is_settled = holders.len() == vips.len();
+        let all_have_one_holder = holders.len() == vips.len();
         let plan = floating_ip::plan(hosts, &holders);
         for vip in vips {
             let ranking = plan.get(&vip.address);
@@ -240,7 +238,7 @@ impl VrrpController {
             // Rebalancing waits until every VIP has exactly one holder.
             let applies_now = |ranking: &&FailoverOrder| {
                 holder.is_some()
-                    && (is_settled || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
+                    && (all_have_one_holder || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
             };
             let rank = match ranking.filter(applies_now) {
                 Some(ranking) => ranking

@@ -29,12 +29,13 @@ impl VrrpFiles {
         self.0.join("keepalived.conf")
     }
 
-    /// Returns the path of the priority adjustment for HAProxy's health, which the supervisor writes.
+    /// Returns the file in which the supervisor writes how much HAProxy's health adds to the node's VRRP priority.
     pub(super) fn health_file(&self) -> PathBuf {
         self.0.join("serves")
     }
 
-    /// Returns the path of the priority adjustment for the node's rank for `address`, which the agent writes.
+    /// Returns the file in which the agent writes how much the node's *rank* (its position in the failover order of
+    /// `address`) adds to its VRRP priority.
     pub(super) fn rank_file(&self, address: IpAddr) -> PathBuf {
         self.0.join(format!("{RANK_FILE_PREFIX}{address}"))
     }

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::files::VrrpFiles;
 
-/// The priority adjustment for a healthy HAProxy. It is large enough to outrank every node without one.
+/// The priority adjustment for a healthy HAProxy. It is large enough to beat every node whose HAProxy is unhealthy.
 pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
 /// The priority of an unranked node without a healthy HAProxy. Adjustments keep the priority between 1 and 254.
 const BASE_PRIORITY: u8 = 60;
@@ -23,7 +23,7 @@ pub(super) struct VrrpInstance {
     pub(super) interface: String,
 }
 
-/// Returns the priority adjustment for the node's `rank` among the candidates for a VIP.
+/// Returns the priority adjustment, as file content, for the node's `rank` in a VIP's failover order. Rank 0 is first.
 ///
 /// The top ranks have distinct values, because nodes with equal priority would all claim the VIP when its holder fails.
 pub(super) fn rank_priority(rank: Option<usize>, is_drained: bool) -> &'static str {
@@ -48,13 +48,13 @@ pub(super) fn render_configuration(
             "keepalived cannot read files in {directory:?}; set data_dir to a path without special characters"
         ));
     }
-    let track = |name: &str, file: &std::path::Path| {
+    let track_file_block = |name: &str, file: &std::path::Path| {
         let file = file.display();
         format!("track_file {name} {{\n    file \"{file}\"\n    weight 1\n}}\n")
     };
     let mut text = format!(
         "# Written by hafleet.\nglobal_defs {{\n    vrrp_garp_master_refresh 60\n}}\n{}",
-        track("serves", &files.health_file())
+        track_file_block("serves", &files.health_file())
     );
     for vip in vips {
         let VrrpInstance {
@@ -63,7 +63,7 @@ pub(super) fn render_configuration(
             interface,
         } = vip;
         let family = if address.is_ipv4() { "v4" } else { "v6" };
-        text.push_str(&track(
+        text.push_str(&track_file_block(
             &format!("place-{family}-{id}"),
             &files.rank_file(*address),
         ));

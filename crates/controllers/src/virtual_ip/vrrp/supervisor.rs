@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const ABSENT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// An HAProxy that is unresponsive for less than this is assumed to be busy.
 const UNRESPONSIVE_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// A keepalived that exits after this uptime is restarted without backoff, because its VIPs stay on the interface until
-/// the restart.
+/// If keepalived exits after running this long, it is restarted without backoff. The restart is urgent, because the
+/// exited process leaves its VIPs on the interface.
 const MIN_UPTIME_FOR_IMMEDIATE_RESTART: Duration = Duration::from_secs(3);
 /// How long keepalived may take to release its VIPs before it is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,8 +82,8 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     result
 }
 
-/// Resets the node's rank for each VIP, unless the node is drained. The ranks may have become stale while keepalived
-/// was down, and must not preempt a VIP's current holder.
+/// Resets the node's rank (its position in the failover order) for each VIP, unless the node is drained. A rank from
+/// before keepalived stopped may be stale, and must not take a VIP away from its current holder.
 fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
     for address in files.ranked_addresses() {
         let path = files.rank_file(address);
@@ -181,16 +181,16 @@ impl Keepalived {
     }
 
     fn command(&self) -> Command {
-        let [parent, child] = self.pid_files();
+        let [parent_pid_file, vrrp_pid_file] = self.pid_files();
         let mut command = Command::new("keepalived");
         command
             .args(["--dont-fork", "--log-console", "--no-syslog", "--vrrp"])
             .arg("--use-file")
             .arg(self.files.configuration())
             .arg("--pid")
-            .arg(parent)
+            .arg(parent_pid_file)
             .arg("--vrrp_pid")
-            .arg(child)
+            .arg(vrrp_pid_file)
             .stdin(Stdio::null());
         command
     }
@@ -263,6 +263,7 @@ impl Keepalived {
 }
 
 async fn terminate_process(process: ProcessId) {
+    // Signalling fails if the process has already exited, which is harmless.
     let _ = process.signal(Signal::TERM);
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, process.wait_for_exit())
         .await
