@@ -139,7 +139,7 @@ mod tests {
                 self.queries.fetch_add(1, Ordering::Relaxed);
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 match self.is_down {
-                    true => Err(SourceError::malformed("EC2", "nonsense")),
+                    true => Err(SourceError::malformed("EC2", "invalid response")),
                     false => Ok(batch_ids.iter().map(|id| instance(id)).collect()),
                 }
             });

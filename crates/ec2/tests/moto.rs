@@ -27,7 +27,7 @@ fn settings(cloud: &MockAws) -> Ec2Settings {
         region: Some(REGION.into()),
         key: Some(StaticKey {
             id: ACCESS_KEY_ID.into(),
-            secret: "nobody checks it".into(),
+            secret: "unused-secret".into(),
         }),
         page_size: 5,
         attempts: Some(1),
@@ -72,7 +72,7 @@ async fn instances_match_every_kind_of_filter() {
     assert_eq!(ids(&ec2, &in_groups(&["web"])).await, only_front);
     let both = sorted(vec![front.clone(), back.clone()]);
     assert_eq!(ids(&ec2, &in_groups(&["web", &api])).await, both);
-    assert_eq!(ids(&ec2, &in_groups(&["nobody"])).await, [""; 0]);
+    assert_eq!(ids(&ec2, &in_groups(&["no-such-group"])).await, [""; 0]);
     let tagged = InstanceQuery {
         tags: [("role".to_owned(), "f*".to_owned())].into(),
         ..in_groups(&["web", "api"])

@@ -58,8 +58,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn backoff_grows_to_max_and_resets() {
         let error = ProviderError::Throttled {
-            what: "z".into(),
-            reason: "y".into(),
+            what: "zone".into(),
+            reason: "rate exceeded".into(),
         };
         let mut retry = RetryState::default();
         let mut delays = Vec::new();

@@ -44,7 +44,7 @@ impl Harness {
             endpoint: Some(self.proxy.endpoint()),
             key: Some(StaticKey {
                 id: ACCESS_KEY_ID.into(),
-                secret: "nobody checks it".into(),
+                secret: "unused-secret".into(),
             }),
             region: Some("eu-west-1".into()),
             page_size: 3,

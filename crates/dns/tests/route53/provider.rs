@@ -231,7 +231,7 @@ async fn truncated_response_is_an_error() {
             region: Some("eu-west-1".into()),
             key: Some(StaticKey {
                 id: ACCESS_KEY_ID.into(),
-                secret: "nobody checks it".into(),
+                secret: "unused-secret".into(),
             }),
             ..Route53Settings::default()
         };

@@ -66,12 +66,12 @@ fn superseded_leader_never_overwrites_its_successor() {
         total.rival_rounds += stats.rival_rounds;
     }
     println!(
-        "{} rounds, {} names written, {} rounds met a rival",
+        "{} rounds, {} names written, {} rounds detected a rival leader",
         total.rounds, total.writes, total.rival_rounds
     );
     assert!(
         total.rival_rounds > 0,
-        "no round met a rival, so the fence was not tested"
+        "no round detected a rival leader, so the fence was not tested"
     );
 }
 
@@ -83,7 +83,7 @@ fn invariant_checks_detect_provider_without_exact_deletes() {
         !zone.violations().is_empty()
     });
     let failing_seeds = failing_seeds.count();
-    println!("{failing_seeds} of 40 seeds");
+    println!("{failing_seeds} of 40 seeds violated an invariant");
     assert!(
         failing_seeds > 0,
         "the invariant checks detected no violation"

@@ -43,7 +43,7 @@ impl Harness {
     pub(crate) fn put_foreign_set(&self) {
         let set = RecordSet::simple("each.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
         self.zone.put(RecordSet {
-            key: set.key.with_identifier("theirs"),
+            key: set.key.with_identifier("foreign"),
             policy: hafleet_dns::record::RoutingPolicy::Multivalue,
             ..set
         });
@@ -465,7 +465,7 @@ async fn lease_is_renewed_despite_foreign_sets() {
     harness.round(&input).await;
     harness.put_foreign_set();
     let round = harness.run_for(&input, Duration::from_secs(300)).await;
-    assert!(held_back(&round).contains("does not own (each.test A theirs)"));
+    assert!(held_back(&round).contains("does not own (each.test A foreign)"));
     assert!(harness.zone.owner("each.test").unwrap().sequence > 6);
     assert!(
         harness
