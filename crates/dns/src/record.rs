@@ -53,21 +53,21 @@ pub enum RoutingPolicy {
     /// The only set with its name and type.
     #[default]
     Simple,
-    /// Returned together with up to seven other sets.
+    /// Route 53 responds with this set and up to seven others.
     Multivalue,
-    /// Returned in proportion to its weight, from 0 to 255.
+    /// Route 53 responds with this set in proportion to its weight, from 0 to 255.
     Weighted(u8),
-    /// Returned while it is healthy.
+    /// Failover routing: Route 53 responds with this set while it is healthy.
     Primary,
-    /// Returned while the primary is unhealthy.
+    /// Failover routing: Route 53 responds with this set while the primary set is unhealthy.
     Secondary,
     /// A policy that hafleet does not use. Such sets are never modified.
     Other,
 }
 
 impl RoutingPolicy {
-    /// Returns whether sets with both policies can share a name and type, which allows only one kind of routing (Amazon
-    /// Route 53 Developer Guide, "Choosing a routing policy").
+    /// Returns whether sets with these two policies can have the same name and type. Such sets must all use the same
+    /// kind of routing (Amazon Route 53 Developer Guide, "Choosing a routing policy").
     pub fn is_compatible_with(&self, other: &Self) -> bool {
         use RoutingPolicy::{Multivalue, Primary, Secondary, Simple, Weighted};
         matches!(
@@ -119,7 +119,6 @@ impl RecordSet {
 }
 
 impl RecordType {
-    /// Returns the type's mnemonic, such as `AAAA`.
     pub fn as_str(&self) -> &str {
         match self {
             Self::A => "A",

@@ -1,4 +1,4 @@
-//! Decides which nodes are in service and which are published. Performs no I/O.
+//! Decides which nodes are in service (able to serve clients) and which to publish in DNS. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +26,6 @@ pub struct NodeObservation {
 /// The result of the leader's direct probe of a node's HAProxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
-    /// HAProxy responded.
     Succeeded,
     /// HAProxy did not respond, or it has no port to probe and a quorum finds the node unreachable.
     Failed,
@@ -113,8 +112,8 @@ pub fn select_nodes(
         .filter(|id| nodes.contains_key(*id))
         .cloned()
         .collect();
-    let is_too_few = published.len() < minimum && !previous_members.is_subset(&published);
-    if !is_too_few {
+    let removal_leaves_too_few = published.len() < minimum && !previous_members.is_subset(&published);
+    if !removal_leaves_too_few {
         return NodeSelection {
             published,
             draining,

@@ -23,6 +23,7 @@ fn dead() -> NodeObservation {
     }
 }
 
+/// Parses node IDs that are separated by spaces.
 fn ids(text: &str) -> BTreeSet<NodeId> {
     text.split_whitespace()
         .map(|id| NodeId::new(id).unwrap())

@@ -1,4 +1,4 @@
-//! The production implementation of [`ZoneLookup`].
+//! The production implementation of [`ZoneLookup`], which opens the provider that the spec selects for a zone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -8,7 +8,6 @@ use hafleet_aws::{Instance, SourceError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long an error is cached.
 const ERROR_TTL: Duration = Duration::from_secs(1);
 
 /// How long a lookup waits for others to join its batch.
@@ -34,7 +33,7 @@ impl InstanceBatcher {
     /// Returns the existing instances among `ids`, from a result at most `max_age` old. On a cache miss, calls `fetch`
     /// with all recently requested IDs.
     ///
-    /// This method is cancel safe: the next waiting caller makes the query instead.
+    /// This method is cancel safe: if a caller is cancelled during `fetch`, the next waiting caller makes the query.
     pub(crate) async fn get<F>(
         &self,
         ids: &BTreeSet<String>,
@@ -57,7 +56,7 @@ impl InstanceBatcher {
         if !cache.as_ref().is_some_and(is_usable) {
             // Let concurrent callers register their IDs.
             tokio::time::sleep(BATCH_DELAY).await;
-            // This caller's IDs may have expired while it waited for the lock.
+            // Add this caller's IDs again, because they may have been forgotten while it waited for the lock.
             let batch_ids = &self.recent_ids(max_age) | ids;
             let fetched_at = Instant::now();
             let result = fetch(batch_ids.clone()).await;
@@ -90,8 +89,8 @@ impl InstanceBatcher {
         requested.extend(ids.iter().map(|id| (id.clone(), now)));
     }
 
-    /// Returns the IDs requested within four cache lifetimes, which are probably still being polled, and evicts the
-    /// others.
+    /// Returns the IDs that were requested within four times `max_age`, which are probably still being polled. Forgets
+    /// all other IDs.
     fn recent_ids(&self, max_age: Duration) -> BTreeSet<String> {
         let mut requested = self.requested.lock();
         requested.retain(|_, requested_at| requested_at.elapsed() <= max_age * 4);
@@ -193,10 +192,10 @@ mod tests {
             Ok(ids.iter().map(|id| instance(id)).collect())
         };
         let [first, second] = ["i-1", "i-2"].map(|id| BTreeSet::from([id.to_owned()]));
-        let (_, waited) = tokio::join!(
+        let (_, second_result) = tokio::join!(
             batcher.get(&first, MAX_AGE, slow_fetch),
             batcher.get(&second, MAX_AGE, slow_fetch),
         );
-        assert_eq!(waited.unwrap(), [instance("i-2")]);
+        assert_eq!(second_result.unwrap(), [instance("i-2")]);
     }
 }

@@ -25,7 +25,6 @@ pub(crate) struct Ec2Client {
 
 type RegionsAndRoles = (BTreeSet<String>, BTreeSet<String>);
 
-/// The lazily initialized default region and per-region clients.
 #[derive(Debug, Default)]
 struct ClientCache {
     default_region: Option<String>,
@@ -45,12 +44,12 @@ pub fn connect(settings: Ec2Settings) -> Arc<dyn Ec2Api> {
 #[async_trait]
 impl Ec2Api for Ec2Client {
     async fn instances(&self, query: &InstanceQuery) -> Result<Vec<Instance>, SourceError> {
-        let calls = query.calls()?;
+        let filter_sets = query.calls()?;
         let clients = self.clients(query).await?;
-        let calls = &calls;
+        let filter_sets = &filter_sets;
         let requests = clients.iter().map(|client| async move {
             let mut instances = Instances::default();
-            for filters in calls {
+            for filters in filter_sets {
                 pagination::collect_instances(client, filters, &mut instances).await?;
             }
             let Instances {
@@ -75,6 +74,7 @@ impl Ec2Api for Ec2Client {
         query: &InstanceQuery,
         max_age: Duration,
     ) -> Result<Vec<Instance>, SourceError> {
+        // Only lookups by instance ID are batched and cached.
         let Some(ids) = query.only_ids() else {
             return self.instances(query).await;
         };

@@ -8,8 +8,8 @@ use aws_sdk_ec2::types::{
 };
 use hafleet_aws::{Instance, SecurityGroup};
 
-/// Converts an instance. Returns `None` if it has no ID, which never happens, or is not running. EC2 can return
-/// instances that are not running despite the state filter ("Eventual consistency").
+/// Converts an instance. Returns `None` if it is not running, or has no ID (which never happens). Despite the state
+/// filter, EC2 can return instances that are not running (its documentation calls this "Eventual consistency").
 pub(crate) fn instance(described: &SdkInstance, region: &str) -> Option<Instance> {
     let state = described.state().and_then(|state| state.name());
     if state.is_some_and(|state| *state != InstanceStateName::Running) {
@@ -44,8 +44,8 @@ fn parse_address<T: FromStr>(text: Option<&str>) -> Option<T> {
     text?.parse().ok()
 }
 
-/// Returns all IPv6 addresses, sorted by the interface's device index and with each primary address first. EC2 returns
-/// them in arbitrary order.
+/// Returns all IPv6 addresses without duplicates, sorted by the interface's device index and with each interface's
+/// primary address first. EC2 returns them in arbitrary order.
 fn ipv6_addresses(described: &SdkInstance) -> Vec<Ipv6Addr> {
     let mut interfaces: Vec<_> = described.network_interfaces().iter().collect();
     interfaces.sort_by_key(|interface| {

@@ -1,4 +1,3 @@
-//! Tests of the conversion from SDK instances.
 
 use aws_sdk_ec2::types::{
     InstanceIpv6Address, InstanceNetworkInterface, InstanceState, Placement, Tag,

@@ -23,7 +23,7 @@ const DISASSOCIATE: &str = "DisassociateAddress";
 const DRY_RUN_SUCCEEDED: &str = "DryRunOperation";
 /// The error code for an address that already has an association.
 const ALREADY_ASSOCIATED: &str = "Resource.AlreadyAssociated";
-/// EC2 may return this code for an association that no longer exists, although the API Reference describes
+/// The error code for an association that no longer exists. EC2 may return it although the API Reference describes
 /// `DisassociateAddress` as idempotent.
 const ASSOCIATION_NOT_FOUND: &str = "InvalidAssociationID.NotFound";
 
@@ -159,7 +159,7 @@ impl ElasticIpApi for Ec2Client {
     }
 }
 
-/// Returns a configuration that disables SDK retries, for mutating calls.
+/// Disables SDK retries for a mutating call, so that the caller decides whether to repeat it.
 fn no_retries() -> aws_sdk_ec2::config::Builder {
     aws_sdk_ec2::Config::builder().retry_config(RetryConfig::disabled())
 }
@@ -219,10 +219,10 @@ fn elastic_ip(address: &Address, region: &str) -> Option<ElasticIp> {
 fn private_addresses(network_interface: &NetworkInterface, region: &str) -> Vec<PrivateAddress> {
     let attachment = network_interface.attachment();
     let instance = attachment.and_then(|attachment| attachment.instance_id());
-    let ids = instance.zip(network_interface.network_interface_id());
+    let instance_and_interface_ids = instance.zip(network_interface.network_interface_id());
     let addresses = network_interface.private_ip_addresses().iter();
     let converted = addresses.filter_map(|address| {
-        let (instance, interface) = ids?;
+        let (instance, interface) = instance_and_interface_ids?;
         let association = address.association();
         let public = association.and_then(|association| association.public_ip());
         Some(PrivateAddress {

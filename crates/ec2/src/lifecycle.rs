@@ -11,7 +11,7 @@ use crate::region_client::RegionClient;
 /// The maximum number of group names per call (Amazon EC2 Auto Scaling API Reference, `DescribeAutoScalingGroups`).
 const MAX_GROUPS: usize = 50;
 
-/// The groups that Auto Scaling returned, and the states of their instances by ID.
+/// The names of the groups that exist, and the lifecycle states of their instances by instance ID.
 #[derive(Debug, Default)]
 struct GroupStates {
     groups: BTreeSet<String>,
@@ -20,8 +20,8 @@ struct GroupStates {
 
 /// Sets the lifecycle of the instances that have an Auto Scaling group tag.
 ///
-/// A tagged instance that its group does not list is in the warm pool, which `DescribeAutoScalingGroups` omits. It
-/// cannot be a detached instance, because detaching removes the tag.
+/// If a group does not list an instance that has its tag, the instance is in the group's warm pool, which
+/// `DescribeAutoScalingGroups` omits. It cannot be a detached instance, because detaching removes the tag.
 pub(crate) async fn set_lifecycles(
     client: &RegionClient,
     instances: &mut BTreeMap<String, Instance>,

@@ -95,7 +95,6 @@ pub(crate) struct Paginator {
 }
 
 impl Paginator {
-    /// Returns the token that requests the next page.
     pub(crate) fn token(&self) -> Option<String> {
         self.token.clone()
     }

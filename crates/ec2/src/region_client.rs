@@ -24,7 +24,7 @@ pub(crate) struct RoleAndRegion {
 #[derive(Debug)]
 pub(crate) struct RegionClient {
     pub(crate) target: RoleAndRegion,
-    /// The region in which credential providers send their requests.
+    /// The region to which credential providers send their requests: the agent's own region, if it is known.
     home_region: String,
     settings: Ec2Settings,
     clients: Reloadable<SdkClients>,

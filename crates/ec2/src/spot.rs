@@ -11,15 +11,15 @@ use crate::region_client::RegionClient;
 /// The status codes that announce an interruption (Amazon EC2 User Guide, "Spot request status codes").
 const INTERRUPTION_CODES: [&str; 2] = ["marked-for-termination", "marked-for-stop"];
 
-/// Sets the lifecycle of the `spot` instances that EC2 is about to interrupt.
+/// Sets the lifecycle of the instances in `spot_ids` that EC2 is about to interrupt.
 ///
-/// The permission is optional: without it, the instances get a warning and stay in service.
+/// Without the optional permission `ec2:DescribeSpotInstanceRequests`, the instances get a warning and stay in service.
 pub(crate) async fn mark_interrupted(
     client: &RegionClient,
-    spot: &BTreeSet<String>,
+    spot_ids: &BTreeSet<String>,
     instances: &mut BTreeMap<String, Instance>,
 ) -> Result<(), SourceError> {
-    if spot.is_empty() {
+    if spot_ids.is_empty() {
         return Ok(());
     }
     let notices = match interruption_notices(client).await {
@@ -27,7 +27,7 @@ pub(crate) async fn mark_interrupted(
             let warning = format!(
                 "Spot Instances get traffic until they are interrupted; grant ec2:DescribeSpotInstanceRequests ({what}: {reason})"
             );
-            for id in spot {
+            for id in spot_ids {
                 if let Some(instance) = instances.get_mut(id) {
                     instance.warning = Some(warning.clone());
                 }
@@ -36,9 +36,9 @@ pub(crate) async fn mark_interrupted(
         }
         notices => notices?,
     };
-    for (id, state) in notices {
+    for (id, status_code) in notices {
         if let Some(instance) = instances.get_mut(&id) {
-            instance.lifecycle = Some(Lifecycle(state));
+            instance.lifecycle = Some(Lifecycle(status_code));
         }
     }
     Ok(())
@@ -62,6 +62,7 @@ async fn interruption_notices(client: &RegionClient) -> Result<Vec<(String, Stri
             .filters(filter.clone())
             .set_next_token(pages.token());
         let page = Box::pin(page.send()).await;
+        // Unlike `client.convert_error`, this does not reload the credentials if the optional permission is missing.
         let page = page.map_err(|error| SourceError::from_sdk_error(&operation, &error))?;
         for request in page.spot_instance_requests() {
             let code = request.status().and_then(|status| status.code());

@@ -224,8 +224,8 @@ async fn queries_span_regions_and_accounts() {
         ids(&ec2, &query).await,
         sorted(vec![local.clone(), remote.clone()])
     );
-    let regions = ec2.instances(&query).await.unwrap();
-    let regions: BTreeSet<_> = regions
+    let instances = ec2.instances(&query).await.unwrap();
+    let regions: BTreeSet<_> = instances
         .into_iter()
         .map(|instance| instance.region)
         .collect();
@@ -250,7 +250,7 @@ async fn queries_span_regions_and_accounts() {
     }
     cloud.clear_fault();
     let calls_before = cloud.proxy().call_count("AssumeRole");
-    // A denial is cached for a few seconds.
+    // The client caches a denial for a few seconds, so poll until it calls `AssumeRole` again.
     let allowed = async {
         while ec2.instances(&as_role).await.is_err() {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -354,20 +354,20 @@ async fn warm_pool_and_interrupted_spot_are_not_in_service() {
         ..InstanceQuery::default()
     };
     cloud.move_to_warm_pool(&blue[0]);
-    let serving = async |query| {
+    let in_service_ids = async |query| {
         let instances = ec2.instances(query).await.unwrap();
-        let serving = instances.into_iter().filter(Instance::is_in_service);
-        serving.map(|instance| instance.id).collect::<Vec<_>>()
+        let in_service = instances.into_iter().filter(Instance::is_in_service);
+        in_service.map(|instance| instance.id).collect::<Vec<_>>()
     };
-    assert_eq!(serving(&query).await, sorted(blue[1..].to_vec()));
+    assert_eq!(in_service_ids(&query).await, sorted(blue[1..].to_vec()));
     let spot_calls = cloud.proxy().call_count("DescribeSpotInstanceRequests");
     assert_eq!(spot_calls, 0, "there are no Spot Instances");
 
     let (surviving, interrupted) = (cloud.launch_spot_instance(), cloud.launch_spot_instance());
     let query = in_groups(&["default"]);
-    assert_eq!(serving(&query).await.len(), 2);
+    assert_eq!(in_service_ids(&query).await.len(), 2);
     cloud.interrupt_spot_instance(&interrupted);
-    assert_eq!(serving(&query).await, [surviving]);
+    assert_eq!(in_service_ids(&query).await, [surviving]);
 
     cloud.proxy().set_fault(AwsFault::SpotDenied);
     let unchecked = ec2.instances(&query).await.unwrap();

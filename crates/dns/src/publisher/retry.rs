@@ -12,7 +12,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The backoff state of a zone or client.
+/// The backoff state of a zone, or of one of the clients that write to it.
 #[derive(Debug, Clone)]
 pub(super) struct RetryState {
     backoff: Backoff,
@@ -30,8 +30,8 @@ impl Default for RetryState {
 }
 
 impl RetryState {
-    /// Starts the next backoff. `jitter`, from 0 to 1, randomises half of the delay, so that leaders and zones do not
-    /// retry simultaneously.
+    /// Schedules the next retry. `jitter`, from 0 to 1, scales the delay to between 50% and 100% of the backoff, so
+    /// that leaders and zones do not retry simultaneously.
     pub(super) fn record_failure(&mut self, error: &ProviderError, jitter: f64) {
         let delay = with_jitter(self.backoff.next_delay(), jitter);
         self.pending = Some((Instant::now() + delay, error.clone()));
@@ -43,11 +43,11 @@ impl RetryState {
 
     /// Returns the retry time and the error of the last failure, or `None` after a success.
     pub(super) fn last_failure(&self) -> Option<(Instant, &ProviderError)> {
-        self.pending.as_ref().map(|(at, error)| (*at, error))
+        self.pending.as_ref().map(|(retry_at, error)| (*retry_at, error))
     }
 
     pub(super) fn is_backing_off(&self, now: Instant) -> bool {
-        self.last_failure().is_some_and(|(at, _)| now < at)
+        self.last_failure().is_some_and(|(retry_at, _)| now < retry_at)
     }
 }
 
@@ -65,15 +65,15 @@ mod tests {
         let mut delays = Vec::new();
         for _ in 0..8 {
             retry.record_failure(&error, 1.0);
-            let (at, _) = retry.last_failure().unwrap();
-            delays.push(at.duration_since(Instant::now()).as_secs());
+            let (retry_at, _) = retry.last_failure().unwrap();
+            delays.push(retry_at.duration_since(Instant::now()).as_secs());
         }
         assert_eq!(delays, [1, 2, 4, 8, 16, 30, 30, 30]);
         retry.reset();
         assert!(!retry.is_backing_off(Instant::now()));
         retry.record_failure(&error, 0.0);
-        let (at, last_error) = retry.last_failure().unwrap();
-        assert_eq!(at.duration_since(Instant::now()).as_millis(), 500);
+        let (retry_at, last_error) = retry.last_failure().unwrap();
+        assert_eq!(retry_at.duration_since(Instant::now()).as_millis(), 500);
         assert_eq!(last_error, &error);
     }
 }

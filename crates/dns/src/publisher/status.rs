@@ -18,10 +18,9 @@ use crate::plan::current_records;
 use crate::provider::{Change, ProviderError};
 use crate::record::{RecordSet, normalize_name};
 
-/// The result of one round of the publisher.
 #[derive(Debug, Clone, Default)]
 pub struct RoundReport {
-    /// The status of the spec's names and aliases, and of names that are being released.
+    /// The status of the spec's names and aliases, and of names that are being released (deleted from the zone).
     pub names: Vec<NameStatus>,
     /// The competing leader with the highest term, if one holds a name. This node must then step down or claim a higher
     /// term.
@@ -90,6 +89,7 @@ pub struct NamePlan {
 }
 
 impl Publisher {
+    /// Builds the report of a round. `spec_names` has the spec's names, keyed by the provider's zone ID.
     pub(super) fn report(
         &self,
         input: &PublicationInput,
@@ -98,7 +98,8 @@ impl Publisher {
         let now = Instant::now();
         let mut report = RoundReport::default();
         let mut deadlines = Vec::new();
-        for (zone, reconciler) in &self.reconcilers {
+        // Zones whose ID has been looked up. Several zone names in the spec can refer to the same ID.
+        for (zone_id, reconciler) in &self.reconcilers {
             let zone_error = reconciler
                 .retry
                 .last_failure()
@@ -108,26 +109,26 @@ impl Publisher {
             for entry in self
                 .spec_zones
                 .iter()
-                .filter(|entry| entry.zone_id.as_ref() == Some(zone))
+                .filter(|entry| entry.zone_id.as_ref() == Some(zone_id))
             {
-                let name = &entry.spec_zone.zone;
+                let zone_name = &entry.spec_zone.zone;
                 report
                     .zone_errors
-                    .extend(zone_error.clone().map(|error| (name.clone(), error)));
+                    .extend(zone_error.clone().map(|error| (zone_name.clone(), error)));
             }
-            let names = reconciler.name_statuses(input, zone);
-            let unread = spec_names.get(zone).into_iter().flatten();
+            let read_statuses = reconciler.name_statuses(input, zone_id);
+            let unread = spec_names.get(zone_id).into_iter().flatten();
             let unread = unread
                 .filter(|record| {
-                    !names
+                    !read_statuses
                         .iter()
                         .any(|name| name.name == normalize_name(&record.name))
                 })
-                .map(|record| unread_status(zone, record));
-            let statuses = names.iter().cloned().chain(unread).collect::<Vec<_>>();
-            for mut name in statuses {
-                name.held_back.extend(backoff_reason.clone());
-                report.names.push(name);
+                .map(|record| unread_status(zone_id, record));
+            let statuses = read_statuses.iter().cloned().chain(unread).collect::<Vec<_>>();
+            for mut status in statuses {
+                status.held_back.extend(backoff_reason.clone());
+                report.names.push(status);
             }
             report.rival = report
                 .rival
@@ -136,6 +137,7 @@ impl Publisher {
                 .max_by_key(|rival| rival.term);
             deadlines.push(reconciler.next_round_at(input));
         }
+        // Zones whose ID is still unknown, so that none of their names has been read.
         for entry in self
             .spec_zones
             .iter()
@@ -143,16 +145,16 @@ impl Publisher {
         {
             let zone_error = entry.retry.last_failure().map(|(_, error)| error.clone());
             let reason = zone_error.as_ref().map(ToString::to_string);
-            let zone = &entry.spec_zone.zone;
+            let zone_id = &entry.spec_zone.zone;
             report
                 .zone_errors
-                .extend(zone_error.map(|error| (zone.clone(), error)));
+                .extend(zone_error.map(|error| (zone_id.clone(), error)));
             let records = input.publication.records.iter();
             for record in records.filter(|record| SpecZone::from_record(record) == entry.spec_zone)
             {
-                let mut name = unread_status(&record.zone, record);
-                name.held_back.extend(reason.clone());
-                report.names.push(name);
+                let mut status = unread_status(&record.zone, record);
+                status.held_back.extend(reason.clone());
+                report.names.push(status);
             }
             deadlines.extend(entry.retry.last_failure().map(|(at, _)| at));
         }
@@ -183,7 +185,7 @@ fn unread_status(zone: &str, record: &PublishedName) -> NameStatus {
 
 impl ZoneReconciler {
     fn name_statuses(&self, input: &PublicationInput, zone: &str) -> Vec<NameStatus> {
-        let status = |decision: &Decision| {
+        let to_status = |decision: &Decision| {
             let last_read = self.last_read.as_ref();
             let current = last_read.map(|read| current_records(&decision.name, &read.records));
             let current = current.unwrap_or_default();
@@ -200,7 +202,7 @@ impl ZoneReconciler {
                 held_back: decision.held_back.clone(),
             }
         };
-        self.decisions.names.iter().map(status).collect()
+        self.decisions.names.iter().map(to_status).collect()
     }
 
     /// Returns the leader with the highest term among those that block this leader.

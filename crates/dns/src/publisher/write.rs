@@ -1,8 +1,9 @@
-//! Sends fenced batches, and isolates the name that causes a batch to be rejected.
+//! Sends batches of DNS changes, and finds the name that causes a batch to be rejected.
 //!
-//! Names share batches as long as the provider accepts them. After a rejection, the batch's names are isolated: their
-//! removals are sent first in one batch, and then each remaining change separately. Every pass decides again from the
-//! current records, so the rejected batch need not be stored.
+//! Every change is fenced: its batch also swaps the name's ownership record, and fails if another leader wrote first.
+//! Names share batches until the provider rejects one. That batch's names are then *isolated*: their node removals are
+//! sent first in one batch, and each remaining change in a batch of its own. The reconciler plans again from the
+//! current records after a rejection, so the rejected batch need not be stored.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -27,8 +28,8 @@ const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// The delay before a rejected removal is retried. It is shorter, because a removal cannot contain an invalid value.
 const REJECTED_REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The time limit for sending names one by one. The remaining names wait for fresh input, because another node may have
-/// failed meanwhile.
+/// The time limit for sending names one by one. The remaining names wait for the next round, whose input may show that
+/// another node has failed meanwhile.
 const ISOLATED_WRITES_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// The fenced changes for one name, with a nonce that is unique to this attempt.
@@ -74,12 +75,12 @@ impl ZoneReconciler {
                 .write_with(&*provider, &input.claimant, decisions)
                 .await;
             let jitter = self.jitter();
-            let has_others = !self.clients.has_single_client();
+            let has_other_clients = !self.clients.has_single_client();
             match (result, self.clients.by_identity(&identity)) {
                 (Ok(()), Some(client)) => client.retry.reset(),
                 (Ok(()), None) => {}
                 // A denied key must not block names that use other keys.
-                (Err(error @ ProviderError::Denied { .. }), Some(client)) if has_others => {
+                (Err(error @ ProviderError::Denied { .. }), Some(client)) if has_other_clients => {
                     client.retry.record_failure(&error, jitter);
                 }
                 (Err(error), _) => return Err(error),
@@ -88,6 +89,7 @@ impl ZoneReconciler {
         Ok(())
     }
 
+    /// Sends `decisions` through one client. Stops early and sets `is_unfinished` if the rest must be planned again.
     async fn write_with(
         &mut self,
         provider: &dyn Provider,
@@ -109,7 +111,7 @@ impl ZoneReconciler {
                 (Err(ProviderError::Rejected { reason, .. }), _) => {
                     self.handle_rejection(&batch, reason).await?
                 }
-                // Permissions can be restricted to specific names.
+                // Permissions can be restricted to specific names, so the remaining names may still be writable.
                 (Err(error @ ProviderError::Denied { .. }), [attempt]) => {
                     denied.push((attempt.decision.clone(), error));
                     true
@@ -132,8 +134,8 @@ impl ZoneReconciler {
         Ok(())
     }
 
-    /// Handles a rejected batch, which is caused by a concurrent writer or by one of its names. Returns whether the
-    /// next batch can be sent without replanning.
+    /// Rereads the zone to learn why `batch` was rejected: either another writer changed the records, or one of the
+    /// batch's names has an invalid change. Returns whether the next batch can be sent without replanning.
     async fn handle_rejection(
         &mut self,
         batch: &[Attempt],
@@ -210,6 +212,7 @@ impl ZoneReconciler {
                 if self.read().await.is_err() {
                     return Err(error);
                 }
+                // Each attempt has a unique nonce, so the ownership record shows whether the attempt was applied.
                 let records = self.records.as_deref().unwrap_or_default();
                 let is_applied = |attempt: &&Attempt| {
                     plan::current_records(&attempt.decision.name, records).ownership == attempt.next
@@ -255,6 +258,7 @@ impl ZoneReconciler {
         is_change
     }
 
+    /// Records that the provider rejected the change of one name, and delays the retry of that change.
     fn record_rejection(&mut self, decision: &Decision, reason: String) {
         let name = &decision.name;
         tracing::warn!(
@@ -262,14 +266,15 @@ impl ZoneReconciler {
             why = reason,
             "DNS change rejected; continuing with other names"
         );
-        let (delay, target) = match decision.is_removal() {
+        let (delay, rejected_sets) = match decision.is_removal() {
             true => (
                 REJECTED_REMOVAL_RETRY_DELAY,
                 decision.resulting_sets().unwrap_or_default(),
             ),
             false => (REJECTED_RETRY_DELAY, decision.desired.clone()),
         };
-        if target.iter().any(|set| set.health_check.is_some()) {
+        // The rejection may mean that a health check no longer exists, so sync the checks again.
+        if rejected_sets.iter().any(|set| set.health_check.is_some()) {
             self.checks.invalidate();
         }
         let until = Instant::now() + delay;
@@ -278,13 +283,13 @@ impl ZoneReconciler {
         if is_ownership_only {
             state.suspend_ownership_writes(until);
         }
-        // A removal or renewal will be retried unchanged, so keep it in a separate batch.
+        // A removal or lease renewal is retried unchanged and may fail again, so keep it in a separate batch.
         state.isolation = if is_ownership_only || decision.is_removal() {
             Isolation::SeparateBatch
         } else {
             Isolation::ShareAll
         };
-        state.record_rejection(target, reason, until);
+        state.record_rejection(rejected_sets, reason, until);
     }
 
     /// Returns the batches to send, in order, using as few as the provider's limits and the names' isolation levels
@@ -339,7 +344,8 @@ impl ZoneReconciler {
         ordered
     }
 
-    /// Adds the fence to a decision. Returns `None` if there is nothing to do, or if foreign records prevent a release.
+    /// Adds the swap of the ownership record to a decision's changes. Returns `None` if there is nothing to do, or if
+    /// records that the fleet does not own prevent the release of the name.
     fn prepare_attempt(&mut self, decision: Decision, claimant: &Claimant) -> Option<Attempt> {
         let Decision { name, current, .. } = &decision;
         let (changes, next) = match &decision.action {

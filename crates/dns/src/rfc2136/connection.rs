@@ -19,6 +19,7 @@ pub(super) struct Connection {
     stream: TcpStream,
     signer: Option<TSigner>,
     verifier: Option<TSigVerifier>,
+    /// The ID of the request, which every response must repeat.
     id: u16,
 }
 
@@ -87,7 +88,7 @@ fn unix_time() -> u64 {
     since_epoch.map_or(0, |since_epoch| since_epoch.as_secs())
 }
 
-/// The permitted clock skew in seconds, as recommended by RFC 8945 section 10.
+/// The permitted clock skew in seconds, which TSIG calls "fudge". RFC 8945 section 10 recommends this value.
 const FUDGE: u16 = 300;
 
 /// A TSIG key shared with a name server. The secret is never printed.
@@ -99,7 +100,6 @@ pub struct UpdateKey {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// The key name is not a valid domain name.
     #[error("invalid key name {0}")]
     Name(String),
     #[error("unsupported algorithm {0:?}; use hmac-sha256, hmac-sha384 or hmac-sha512")]
@@ -124,8 +124,8 @@ impl UpdateKey {
         };
         let secret = STANDARD.decode(secret.trim());
         let secret = secret.map_err(|_| KeyError::Secret(name.to_owned()))?;
-        let owner = parse_fqdn(name).map_err(KeyError::Name)?;
-        TSigner::new(secret, algorithm.clone(), owner, FUDGE)
+        let key_name = parse_fqdn(name).map_err(KeyError::Name)?;
+        TSigner::new(secret, algorithm.clone(), key_name, FUDGE)
             .map(|signer| Self {
                 signer,
                 name: name.to_owned(),

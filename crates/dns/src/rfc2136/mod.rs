@@ -26,7 +26,6 @@ use crate::record::{RecordSet, normalize_name};
 use connection::Connection;
 pub use connection::{KeyError, UpdateKey};
 
-/// The timeout for one update or transfer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum number of changes per update. With typical names and values, this fills half of a 64 KiB message (RFC
@@ -39,7 +38,6 @@ const MAX_CHARACTERS: usize = 24_000;
 /// The maximum number of addresses per family, chosen so that one update can replace all of them.
 const MAX_ADDRESSES: usize = 250;
 
-/// The remedy for a denied request that had no TSIG key.
 const NO_KEY_HINT: &str = "the server requires a TSIG key; set `key` in `provider`";
 
 /// A client for one zone on its primary name server.
@@ -87,8 +85,8 @@ impl NameServer {
     }
 
     async fn connect(&self) -> Result<Connection, ProviderError> {
-        let connected = Connection::connect(self.server, self.key.as_ref()).await;
-        connected.map_err(|error| self.unreachable_error(error.to_string()))
+        let connection = Connection::connect(self.server, self.key.as_ref()).await;
+        connection.map_err(|error| self.unreachable_error(error.to_string()))
     }
 
     fn unreachable_error(&self, reason: String) -> ProviderError {
@@ -98,8 +96,8 @@ impl NameServer {
         }
     }
 
-    /// Converts an error response code (RFC 2136 section 2.2). Only `SERVFAIL` and unexpected codes leave the outcome
-    /// indeterminate.
+    /// Converts an error response code (RFC 2136 section 2.2). Only after `SERVFAIL` or an unexpected code is it
+    /// unknown whether the update was applied.
     fn response_error(&self, response: &Message) -> ProviderError {
         use ResponseCode as C;
         let what = self.id.clone();
@@ -224,7 +222,7 @@ impl Provider for NameServer {
         .await
     }
 
-    /// The primary has applied a change by the time it responds. Published names do not wait for secondaries.
+    /// Always reports `InSync`: the primary applies a change before it responds, and secondaries are not awaited.
     async fn status(&self, _: &ChangeId) -> Result<ChangeStatus, ProviderError> {
         Ok(ChangeStatus::InSync)
     }

@@ -17,11 +17,10 @@ use crate::provider::ProviderError;
 
 const DNS_PORT: u16 = 53;
 
-/// The timeout for querying one address of a name server.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl NameServer {
-    /// Returns whether every name server serves `txt_values`.
+    /// Returns whether every name server serves `txt_values`, which maps each record name to its expected values.
     ///
     /// # Errors
     /// Fails if a server does not respond and all other servers have the values.
@@ -32,6 +31,7 @@ impl NameServer {
         let servers = self.name_servers().await?;
         let queries = servers.iter().map(|(name, addresses)| async move {
             let mut last_error = format!("{name} has no address");
+            // Try the server's addresses in turn. The first response decides.
             for address in addresses {
                 match timeout(QUERY_TIMEOUT, self.server_has(*address, txt_values)).await {
                     Ok(Ok(has_all)) => return Ok(has_all),
@@ -70,6 +70,7 @@ impl NameServer {
             });
         let mut servers = Vec::new();
         for name in names {
+            // Prefer the addresses in the response ("glue" records), and fall back to the system resolver.
             let glue = response
                 .additionals
                 .iter()
@@ -85,7 +86,7 @@ impl NameServer {
                 addresses.extend(lookup.into_iter().flatten().flatten());
             }
             for address in &mut addresses {
-                // Only the primary's port is configurable.
+                // The primary may listen on a custom port. All other servers are assumed to use port 53.
                 if address.ip() == self.server.ip() {
                     *address = self.server;
                 }

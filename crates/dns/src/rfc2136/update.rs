@@ -39,8 +39,8 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
         let records = wire_records(&name, set)?;
         match change {
             Change::Delete(_) => {
-                // With a TTL of 0, these require that the set exists with exactly these values (RFC 2136 section
-                // 2.4.2).
+                // As prerequisites with a TTL of 0, the records require that the set exists with exactly these values
+                // (RFC 2136 section 2.4.2).
                 message.add_pre_requisites(records.into_iter().map(|mut record| {
                     record.ttl = 0;
                     record
@@ -48,9 +48,10 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
                 message.add_update(rrset_marker(&name, wire_type, DNSClass::ANY));
             }
             Change::Create(_) => {
-                for (absent, record_type) in conflicting_types(set, wire_type) {
+                for (absent_type, record_type) in conflicting_types(set, wire_type) {
+                    // Prerequisites are checked before any update, so exempt the sets that this batch deletes.
                     if !deleted.contains(&(&set.key.name, &record_type)) {
-                        message.add_pre_requisite(rrset_marker(&name, absent, DNSClass::NONE));
+                        message.add_pre_requisite(rrset_marker(&name, absent_type, DNSClass::NONE));
                     }
                 }
                 message.add_updates(records);
@@ -65,7 +66,7 @@ pub(super) fn build_update(zone: &Name, batch: &[Change]) -> Result<Message, Str
 }
 
 /// Returns the types that must be absent before `set` is created: its own type, and those that cannot coexist with it
-/// (RFC 1034 section 3.6.2).
+/// (RFC 1034 section 3.6.2). Each pair is one type, in hickory's representation and in this crate's.
 fn conflicting_types(set: &RecordSet, own_type: WireType) -> Vec<(WireType, RecordType)> {
     let mut types = vec![(own_type, set.key.record_type.clone())];
     types.extend(match set.key.record_type {
@@ -165,11 +166,11 @@ mod tests {
         };
         let batch = [Change::Delete(txt("a")), Change::Create(txt("b"))];
         let message = build_update(&zone(), &batch).unwrap();
-        let [condition, no_cname] = message.prerequisites() else {
+        let [old_value_exists, no_cname] = message.prerequisites() else {
             panic!("{message}");
         };
-        assert_eq!((condition.dns_class, condition.ttl), (DNSClass::IN, 0));
-        assert_eq!(condition.data.to_string(), "a");
+        assert_eq!((old_value_exists.dns_class, old_value_exists.ttl), (DNSClass::IN, 0));
+        assert_eq!(old_value_exists.data.to_string(), "a");
         assert_eq!(
             (no_cname.dns_class, no_cname.record_type()),
             (DNSClass::NONE, WireType::CNAME)

@@ -71,7 +71,6 @@ async fn connect(settings: &Route53Settings) -> Client {
     Client::from_conf(config.build())
 }
 
-/// Converts the SDK error of the request that `what` describes.
 fn convert_sdk_error<E>(what: &str, error: &SdkError<E>) -> ProviderError
 where
     E: ProvideErrorMetadata + Error + 'static,
@@ -91,7 +90,7 @@ where
 fn classify_error(code: &str, error: SourceError) -> ProviderError {
     match error {
         SourceError::Unconfigured { what, reason } => match code {
-            // Without an error code, the request was never sent.
+            // AWS sent no error code, so the request never left this node, for example because it has no credentials.
             "" => ProviderError::Denied { what, reason },
             "NoSuchHostedZone" => ProviderError::InvalidZone { what, reason },
             "PriorRequestNotComplete" => ProviderError::Throttled { what, reason },

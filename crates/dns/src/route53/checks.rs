@@ -1,5 +1,6 @@
-//! Manages Route 53 health checks. The caller reference identifies a check's owner, which avoids a request for its
-//! tags.
+//! Manages Route 53 health checks. Each check has a *caller reference*, a unique string that its creator chooses.
+//! hafleet encodes the fleet, zone and check key in it, and so recognises its checks without requesting their tags. A
+//! *calculated* check probes nothing, and is healthy if any of its child checks is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,11 +18,10 @@ use crate::provider::ProviderError;
 /// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
 const PAGE_SIZE: i32 = 1000;
 
-/// Scales the delay after the creation budget runs out, so that the next pass can create several checks. A pass returns
-/// early with the checks that exist, so that records can use them without waiting for the rest.
+/// When the creation rate limit is reached, the next sync is delayed until about this many checks can be created. The
+/// current sync returns the checks that exist, so that records can use them without waiting for the rest.
 const CREATIONS_PER_PASS: u32 = 10;
 
-/// The API client and the creation budget for health checks.
 #[derive(Debug, Clone)]
 pub(super) struct HealthCheckClient {
     pub(super) api: ApiClient,
@@ -56,7 +56,7 @@ impl Route53Zone {
         Ok(result)
     }
 
-    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later pass.
+    /// Finds, updates or creates one check and returns its ID, or `None` if the check has to wait for a later sync.
     async fn ensure_check(
         &self,
         fleet: &FleetName,
@@ -77,21 +77,22 @@ impl Route53Zone {
             .filter(|candidate| candidate.caller_reference().starts_with(&reference_prefix))
             .filter_map(|candidate| Some((candidate, candidate.health_check_config()?)))
             .collect();
-        if let Some((found, _)) = candidates
+        if let Some((matching_check, _)) = candidates
             .iter()
-            .find(|(_, found)| is_same_config(found, &config))
+            .find(|(_, existing_config)| is_same_config(existing_config, &config))
         {
-            return Ok(Some(found.id().to_owned()));
+            return Ok(Some(matching_check.id().to_owned()));
         }
+        // After an error that affects all checks, such as throttling, send no more requests in this sync.
         let error = result.error.as_ref();
         if error.is_some_and(|error| !matches!(error, ProviderError::Rejected { .. })) {
             return Ok(None);
         }
-        if let Some((found, _)) = candidates
+        if let Some((outdated_check, _)) = candidates
             .iter()
-            .find(|(_, found)| is_updatable_to(found, &config))
+            .find(|(_, existing_config)| is_updatable_to(existing_config, &config))
         {
-            return self.update_check(found, &config).await.map(Some);
+            return self.update_check(outdated_check, &config).await.map(Some);
         }
         if result.retry_after.is_none()
             && let Err(wait) = self.checks.creations.try_acquire()
@@ -167,7 +168,7 @@ impl Route53Zone {
         reference_prefix: &str,
         config: HealthCheckConfig,
     ) -> Result<String, ProviderError> {
-        // Route 53 permanently rejects the reference of a deleted check, so each reference is unique.
+        // Route 53 permanently rejects the reference of a deleted check, so add a random suffix.
         let reference = format!("{reference_prefix}{:016x}", rand::random::<u64>());
         let request = self
             .checks

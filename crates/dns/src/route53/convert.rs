@@ -24,16 +24,16 @@ pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
         }
         None => {
             let values = set.resource_records().iter().map(ResourceRecord::value);
-            let value = |value: &str| match record_type {
-                RecordType::Cname => normalize_name(value),
-                _ => value.to_owned(),
+            let normalize_value = |normalize_value: &str| match record_type {
+                RecordType::Cname => normalize_name(normalize_value),
+                _ => normalize_value.to_owned(),
             };
             let data = RecordData::Values {
                 ttl: set
                     .ttl()
                     .and_then(|ttl| u32::try_from(ttl).ok())
                     .unwrap_or(0),
-                values: values.map(value).collect(),
+                values: values.map(normalize_value).collect(),
             };
             (data, true)
         }

@@ -113,8 +113,9 @@ impl Provider for Route53Zone {
         Ok(records.into_values().collect())
     }
 
-    /// Relies on descendants being listed directly after their name (Amazon Route 53 API Reference,
-    /// `ListResourceRecordSets`, "Sort order").
+    /// Reads the first page, which may be the whole zone, and otherwise the pages that start at each of `names`. Relies
+    /// on descendants being listed directly after their name (Amazon Route 53 API Reference, `ListResourceRecordSets`,
+    /// "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();

@@ -1,4 +1,4 @@
-//! The provider contract and the publisher, tested with dynamic updates.
+//! Tests of the `Provider` methods and the publisher with dynamic updates, against a real Knot DNS server.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn ownership_txt(value: &str) -> RecordSet {
     record_set("_hafleet.www.example.com", RecordType::Txt, &[&quoted])
 }
 
-/// Counts the record sets, excluding those that the zone started with.
+/// Counts the record sets that the test wrote, by excluding those that Knot's zone file contains.
 async fn count_written_sets(server: &NameServer) -> usize {
     let records = server.records().await.unwrap();
     let is_initial = |set: &RecordSet| {
@@ -75,7 +75,7 @@ async fn records_can_be_created_read_and_deleted() {
     server.change(&batch).await.unwrap();
     assert_eq!(count_written_sets(&server).await, 0);
 
-    // A CNAME conflicts with records of any type, and the initial zone already has a record at this name.
+    // A CNAME conflicts with records of any type, and Knot's zone file already has a record at this name.
     let conflicting = record_set("mail.example.com", RecordType::Cname, &["www.example.com"]);
     assert!(is_rejected(
         &server.change(&[Change::Create(conflicting)]).await
@@ -87,15 +87,15 @@ async fn updates_are_atomic_compare_and_swap() {
     let knot = Knot::start();
     let server = name_server(&knot);
     let www = |address| record_set("www.example.com", RecordType::A, &[address]);
-    let first = [
+    let initial_batch = [
         Change::Create(ownership_txt("1")),
         Change::Create(www("192.0.2.1")),
     ];
-    server.change(&first).await.unwrap();
-    let swap = |from, to, address| {
+    server.change(&initial_batch).await.unwrap();
+    let swap = |old_owner, new_owner, address| {
         [
-            Change::Delete(ownership_txt(from)),
-            Change::Create(ownership_txt(to)),
+            Change::Delete(ownership_txt(old_owner)),
+            Change::Create(ownership_txt(new_owner)),
             Change::Upsert(www(address)),
         ]
     };
@@ -103,7 +103,7 @@ async fn updates_are_atomic_compare_and_swap() {
     assert!(is_rejected(
         &server.change(&swap("1", "3", "192.0.2.3")).await
     ));
-    assert!(is_rejected(&server.change(&first).await));
+    assert!(is_rejected(&server.change(&initial_batch).await));
     let mismatched = record_set(
         "www.example.com",
         RecordType::A,
@@ -136,9 +136,9 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     for (key, expected) in cases {
         let client = NameServer::new(knot.address(), "example.com", key).unwrap();
         let change = [Change::Create(ownership_txt("1"))];
-        let changed = client.change(&change).await.map(|_| ());
-        let read = client.records().await.map(|_| ());
-        for error in [changed.unwrap_err(), read.unwrap_err()] {
+        let change_result = client.change(&change).await.map(|_| ());
+        let read_result = client.records().await.map(|_| ());
+        for error in [change_result.unwrap_err(), read_result.unwrap_err()] {
             assert!(matches!(error, ProviderError::Denied { .. }), "{error:?}");
             assert!(error.to_string().contains(expected), "{error}");
         }
@@ -160,6 +160,7 @@ async fn denial_wrong_zone_and_outage_are_distinguished() {
     );
 }
 
+/// Returns the input of `leader` for `www.example.com` and its alias. `up` says which of the nodes n1 to n3 are up.
 fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> PublicationInput {
     let node = |last_octet: u8, is_up: bool| NodeObservation {
         addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
@@ -217,7 +218,7 @@ fn publication_input(knot: &Knot, leader: &str, term: u64, up: [bool; 3]) -> Pub
 fn publisher() -> Publisher {
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());
-    // Knot allows this key to update the zone, but not to transfer it.
+    // Knot allows the key `updater` to update the zone, but not to transfer (read) it.
     let updater = UpdateKey::new("updater", "hmac-sha256", TSIG_SECRET).unwrap();
     let keys = BTreeMap::from([("fleet".to_owned(), key()), ("updater".to_owned(), updater)]);
     Publisher::new(Arc::new(Providers::new(route53, keys)), budget)
@@ -236,8 +237,8 @@ async fn addresses(knot: &Knot) -> Vec<String> {
 #[tokio::test]
 async fn records_are_published_fenced_and_released() {
     let mut knot = Knot::start();
-    let (mut old, mut new) = (publisher(), publisher());
-    let round = old
+    let (mut old_leader, mut new_leader) = (publisher(), publisher());
+    let round = old_leader
         .run_round(&publication_input(&knot, "n1", 1, [true; 3]))
         .await;
     assert!(
@@ -246,8 +247,8 @@ async fn records_are_published_fenced_and_released() {
     );
     assert_eq!(addresses(&knot).await.len(), 3);
     let two_up = publication_input(&knot, "n2", 2, [false, true, true]);
-    new.run_round(&two_up).await;
-    let round = old
+    new_leader.run_round(&two_up).await;
+    let round = old_leader
         .run_round(&publication_input(&knot, "n1", 1, [true, false, true]))
         .await;
     assert_eq!(round.rival.unwrap().term, Term(2));
@@ -256,16 +257,16 @@ async fn records_are_published_fenced_and_released() {
     // Publishing resumes after an outage of the name server.
     knot.stop();
     let one_up = publication_input(&knot, "n2", 2, [false, true, false]);
-    let round = new.run_round(&one_up).await;
+    let round = new_leader.run_round(&one_up).await;
     assert!(round.names[0].held_back.concat().contains("is unreachable"));
     knot.restart();
     let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
     while addresses(&knot).await != ["192.0.2.2"] {
         assert!(tokio::time::Instant::now() < deadline, "{round:?}");
-        let round = new.run_round(&one_up).await;
+        let round = new_leader.run_round(&one_up).await;
         tokio::time::sleep(round.next_round_in.min(Duration::from_millis(200))).await;
     }
-    let released = new.release(&one_up, &[]).await.unwrap();
+    let released = new_leader.release(&one_up, &[]).await.unwrap();
     assert_eq!(released, ["shop.example.com", "www.example.com"]);
     assert_eq!(count_written_sets(&name_server(&knot)).await, 0);
 }
@@ -319,7 +320,7 @@ async fn each_name_is_written_with_its_own_key() {
     assert!(records.iter().any(|set| set.key == api.key), "{records:?}");
     assert_eq!(addresses(&knot).await.len(), 3);
 
-    // A key that the server does not know blocks only the name that uses it.
+    // A key that the server does not know blocks only the name that uses it. Here it replaces the key `updater`.
     let unknown = UpdateKey::new("unknown", "hmac-sha256", TSIG_SECRET).unwrap();
     let budget = Budget::new(1000);
     let route53 = Route53::new(Route53Settings::default(), budget.clone());

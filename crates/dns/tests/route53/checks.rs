@@ -27,7 +27,7 @@ async fn sets_with_identifier(harness: &Harness) -> Vec<RecordSet> {
     records
 }
 
-/// Runs rounds until no health check work is pending.
+/// Runs rounds until no health check work is pending. Pending work schedules the next round within a second.
 async fn run_until_settled(publisher: &mut Publisher, input: &PublicationInput) -> RoundReport {
     wait_for("health checks to settle", async || {
         let round = publisher.run_round(input).await;
@@ -84,7 +84,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
             .any(|tag| tag.key() == Some("hafleet:fleet") && tag.value() == Some("shop"))
     );
 
-    // A new leader reuses the checks, and deletes the check of a failed node.
+    // A new leader reuses the existing checks, and deletes the check of n3, which has failed.
     let mut successor = crate::publishing::publisher(&harness);
     input.claimant.term = hafleet_model::Term(2);
     input.nodes.insert(id("n3"), node(3, false));
@@ -98,7 +98,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
             .all(|check| created.iter().any(|old| old.id() == check.id()))
     );
 
-    // A new port updates the checks in place, but a new type replaces them.
+    // Changing the port updates the checks in place. Adding a path changes their type to HTTP, which replaces them.
     input.publication.records[0].health_check = health_check(8443, None);
     run_until_settled(&mut successor, &input).await;
     let mut changed: Vec<_> = list_checks(&harness).await;
@@ -130,7 +130,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
                 .any(|check| Some(check.id()) == set.health_check.as_deref())
         );
     }
-    // The check must use HTTPS, because HAProxy closes plaintext connections to a TLS port.
+    // If the port uses TLS, the check must use HTTPS, because HAProxy closes plaintext connections to that port.
     input.tls_ports = [80].into();
     run_until_settled(&mut successor, &input).await;
     for check in self::list_checks(&harness).await {
@@ -141,6 +141,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
         );
         assert_eq!(config.fully_qualified_domain_name(), host);
     }
+    // Removing the health check from the spec deletes all checks.
     input.publication.records[0].health_check = None;
     run_until_settled(&mut successor, &input).await;
     assert_eq!(list_checks(&harness).await.len(), 0);

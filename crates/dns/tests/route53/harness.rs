@@ -22,6 +22,7 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
+    /// Starts moto with `settings`, the `STRICT_R53_*` environment variables that simulate Route 53's limits.
     pub(crate) fn start(settings: &[(&str, &str)]) -> Self {
         let moto = Moto::start(settings);
         let proxy = FaultProxy::start(moto.address());

@@ -13,7 +13,6 @@ const NAME: &str = "each.example.com";
 /// The time limit for removing a dead node from DNS, excluding failure detection (`docs/contributing/benchmarks.md`).
 const MAX_REMOVAL_TIME: Duration = Duration::from_secs(2);
 
-/// Returns an input with 120 nodes and one name.
 fn large_fleet_input(routing: Routing) -> PublicationInput {
     let mut input = publication_input("n1", 1, vec![published_name(NAME, routing)]);
     input.nodes = (1..=120)
@@ -33,8 +32,8 @@ async fn values(harness: &Harness) -> Vec<String> {
     values.flatten().collect()
 }
 
-/// Fails the published node `last_octet` in the round that applies `input`, and asserts that the round removes it.
-/// Returns the number of published addresses and the held-back messages.
+/// Marks the published node `n{last_octet}` as failed in `input`, runs one round, and asserts that it removes the node.
+/// Returns the number of addresses that remain published, and the reasons why changes were held back.
 async fn fail_node_and_assert_removal(
     harness: &Harness,
     publisher: &mut Publisher,
@@ -68,14 +67,14 @@ async fn fail_node_and_assert_removal(
 
 #[tokio::test]
 async fn dead_node_is_removed_while_additions_are_rejected() {
-    // Route 53 rejects all weighted sets and all new health checks.
+    // Route 53 rejects all weighted sets (which contain the word `Weight`) and all new health checks.
     let harness = Harness::start(&[("STRICT_R53_REFUSE", "Weight"), ("STRICT_R53_CHECKS", "0")]);
     harness.create_zone("example.com", false).await;
     let mut input = large_fleet_input(Routing::Multivalue);
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
 
-    // There are more nodes than the limit of 100.
+    // The fleet has more nodes than the 100 that multivalue routing can publish.
     let (count, held_back) =
         fail_node_and_assert_removal(&harness, &mut publisher, &mut input, 7).await;
     assert_eq!(count, 100, "an excluded node must take the free slot");
@@ -106,7 +105,7 @@ async fn dead_node_is_removed_while_additions_are_rejected() {
         "{held_back}"
     );
 
-    // There are more addresses than the limit of 400.
+    // The fleet has more addresses than the 400 that simple routing can publish.
     input.publication.records[0].health_check = None;
     input.publication.records[0].routing = Routing::Simple;
     let kinds = [NodeAddress::Public, NodeAddress::Private];

@@ -1,4 +1,4 @@
-//! Tests of the Route 53 provider and the publisher against moto, patched for atomic batches and exact deletes.
+//! Tests of the Route 53 provider and the publisher against moto, an AWS mock that `tests/src/aws` makes stricter.
 
 #![cfg(test)]
 

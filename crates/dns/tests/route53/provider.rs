@@ -1,4 +1,4 @@
-//! The provider contract, tested against a mock Route 53.
+//! Tests of the `Provider` methods against a mock Route 53.
 
 use hafleet_aws::StaticKey;
 use hafleet_dns::provider::{Change, ChangeStatus};
@@ -22,7 +22,7 @@ fn ownership(nonce: u64) -> RecordSet {
     .record("www.example.com")
 }
 
-/// Returns a fenced batch that advances the ownership from sequence `from` and sets `address`.
+/// Returns a batch that sets `address`, and that succeeds only if the ownership record has the sequence number `from`.
 fn fenced_write(from: u64, address: &str) -> Vec<Change> {
     vec![
         Change::Delete(ownership(from)),
@@ -37,7 +37,7 @@ async fn zone_lookup_accepts_name_or_id_and_rejects_ambiguity() {
     let route53 = harness.route53();
     let public = harness.create_zone("example.com", false).await;
     harness.create_zone("sub.example.com", false).await;
-    // Unlike AWS's zone IDs, moto's do not start with Z, so the prefix is needed.
+    // A bare ID is recognised by its leading `Z`. moto's IDs have none, so they need the `/hostedzone/` prefix.
     for name in [
         "example.com",
         "Example.com.",
@@ -101,11 +101,11 @@ async fn stale_ownership_rejects_the_whole_batch() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", false).await;
     let zone = harness.route53().zone("example.com").await.unwrap();
-    let first = [
+    let initial_batch = [
         Change::Create(ownership(1)),
         Change::Create(a_record("www.example.com", "192.0.2.1")),
     ];
-    zone.change(&first).await.unwrap();
+    zone.change(&initial_batch).await.unwrap();
     zone.change(&fenced_write(1, "192.0.2.2")).await.unwrap();
     let error = zone
         .change(&fenced_write(1, "192.0.2.3"))
@@ -116,7 +116,7 @@ async fn stale_ownership_rejects_the_whole_batch() {
         error.to_string().contains("_hafleet.www.example.com"),
         "{error}"
     );
-    let error = zone.change(&first).await.unwrap_err();
+    let error = zone.change(&initial_batch).await.unwrap_err();
     assert!(matches!(error, ProviderError::Rejected { .. }), "{error:?}");
     let records = zone.records().await.unwrap();
     assert!(
@@ -126,7 +126,7 @@ async fn stale_ownership_rejects_the_whole_batch() {
     assert!(records.contains(&ownership(2)));
 }
 
-/// Sends four changes concurrently while `setting` admits only one, and returns the errors.
+/// Sends four changes concurrently to a moto whose environment variable `setting` admits only one. Returns the errors.
 async fn concurrent_change_errors(setting: (&str, &str)) -> Vec<ProviderError> {
     let harness = Harness::start(&[setting]);
     harness.create_zone("example.com", false).await;
@@ -225,7 +225,7 @@ async fn truncated_response_is_an_error() {
         <Value>192.0.2.1</Value></ResourceRecord></ResourceRecords></ResourceRecordSet></ResourceRecordSets>";
     let truncated_change = "<?xml version=\"1.0\"?><ChangeResourceRecordSetsResponse><ChangeInfo><Id>/change/C1</Id>\
         <Status>PENDING</Status><SubmittedAt>2026-01-01T00:00:00Z</SubmittedAt></ChangeInfo>";
-    let zone = async |body| {
+    let zone_responding_with = async |body| {
         let settings = Route53Settings {
             endpoint: Some(start_fixed_response_server(body).await),
             region: Some("eu-west-1".into()),
@@ -238,14 +238,14 @@ async fn truncated_response_is_an_error() {
         let route53 = Route53::new(settings, Budget::new(1000));
         route53.zone("Z0123").await.unwrap()
     };
-    let error = zone(truncated_list).await.records().await.unwrap_err();
+    let error = zone_responding_with(truncated_list).await.records().await.unwrap_err();
     assert!(
         matches!(error, ProviderError::Unreachable { .. }),
         "{error:?}"
     );
     assert!(error.to_string().contains("is truncated"), "{error}");
     let batch = [Change::Create(a_record("a.example.com", "192.0.2.1"))];
-    let error = zone(truncated_change)
+    let error = zone_responding_with(truncated_change)
         .await
         .change(&batch)
         .await

@@ -38,10 +38,10 @@ pub(crate) fn node(last_octet: u8, is_up: bool) -> NodeObservation {
     }
 }
 
-pub(crate) fn published_name(text: &str, routing: Routing) -> PublishedName {
+pub(crate) fn published_name(name: &str, routing: Routing) -> PublishedName {
     PublishedName {
         zone: "example.com".into(),
-        name: text.into(),
+        name: name.into(),
         provider: Default::default(),
         ttl: TimeSpan::from_secs(30),
         addresses: vec![NodeAddress::Public],
@@ -78,6 +78,7 @@ pub(crate) fn publication_input(
     }
 }
 
+/// Returns the sorted values of all record sets at `name`. An alias appears as `-> target`.
 async fn values(harness: &Harness, name: &str) -> Vec<String> {
     let zone = harness.route53().zone("example.com").await.unwrap();
     let records = zone.records().await.unwrap();
@@ -162,15 +163,15 @@ async fn stale_leader_changes_nothing() {
     let harness = Harness::start(&[]);
     harness.create_zone("example.com", false).await;
     let records = vec![published_name("www.example.com", Routing::Simple)];
-    let (mut old, mut new) = (publisher(&harness), publisher(&harness));
-    old.run_round(&publication_input("n1", 1, records.clone()))
+    let (mut old_leader, mut new_leader) = (publisher(&harness), publisher(&harness));
+    old_leader.run_round(&publication_input("n1", 1, records.clone()))
         .await;
     let mut current_input = publication_input("n2", 2, records.clone());
     current_input.nodes.insert(id("n1"), node(1, false));
-    new.run_round(&current_input).await;
+    new_leader.run_round(&current_input).await;
     let mut stale_input = publication_input("n1", 1, records);
     stale_input.nodes.insert(id("n2"), node(2, false));
-    let round = old.run_round(&stale_input).await;
+    let round = old_leader.run_round(&stale_input).await;
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(
         values(&harness, "www.example.com").await,
@@ -186,7 +187,7 @@ async fn records_converge_after_outages_and_throttling() {
     let mut input = publication_input("n1", 1, records);
     let mut publisher = publisher(&harness);
     publisher.run_round(&input).await;
-    for number in 1..=3_u8 {
+    for failed_node in 1..=3_u8 {
         harness.proxy.set_fault(AwsFault::Down);
         for id in ["n1", "n2", "n3"] {
             input
@@ -195,7 +196,7 @@ async fn records_converge_after_outages_and_throttling() {
         }
         input
             .nodes
-            .insert(id(&format!("n{number}")), node(number, false));
+            .insert(id(&format!("n{failed_node}")), node(failed_node, false));
         let round = publisher.run_round(&input).await;
         assert!(
             held_back(&round).contains("is unreachable"),
@@ -210,7 +211,7 @@ async fn records_converge_after_outages_and_throttling() {
             is_done.then_some(())
         })
         .await;
-        let removed = format!("192.0.2.{number}");
+        let removed = format!("192.0.2.{failed_node}");
         assert!(!values(&harness, "www.example.com").await.contains(&removed));
     }
 }

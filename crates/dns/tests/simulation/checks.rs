@@ -13,7 +13,7 @@ use crate::zone::{Faults, Zone};
 /// Enough time to sync health checks and attach them to the records.
 const SYNC_TIME: Duration = Duration::from_secs(2);
 
-/// Reduces `input` to `each.test` and gives that name a health check.
+/// Removes `www.test` from `input`, and gives the remaining name, `each.test`, a health check.
 pub(crate) fn with_checks(mut input: PublicationInput) -> PublicationInput {
     input.publication.records.remove(0);
     input.publication.records[0].health_check = Some(DnsHealthCheck {
@@ -33,39 +33,39 @@ fn attached_check_ids(zone: &Zone) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn health_checks_never_delay_records() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old.round(&with_checks(publication_input("a", 1))).await;
+    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader.round(&with_checks(publication_input("a", 1))).await;
     assert_eq!(
         zone.values("each.test").len(),
         3,
         "records must be published before any check exists"
     );
-    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+    old_leader.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
 
     // The check of a failed node is deleted after its record.
     let n1_dead = with_checks(with_dead_node(publication_input("a", 1), "n1"));
-    old.client.take_calls();
-    old.round(&n1_dead).await;
-    assert_eq!(old.client.take_calls(), ["change", "records"]);
+    old_leader.client.take_calls();
+    old_leader.round(&n1_dead).await;
+    assert_eq!(old_leader.client.take_calls(), ["change", "records"]);
     assert_eq!(
         attached_check_ids(&zone),
         ["id of each.test n2", "id of each.test n3"]
     );
-    old.run_for(&n1_dead, SYNC_TIME).await;
-    assert!(old.client.take_calls().contains(&"prune_checks"));
+    old_leader.run_for(&n1_dead, SYNC_TIME).await;
+    assert!(old_leader.client.take_calls().contains(&"prune_checks"));
 
-    // A leader without access to health checks keeps the attached ones.
-    new.client.set_faults(Faults {
+    // A leader that is denied access to health checks keeps the checks that are attached to published records.
+    new_leader.client.set_faults(Faults {
         are_checks_denied: true,
         ..Faults::default()
     });
     let input = with_checks(with_dead_node(publication_input("b", 2), "n2"));
-    new.round(&input).await;
+    new_leader.round(&input).await;
     assert_eq!(zone.values("each.test"), ["192.0.2.1", "192.0.2.3"]);
     assert_eq!(attached_check_ids(&zone), ["id of each.test n3"]);
-    let round = new.run_for(&input, SYNC_TIME).await;
+    let round = new_leader.run_for(&input, SYNC_TIME).await;
     assert!(held_back(&round).contains("failed to update health checks"));
     assert!(round.zone_errors.is_empty());
 }
@@ -90,17 +90,17 @@ async fn failed_check_sync_backs_off() {
 #[tokio::test(start_paused = true)]
 async fn new_leader_prunes_checks_that_its_spec_lacks() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
-    new.run_for(&publication_input("b", 2), SYNC_TIME).await;
-    let mut calls = new.client.take_calls();
+    new_leader.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    let mut calls = new_leader.client.take_calls();
     calls.retain(|call| *call != "status");
     assert_eq!(calls, ["records", "change", "records", "prune_checks"]);
     assert_eq!(attached_check_ids(&zone), [""; 0]);
-    new.run_for(&publication_input("b", 2), SYNC_TIME).await;
-    assert!(!new.client.take_calls().contains(&"prune_checks"));
+    new_leader.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    assert!(!new_leader.client.take_calls().contains(&"prune_checks"));
 }
 
 #[tokio::test(start_paused = true)]

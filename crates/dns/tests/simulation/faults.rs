@@ -47,6 +47,7 @@ fn superseded_leader_never_overwrites_its_successor() {
         let zone = Arc::new(Zone::default());
         let stats = simulate(seed, &zone);
         assert_eq!(zone.violations(), [""; 0], "seed {seed}");
+        // After the faults stop, n1 and n2 are up and n3 is down.
         let expected = ["192.0.2.1", "192.0.2.2"];
         let published = match omits_name(seed) {
             true => vec!["www.test"],
@@ -90,7 +91,7 @@ fn invariant_checks_detect_provider_without_exact_deletes() {
     );
 }
 
-/// Returns whether the last leader's spec omits a name for this seed.
+/// Returns whether the spec of the leader with the highest term omits `each.test` for this seed.
 fn omits_name(seed: u64) -> bool {
     seed.is_multiple_of(3)
 }
@@ -107,15 +108,15 @@ fn simulate(seed: u64, zone: &Arc<Zone>) -> RunStats {
 
 async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
     let mut rng = StdRng::seed_from_u64(seed);
-    let count = rng.random_range(2..=5u64);
+    let leader_count = rng.random_range(2..=5u64);
     let started = Instant::now();
-    let leaders: Vec<_> = (1..=count)
+    let leaders: Vec<_> = (1..=leader_count)
         .map(|term| {
             let client = FaultyClient::new(zone, rng.next_u64());
             let leader = Leader {
                 term,
-                is_last: term == count,
-                omits_name: term == count && omits_name(seed),
+                is_last: term == leader_count,
+                omits_name: term == leader_count && omits_name(seed),
                 client,
                 rng: StdRng::seed_from_u64(rng.next_u64()),
                 faults_end_at: started + FAULT_DURATION,
@@ -124,7 +125,7 @@ async fn run(seed: u64, zone: &Arc<Zone>) -> RunStats {
         })
         .collect();
     let mut stats = RunStats {
-        leaders: count,
+        leaders: leader_count,
         ..RunStats::default()
     };
     for leader in leaders {
@@ -146,8 +147,8 @@ struct Leader {
 }
 
 impl Leader {
-    /// Starts leading after a random delay, and continues even after seeing a rival, so that only the fence stops it.
-    /// Returns the number of rounds, and the number that met a rival.
+    /// Starts leading after a random delay, and continues even after detecting a rival, so that only the fence stops
+    /// its writes. Returns the number of rounds, and the number of rounds that detected a rival.
     async fn lead(mut self) -> (usize, usize) {
         let seed = self.rng.next_u64();
         let zones = Arc::new(SingleZone(self.client.clone()));

@@ -32,10 +32,10 @@ pub(crate) fn nodes(up: &[bool]) -> BTreeMap<NodeId, NodeObservation> {
         .collect()
 }
 
-pub(crate) fn published_name(text: &str) -> PublishedName {
+pub(crate) fn published_name(name: &str) -> PublishedName {
     PublishedName {
         zone: "test".into(),
-        name: text.into(),
+        name: name.into(),
         provider: Default::default(),
         ttl: TimeSpan::from_secs(30),
         addresses: vec![NodeAddress::Public],

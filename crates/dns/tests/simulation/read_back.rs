@@ -65,7 +65,7 @@ async fn large_zone_is_reread_by_name_within_half_the_budget() {
     harness.client.take_calls();
     let round = harness.run_for(&input, MINUTE).await;
     let calls = harness.client.take_calls();
-    // Three names take seven requests, which is half the budget of 14 seconds.
+    // Rereading three names takes seven requests. At half of one request per second, that is one reread every 14 s.
     let reads = calls.iter().filter(|call| **call == "records_at").count();
     assert!((3..=5).contains(&reads), "{calls:?}");
     assert!(
@@ -108,19 +108,20 @@ async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
     let zone = Arc::new(Zone::default());
     let (mut successor, mut isolated) =
         (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    let mut outdated = publication_input("b", 3);
-    outdated.claimant.has_quorum = false;
-    outdated
+    let mut outdated_input = publication_input("b", 3);
+    outdated_input.claimant.has_quorum = false;
+    outdated_input
         .publication
         .records
         .push(published_name("removed.test"));
     for _ in 0..12 {
         successor.round(&publication_input("a", 2)).await;
-        isolated.round(&outdated).await;
+        isolated.round(&outdated_input).await;
         assert_eq!(zone.owner("removed.test"), None);
         advance(MINUTE / 3).await;
     }
-    let round = isolated.run_for(&outdated, MINUTE * 2).await;
+    // Once the other leader stops renewing, its lease expires and the isolated leader may create the name.
+    let round = isolated.run_for(&outdated_input, MINUTE * 2).await;
     assert_eq!(held_back(&round), "");
     assert!(zone.owner("removed.test").is_some());
 }
@@ -129,6 +130,7 @@ async fn leader_without_quorum_creates_no_name_while_another_leader_renews() {
 #[derive(Clone)]
 struct HostedZone {
     id: String,
+    /// The ID and the client of the zone that exists now.
     current: Arc<Mutex<(String, Arc<FaultyClient>)>>,
 }
 
@@ -182,8 +184,8 @@ impl Provider for HostedZone {
 #[tokio::test(start_paused = true)]
 async fn recreated_zone_is_looked_up_again() {
     let create = |id: &str, zone| (id.to_owned(), FaultyClient::new(zone, 1));
-    let (old, new) = (Arc::new(Zone::default()), Arc::new(Zone::default()));
-    let current = Arc::new(Mutex::new(create("Z1", &old)));
+    let (old_zone, new_zone) = (Arc::new(Zone::default()), Arc::new(Zone::default()));
+    let current = Arc::new(Mutex::new(create("Z1", &old_zone)));
     let zones = HostedZone {
         id: String::new(),
         current: Arc::clone(&current),
@@ -191,11 +193,11 @@ async fn recreated_zone_is_looked_up_again() {
     let mut publisher = Publisher::seeded(Arc::new(zones), Budget::new(100), 1);
     let input = publication_input("a", 1);
     let mut round = publisher.run_round(&input).await;
-    *current.lock().unwrap() = create("Z2", &new);
+    *current.lock().unwrap() = create("Z2", &new_zone);
     for _ in 0..5 {
         advance(round.next_round_in).await;
         round = publisher.run_round(&input).await;
     }
-    assert_eq!(new.values("www.test").len(), 3);
+    assert_eq!(new_zone.values("www.test").len(), 3);
     assert!(round.zone_errors.is_empty() && round.names.iter().all(|name| name.zone == "Z2"));
 }

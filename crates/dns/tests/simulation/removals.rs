@@ -1,4 +1,4 @@
-//! A dead node is removed from DNS even if other changes fail, and invariant I8 still holds.
+//! A dead node is removed from DNS even if other changes fail, and no name is ever left without nodes (invariant I8).
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ fn with_failed_node(mut input: PublicationInput, last_octet: u8) -> PublicationI
     input
 }
 
-/// Fails the node `last_octet` in the round that applies `input`, and asserts that the round removes it within
-/// `max_calls` calls.
+/// Marks the node `n{last_octet}` as failed in `input`, runs one round, and asserts that the round removes the node
+/// with at most `max_calls` provider calls.
 async fn assert_node_removed(
     harness: &mut Harness,
     input: PublicationInput,
@@ -44,7 +44,7 @@ async fn assert_node_removed(
         "the node is still published after a round"
     );
     let mut calls = harness.client.take_calls();
-    // The verification read does not delay the removal, so it does not count.
+    // The final read only verifies the write and does not delay the removal, so it does not count.
     calls.pop_if(|call| *call == "records");
     assert!(calls.len() <= max_calls, "{calls:?}");
     assert_eq!(harness.zone.violations(), [""; 0]);
@@ -93,6 +93,7 @@ async fn nodes_beyond_capacity_are_excluded_and_reported() {
     assert_node_removed(&mut harness, input.clone(), 7, 1).await;
     assert_eq!(harness.zone.values("each.test").len(), 100);
 
+    // Simple routing is limited to 400 addresses instead. Three extra nodes per node bring the total to 480.
     input.publication.records[0].routing = Routing::Simple;
     input.publication.records[0].addresses = vec![NodeAddress::Public, NodeAddress::Private];
     let original_nodes = input.nodes.clone();
@@ -118,15 +119,15 @@ async fn removal_is_sent_separately_after_a_rejection() {
     harness.round(&input).await;
     // One node gets an address that the provider rejects, in the same round in which another node fails.
     let mut invalid_input = input.clone();
-    let public = REJECTED_ADDRESS.parse().unwrap();
+    let rejected_address = REJECTED_ADDRESS.parse().unwrap();
     let changed_node = invalid_input.nodes.get_mut(&id("n1")).unwrap();
-    changed_node.addresses.insert(NodeAddress::Public, public);
+    changed_node.addresses.insert(NodeAddress::Public, rejected_address);
     assert_node_removed(&mut harness, invalid_input.clone(), 7, 4).await;
     assert_eq!(harness.zone.values("each.test").len(), 98);
 
     // The next removal takes one batch, and the other changes are tried after it.
-    let next = with_failed_node(with_failed_node(invalid_input, 7), 8);
-    let round = harness.round(&next).await;
+    let two_failed = with_failed_node(with_failed_node(invalid_input, 7), 8);
+    let round = harness.round(&two_failed).await;
     let calls = harness.client.take_calls();
     assert_eq!(calls[0], "change");
     assert!(
@@ -141,7 +142,7 @@ async fn removal_is_sent_separately_after_a_rejection() {
             .iter()
             .any(|reason| reason.contains("rejected the change"))
     );
-    harness.run_for(&next, Duration::from_secs(250)).await;
+    harness.run_for(&two_failed, Duration::from_secs(250)).await;
     let calls = harness.client.take_calls();
     let changes = calls.iter().filter(|call| **call == "change").count();
     assert!(changes <= 7, "{changes} within 250 s, six of them renewals");
@@ -244,15 +245,15 @@ async fn repeated_drift_is_reported() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.round(&input).await;
-    let foreign = || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
-    for times in 0..4 {
+    let foreign_set = || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
+    for external_edits in 0..4 {
         let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let messages = held_back(&round);
         assert_eq!(
             messages.contains("repeatedly modified externally"),
-            times >= 3,
-            "{times}: {messages}"
+            external_edits >= 3,
+            "{external_edits}: {messages}"
         );
-        harness.zone.put(foreign());
+        harness.zone.put(foreign_set());
     }
 }

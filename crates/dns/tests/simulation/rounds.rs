@@ -1,5 +1,8 @@
 //! Scripted rounds of the publisher, and the harness that the other simulation tests share. `publication_input(leader,
 //! term)` has the nodes n1 to n3 (192.0.2.1 to .3) and the names `www.test`, `shop.test` and `each.test`.
+//!
+//! The call log has `records` for a read of the zone, `change` for a write, and `status` for a poll of a change's
+//! propagation. A *foreign* record set is one that another program created.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +42,6 @@ impl Harness {
         self.publisher.run_round(input).await
     }
 
-    /// Adds a foreign record set at `each.test`.
     pub(crate) fn put_foreign_set(&self) {
         let set = RecordSet::simple("each.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
         self.zone.put(RecordSet {
@@ -114,7 +116,7 @@ async fn all_names_are_published_in_one_write() {
     assert_eq!(harness.zone.values("each.test"), ["192.0.2.1", "192.0.2.2"]);
     advance(Duration::from_secs(2)).await;
     let round = harness.round(&with_dead_node(input, "n3")).await;
-    // `shop.test` still awaits the first change, and the other names await the second.
+    // One poll per change: `shop.test` awaits the propagation of the first change, and the other names the second.
     assert_eq!(harness.client.take_calls(), ["status", "status"]);
     let change = status_of(&round, "www.test").last_change.unwrap();
     assert!(change.in_sync_at.is_some());
@@ -137,6 +139,7 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
     );
     assert!(calls.len() < 200, "{}", calls.len());
     assert!(count("records") >= 60 && count("status") == 0);
+    // Each of the three leases was renewed at least once per minute.
     assert!(harness.zone.write_count() - writes >= 3 * 60);
 }
 
@@ -170,7 +173,7 @@ async fn rejected_record_does_not_block_other_names() {
         .map(|number| published_name(&format!("w{number}.test")))
         .collect();
     harness.round(&input).await;
-    // Only one name publishes private addresses, one of which is rejected.
+    // Only `w4.test` publishes private addresses, and n2's is rejected. The other names get a new public address.
     input.publication.records[4].addresses = vec![hafleet_model::spec::NodeAddress::Private];
     for (id, node) in &mut input.nodes {
         let private = hafleet_model::spec::NodeAddress::Private;
@@ -230,19 +233,19 @@ async fn throttling_backs_off_and_coalesces_changes() {
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old.round(&publication_input("a", 1)).await;
-    new.round(&with_dead_node(publication_input("b", 2), "n1"))
+    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader.round(&publication_input("a", 1)).await;
+    new_leader.round(&with_dead_node(publication_input("b", 2), "n1"))
         .await;
-    let round = old
+    let round = old_leader
         .round(&with_dead_node(publication_input("a", 1), "n2"))
         .await;
-    assert_eq!(old.client.take_calls()[3..], ["change", "records"]);
+    assert_eq!(old_leader.client.take_calls()[3..], ["change", "records"]);
     let rival = round.rival.clone().unwrap();
     assert_eq!((rival.term, rival.leader), (Term(2), id("b")));
     assert!(held_back(&round).contains("b publishes in term 2"));
     assert_eq!(zone.values("www.test"), ["192.0.2.2", "192.0.2.3"]);
-    let round = old.round(&publication_input("c", 2)).await;
+    let round = old_leader.round(&publication_input("c", 2)).await;
     assert!(held_back(&round).contains("same term"));
     assert_eq!(round.rival.unwrap().term, Term(2));
     assert_eq!(zone.violations(), [""; 0]);
@@ -251,14 +254,14 @@ async fn superseded_leader_is_fenced_and_reports_its_rival() {
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_does_not_recreate_a_released_name() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old.round(&publication_input("a", 1)).await;
+    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader.round(&publication_input("a", 1)).await;
     let mut fewer_names = publication_input("b", 2);
     fewer_names.publication.records.pop();
-    new.round(&fewer_names).await;
+    new_leader.round(&fewer_names).await;
     assert_eq!(zone.values("each.test"), [""; 0]);
     for _ in 0..3 {
-        let round = old
+        let round = old_leader
             .round(&with_dead_node(publication_input("a", 1), "n2"))
             .await;
         assert_eq!(round.rival.unwrap().term, Term(2));
@@ -271,20 +274,20 @@ async fn superseded_leader_does_not_recreate_a_released_name() {
 #[tokio::test(start_paused = true)]
 async fn leader_without_quorum_waits_for_lease_expiry() {
     let zone = Arc::new(Zone::default());
-    let (mut old, mut new) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     let mut minority = publication_input("b", 2);
     minority.claimant.has_quorum = false;
-    old.round(&publication_input("a", 1)).await;
+    old_leader.round(&publication_input("a", 1)).await;
     // Each renewal by the old leader restarts the wait.
     for _ in 0..12 {
-        old.round(&publication_input("a", 1)).await;
-        let round = new.round(&minority).await;
+        old_leader.round(&publication_input("a", 1)).await;
+        let round = new_leader.round(&minority).await;
         assert!(held_back(&round).contains("no quorum"));
         advance(Duration::from_secs(20)).await;
     }
     let stopped_at = Instant::now();
     while zone.owner("www.test").unwrap().term == Term(1) {
-        let round = new.round(&minority).await;
+        let round = new_leader.round(&minority).await;
         advance(round.next_round_in).await;
     }
     let waited = stopped_at.elapsed().as_secs();

@@ -1,5 +1,5 @@
-//! An in-memory zone with Route 53's documented semantics (atomic batches and exact deletes), which checks invariants
-//! on every applied batch.
+//! An in-memory zone that behaves like Route 53: batches are atomic, and a delete must match the existing set exactly.
+//! `Zone` records invariant violations in every applied batch, and each leader reaches it through a `FaultyClient`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -75,7 +75,6 @@ impl Zone {
         values.flatten().collect()
     }
 
-    /// Returns the parsed ownership record of `name`.
     pub(crate) fn owner(&self, name: &str) -> Option<Ownership> {
         let key = RecordKey::new(&Ownership::record_name(name), RecordType::Txt);
         let state = self.state();
@@ -102,7 +101,7 @@ impl Zone {
 }
 
 impl State {
-    fn submit(&mut self, batch: &[Change], busy: Duration) -> Result<(), ProviderError> {
+    fn submit(&mut self, batch: &[Change], busy_period: Duration) -> Result<(), ProviderError> {
         let now = Instant::now();
         if self.busy_until.is_some_and(|until| now < until) {
             return Err(throttled("PriorRequestNotComplete"));
@@ -119,7 +118,7 @@ impl State {
                 what: "zone".into(),
                 reason,
             })?;
-        self.busy_until = Some(now + busy);
+        self.busy_until = Some(now + busy_period);
         Ok(())
     }
 
@@ -160,6 +159,8 @@ impl State {
         Ok(())
     }
 
+    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or leaves a name without
+    /// records.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();
@@ -238,7 +239,6 @@ fn validate_set(
 /// The faults injected into one leader's calls. Probabilities are percentages.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Faults {
-    /// Whether the provider is unreachable.
     pub(crate) is_down: bool,
     /// Whether reads fail while changes succeed.
     pub(crate) are_reads_down: bool,
@@ -252,7 +252,6 @@ pub(crate) struct Faults {
     pub(crate) stall_percent: u8,
     /// The maximum latency in each direction.
     pub(crate) delay: Duration,
-    /// Whether requests to sync health checks are denied.
     pub(crate) are_checks_denied: bool,
     /// The time after a change during which the zone throttles further changes.
     pub(crate) busy_period: Duration,
@@ -365,9 +364,9 @@ impl Provider for FaultyClient {
         }
         if self.happens(faults.late_percent) {
             let (zone, batch) = (self.zone.clone(), batch.to_vec());
-            let late = self.random_duration(Duration::from_secs(40));
+            let apply_delay = self.random_duration(Duration::from_secs(40));
             tokio::spawn(async move {
-                sleep(late).await;
+                sleep(apply_delay).await;
                 let _ = zone.state().apply(&batch);
             });
             return Err(unreachable_error(

@@ -32,9 +32,9 @@ async fn stale_client_cannot_steal_reassociated_address() {
 
     let unassociated = describe(&ec2, &id).await;
     assert_eq!(unassociated.association, None);
-    let first = private_addresses(&ec2, &nodes[0]).await;
-    let [primary, secondary] = &first[..] else {
-        panic!("{first:?}")
+    let first_node_addresses = private_addresses(&ec2, &nodes[0]).await;
+    let [primary, secondary] = &first_node_addresses[..] else {
+        panic!("{first_node_addresses:?}")
     };
     assert!(
         primary.is_primary && primary.public.is_some(),
@@ -48,24 +48,24 @@ async fn stale_client_cannot_steal_reassociated_address() {
     let associated = describe(&ec2, &id).await;
     assert_eq!(associated.association, association);
     assert_eq!(association.unwrap().instance.as_ref(), Some(&nodes[0]));
-    let public =
+    let secondary_public_ip =
         |addresses: Vec<PrivateAddress>| addresses.last().and_then(|address| address.public);
     assert_eq!(
-        public(private_addresses(&ec2, &nodes[0]).await),
+        secondary_public_ip(private_addresses(&ec2, &nodes[0]).await),
         Some(associated.address)
     );
     assert_eq!(
-        first[0],
+        first_node_addresses[0],
         private_addresses(&ec2, &nodes[0]).await[0],
         "the primary address is unchanged"
     );
 
     // One leader moves the address while another leader, which read the same state, is paused.
-    let (second, third) = (
+    let (second_node_addresses, third_node_addresses) = (
         private_addresses(&ec2, &nodes[1]).await,
         private_addresses(&ec2, &nodes[2]).await,
     );
-    ec2.dry_run_move(&associated, &second[1]).await.unwrap();
+    ec2.dry_run_move(&associated, &second_node_addresses[1]).await.unwrap();
     assert_eq!(
         cloud.associated_instance(&id).as_ref(),
         Some(&nodes[0]),
@@ -74,14 +74,14 @@ async fn stale_client_cannot_steal_reassociated_address() {
     ec2.disassociate(&associated).await.unwrap();
     assert_eq!(cloud.associated_instance(&id), None);
     assert!(
-        ec2.associate(&associated, &second[1])
+        ec2.associate(&associated, &second_node_addresses[1])
             .await
             .unwrap()
             .is_some()
     );
     // The paused leader resumes with its stale state, and cannot take the address.
     ec2.disassociate(&associated).await.unwrap();
-    assert_eq!(ec2.associate(&associated, &third[1]).await, Ok(None));
+    assert_eq!(ec2.associate(&associated, &third_node_addresses[1]).await, Ok(None));
     assert_eq!(cloud.associated_instance(&id).as_ref(), Some(&nodes[1]));
 }
 
@@ -114,8 +114,8 @@ async fn denial_names_permission_and_moves_are_not_retried() {
         assert!(error.to_string().contains(fragment), "{error}");
     }
     cloud.proxy().set_fault(AwsFault::Throttled);
-    let before = cloud.proxy().call_count("DisassociateAddress");
+    let calls_before = cloud.proxy().call_count("DisassociateAddress");
     let error = ec2.disassociate(&associated).await.unwrap_err();
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
-    assert_eq!(cloud.proxy().call_count("DisassociateAddress"), before + 1);
+    assert_eq!(cloud.proxy().call_count("DisassociateAddress"), calls_before + 1);
 }
