@@ -24,7 +24,7 @@ fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
         conflict_digests: BTreeMap::new(),
         is_counted: true,
     };
-    let settling = Role::Settling { reason: "a test" };
+    let settling = Role::Settling { reason: "starting" };
     View {
         members: [&["new"], peers].concat().iter().map(member).collect(),
         unreached_seeds: unreached_seeds.iter().map(ToString::to_string).collect(),
@@ -40,7 +40,7 @@ fn check_finishes_once_all_peers_have_responded() {
     assert_eq!(
         query.remaining(&view(&[], &[]), now),
         None,
-        "no peer to query"
+        "the timeout does not start until a peer responds"
     );
     let connected = view(&["a", "b"], &[]);
     assert_eq!(query.pending_peers(&connected), [id("a"), id("b")]);

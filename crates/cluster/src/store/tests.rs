@@ -124,7 +124,7 @@ fn acknowledged_writes_survive_a_crash() {
         let history = store.history(DocumentKind::Spec).unwrap();
         assert!(
             history.len() >= usize::try_from(sequence).unwrap(),
-            "{} after {sequence}",
+            "only {} revisions are stored, but {sequence} were acknowledged",
             history.len()
         );
         for record in history {
@@ -457,7 +457,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
     assert_eq!(
         store.promise(Term(4), &node("c")).unwrap(),
         Term(5),
-        "the earlier promise is retained"
+        "term 4 is still promised to node b, so node c is rejected with a higher term"
     );
 }
 
@@ -477,10 +477,10 @@ fn outdated_copy_is_rejected_on_reopening() {
     let store = Store::open(&path).unwrap();
     store.begin_generation(&node("a"), 0).unwrap();
     simulate_disk_error(&store);
-    let earlier_term = copy("earlier");
+    let earlier_term = copy("earlier term");
     store.raise_term(Term(2)).unwrap();
     simulate_disk_error(&store);
-    let current = copy("now");
+    let current = copy("current");
     for (outdated, expected) in [
         (earlier_run, "predates the start"),
         (earlier_term, "its term is 0"),

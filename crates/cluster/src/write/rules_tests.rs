@@ -233,7 +233,7 @@ fn identity_is_committed_by_a_quorum_write() {
         with_fleet_id_support(&names, &["c"]),
     );
     assert_eq!(write(&mixed, false).1.header().origin, None);
-    assert_eq!(write(&upgraded, true).1.header().origin, None, "forced");
+    assert_eq!(write(&upgraded, true).1.header().origin, None, "a forced write does not generate a fleet ID");
     let (first, document) = write(&upgraded, false);
     let generated = document.header().origin;
     assert!(generated.is_some());

@@ -330,7 +330,7 @@ impl Fleet {
     /// Starts a node with the same fleet name and seeds, but with a certificate from another CA.
     pub(crate) async fn start_untrusted_node(&self) -> Node {
         let other_ca = RootCa::create(FleetName::new("test").unwrap()).unwrap();
-        let id = NodeId::new("stranger").unwrap();
+        let id = NodeId::new("untrusted").unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let machine = self.create_machine(&other_ca, &id, listener.local_addr().unwrap());
         let seeds = self
