@@ -1,8 +1,9 @@
 //! The startup check that makes a node fetch the revocation lists before it accepts any document from peers.
 //!
-//! Nodes that know of a revocation reject the revoked node. A new node, or one that was down at the time, does not
-//! know. It could accept a revision from the revoked node, which the whole fleet would then fetch as the newest. The
-//! agent handles the lists themselves; this module decides when the check is complete.
+//! Nodes reject a peer whose certificate is revoked. A node that is new, or was down at the time of the revocation,
+//! does not know of it. That node could accept a revision from the revoked peer, and the whole fleet would then fetch
+//! the revision as the newest. The agent fetches and applies the lists; this module only decides when the check is
+//! complete.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -16,7 +17,7 @@ use crate::view::{LinkState, Member, View};
 /// without one of its seeds, and a node may join a partly failed fleet.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A gate that controls whether this node accepts documents from peers.
+/// A gate that stops this node from accepting documents from peers while the check is running.
 #[derive(Debug)]
 pub struct StartupRevocationCheck {
     is_finished: watch::Sender<bool>,
@@ -68,10 +69,9 @@ pub struct RevocationQuery {
 }
 
 impl RevocationQuery {
-    /// Starts the query at `now`.
-    ///
-    /// With `may_time_out`, the check finishes after the timeout even if no peer responds. This suits a node that
-    /// already has the fleet's documents, or received a list with its certificate.
+    /// Starts the query. With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds.
+    /// This suits a node that already has the fleet's documents, or received a list with its certificate. Otherwise the
+    /// first response starts it.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             responded: BTreeSet::new(),
@@ -97,7 +97,8 @@ impl RevocationQuery {
 
     /// Returns the maximum remaining wait, or `None` if the check cannot finish until some peer responds.
     pub fn remaining(&self, view: &View, now: Instant) -> Option<Duration> {
-        // A peer that is not connected yet may connect soon, even if it is only known from the store.
+        // Wait for every peer unless connecting to it has failed. Even a peer that is known only from the store may
+        // connect soon.
         let is_awaited = |peer: &Member| {
             let is_unreachable = matches!(
                 peer.link,

@@ -42,13 +42,13 @@ fn check_finishes_once_all_peers_have_responded() {
         None,
         "the timeout does not start until a peer responds"
     );
-    let connected = view(&["a", "b"], &[]);
-    assert_eq!(query.pending_peers(&connected), [id("a"), id("b")]);
+    let two_peers = view(&["a", "b"], &[]);
+    assert_eq!(query.pending_peers(&two_peers), [id("a"), id("b")]);
     query.record_response(id("a"), now);
-    assert_eq!(query.pending_peers(&connected), [id("b")]);
-    assert_eq!(query.remaining(&connected, now), Some(RESPONSE_TIMEOUT));
+    assert_eq!(query.pending_peers(&two_peers), [id("b")]);
+    assert_eq!(query.remaining(&two_peers, now), Some(RESPONSE_TIMEOUT));
     query.record_response(id("b"), now);
-    assert_eq!(query.remaining(&connected, now), Some(Duration::ZERO));
+    assert_eq!(query.remaining(&two_peers, now), Some(Duration::ZERO));
 }
 
 #[test]
@@ -74,15 +74,15 @@ fn check_waits_for_peers_that_are_still_connecting() {
 fn wait_for_unreached_seeds_is_bounded() {
     let now = Instant::now();
     let mut query = RevocationQuery::new(false, now);
-    let partial = view(&["a"], &["seed:7400"]);
-    assert_eq!(query.remaining(&partial, now + 60 * SECOND), None);
+    let with_unreached_seed = view(&["a"], &["seed:7400"]);
+    assert_eq!(query.remaining(&with_unreached_seed, now + 60 * SECOND), None);
     query.record_response(id("a"), now);
     assert_eq!(
-        query.remaining(&partial, now + SECOND),
+        query.remaining(&with_unreached_seed, now + SECOND),
         Some(RESPONSE_TIMEOUT - SECOND)
     );
     assert_eq!(
-        query.remaining(&partial, now + RESPONSE_TIMEOUT),
+        query.remaining(&with_unreached_seed, now + RESPONSE_TIMEOUT),
         Some(Duration::ZERO)
     );
 }
@@ -91,10 +91,10 @@ fn wait_for_unreached_seeds_is_bounded() {
 fn existing_list_suffices_if_no_peer_responds() {
     let now = Instant::now();
     let query = RevocationQuery::new(true, now);
-    let alone = view(&[], &["seed:7400"]);
-    assert_eq!(query.remaining(&alone, now), Some(RESPONSE_TIMEOUT));
+    let without_peers = view(&[], &["seed:7400"]);
+    assert_eq!(query.remaining(&without_peers, now), Some(RESPONSE_TIMEOUT));
     assert_eq!(
-        query.remaining(&alone, now + RESPONSE_TIMEOUT),
+        query.remaining(&without_peers, now + RESPONSE_TIMEOUT),
         Some(Duration::ZERO)
     );
 }

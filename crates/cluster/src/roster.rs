@@ -1,4 +1,4 @@
-//! The fleet's member list, which merges the nodes in gossip with those in the store.
+//! The fleet's member list, which merges the nodes that gossip reports with the members persisted in the store.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -40,8 +40,8 @@ pub struct GossipNode {
 }
 
 impl GossipState {
-    /// Adds a generation of a node. Only the highest generation counts (invariant I5), unless it has been silent for so
-    /// long that it is scheduled for deletion.
+    /// Adds one generation (run) of a node. Only the highest generation counts (invariant I5), unless gossip has
+    /// scheduled that generation for deletion after a long silence.
     pub fn add(&mut self, node: GossipNode) {
         let existing = self.nodes.get(&node.facts.report.id);
         if existing.is_none_or(|existing| existing.rank() < node.rank()) {
@@ -59,7 +59,7 @@ impl GossipState {
         claims.max_by_key(|(_, term)| *term)
     }
 
-    /// Returns whether a live leader advertises that it has admitted `local_id`.
+    /// Returns whether a live leader gossips that it has admitted the new node `local_id` as a member of the fleet.
     pub(crate) fn has_admitted(&self, local_id: &NodeId) -> bool {
         let mut alive = self.nodes.values().filter(|node| node.is_alive);
         alive.any(|node| node.facts.admitted.contains(local_id))
@@ -67,7 +67,7 @@ impl GossipState {
 }
 
 impl GossipNode {
-    /// Returns the key by which generations of one node are compared. The highest wins.
+    /// Returns the sort key of a node's generations: one that is not expiring wins, and then the higher number.
     fn rank(&self) -> (bool, u64) {
         (!self.is_expiring, self.facts.report.generation)
     }
@@ -79,10 +79,10 @@ pub(crate) struct Roster {
     storage: Arc<dyn Storage>,
     clock: Clock,
     retention: Duration,
-    /// How long a refused connection takes precedence over gossip's liveness.
+    /// How long a peer whose port refuses connections counts as dead, even though gossip still reports it as alive.
     refusal_precedence: Duration,
     known: BTreeMap<NodeId, KnownMember>,
-    /// The Unix time at which each member was last live. More precise than the persisted time.
+    /// The Unix time at which each member was last live. The store has this time too, but updates it only rarely.
     live_at_ms: BTreeMap<NodeId, i64>,
     is_established: bool,
 }
@@ -94,15 +94,15 @@ impl Roster {
         retention: Duration,
         gossip_interval: Duration,
     ) -> Result<Self, StoreError> {
-        let known: BTreeMap<_, _> = storage
+        let stored_members: BTreeMap<_, _> = storage
             .members()?
             .into_iter()
             .map(|member| (member.report.id.clone(), member))
             .collect();
         // If every member was last seen before the retention period, the stored list no longer describes the fleet.
         let now_ms = clock.now_ms();
-        let is_outdated = !known.is_empty()
-            && known
+        let is_outdated = !stored_members.is_empty()
+            && stored_members
                 .values()
                 .all(|member| is_older(member.last_seen_ms, retention, now_ms));
         let is_established = storage.is_established()? && !is_outdated;
@@ -111,19 +111,19 @@ impl Roster {
             clock,
             retention,
             refusal_precedence: gossip_interval * 10,
-            known,
+            known: stored_members,
             live_at_ms: BTreeMap::new(),
             is_established,
         })
     }
 
-    /// Returns whether this node has been part of a quorum in which unreached seeds counted as members. After that, its
-    /// stored members define the fleet, and seeds serve only for discovery.
+    /// Returns whether this node is a confirmed member of a fleet. Until then, seeds that it has never reached count as
+    /// dead members in the quorum. Afterwards, only the stored members count, and seeds serve only to find peers.
     pub(crate) fn is_established(&self) -> bool {
         self.is_established
     }
 
-    /// Persists that this node has been part of a quorum.
+    /// Marks this node as established, durably.
     pub(crate) fn establish(&mut self) -> Result<(), StoreError> {
         self.storage.establish()?;
         self.is_established = true;
@@ -171,14 +171,14 @@ impl Roster {
             };
             (id.clone(), observation)
         });
-        let current = gossip_state
+        let gossiped = gossip_state
             .nodes
             .iter()
             .map(|(id, node)| (id.clone(), self.observe_gossip_node(id, node, links, now)));
         let is_included = |(id, observation): &(NodeId, PeerObservation)| {
             !removed.contains(id) || observation.liveness().is_live()
         };
-        stored.chain(current).filter(is_included).collect()
+        stored.chain(gossiped).filter(is_included).collect()
     }
 
     fn observe_gossip_node(
@@ -209,7 +209,8 @@ impl Roster {
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
         if observation.liveness().is_live() {
-            // A live node keeps the coarse persisted time, so that the view does not change on every refresh.
+            // For a live peer, report the rarely updated stored time, so that the view does not change on every
+            // refresh.
             return observation;
         }
         let last_seen_ms = self.last_seen_ms(id).unwrap_or(observation.last_seen_ms);
@@ -280,7 +281,8 @@ fn contains_member(members: &[KnownMember], id: &NodeId) -> bool {
     members.iter().any(|member| member.report.id == *id)
 }
 
-/// Returns the state of the link to node `id`. If a different node responds at its address, `id` is unreachable.
+/// Returns the state of the connection to node `id`. If another node responds at its address, `id` counts as
+/// unreachable.
 fn link_state_for(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<LinkState> {
     let status = status?;
     match (&status.state, &status.peer) {
@@ -298,11 +300,11 @@ pub(crate) fn highest_term(observations: &BTreeMap<NodeId, PeerObservation>) -> 
     let claims = observations
         .values()
         .filter_map(|observation| observation.report.claim);
-    let held = observations
+    let revisions = observations
         .values()
         .flat_map(|observation| observation.report.held.values());
     claims
-        .chain(held.map(|revision_id| revision_id.revision.term))
+        .chain(revisions.map(|revision_id| revision_id.revision.term))
         .max()
         .unwrap_or_default()
 }

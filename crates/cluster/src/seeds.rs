@@ -1,4 +1,4 @@
-//! Resolves the seed names periodically, because their addresses can change.
+//! Resolves the seeds, the `host:port` peer addresses in `agent.toml`. Lookups repeat, because DNS records can change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -43,13 +43,13 @@ impl ResolvedSeeds {
         self.seeds.values().flatten().copied()
     }
 
-    /// Returns whether every seed has an address that matches `predicate`.
+    /// Returns whether every seed has at least one address that matches `predicate`.
     pub(crate) fn all_match(&self, predicate: impl Fn(SocketAddr) -> bool) -> bool {
         let mut seeds = self.seeds.values();
         seeds.all(|resolved| resolved.iter().any(|address| predicate(*address)))
     }
 
-    /// Returns the seeds that have no address that matches `predicate`, including unresolved seeds.
+    /// Returns the names of the seeds for which no address matches `predicate`, including unresolved seeds.
     pub(crate) fn unmatched(&self, predicate: impl Fn(SocketAddr) -> bool) -> Vec<String> {
         let has_no_match =
             |resolved: &[SocketAddr]| !resolved.iter().any(|address| predicate(*address));
@@ -112,7 +112,7 @@ impl Seeds {
         }
     }
 
-    /// Resolves one seed. A failure keeps the previous addresses, which are a better guess than none.
+    /// Resolves one seed. On failure, the seed keeps its previous addresses, which are a better guess than no address.
     async fn resolve(&self, name: &str, warned_at: &mut HashMap<String, Instant>) {
         match tokio::net::lookup_host(name).await {
             Ok(resolved) => {
@@ -121,7 +121,7 @@ impl Seeds {
                 addresses.insert(name.to_owned(), resolved);
                 warned_at.remove(name);
             }
-            // The failure was logged recently.
+            // This seed's failure was logged recently, so do not repeat the warning.
             Err(_)
                 if warned_at
                     .get(name)

@@ -1,4 +1,5 @@
-//! Cluster startup: loads the store, builds the components and spawns their tasks.
+//! Cluster startup: loads the store, builds the components and spawns their tasks. The `chitchat` crate implements
+//! gossip, and the [`Driver`] is the main loop that turns gossip and connection state into the [`View`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -43,7 +44,7 @@ const PHI_THRESHOLD: f64 = 8.0;
 /// thousands of samples would take megabytes in a large fleet.
 const HEARTBEAT_SAMPLES: usize = 100;
 /// How long gossip retains a dead node. This is long enough for every node to learn of the failure, and short enough
-/// that a crash-looping agent does not fill the digests with its old generations.
+/// that a crash-looping agent does not fill gossip messages with its old generations.
 const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
 pub(crate) async fn start(
@@ -65,12 +66,12 @@ fn check_identity(config: &ClusterConfig, network: &dyn Network) -> Result<(), C
             fleet: config.fleet.clone(),
         });
     }
-    let granted = network.permitted_addresses();
-    if !granted.is_empty() && !granted.contains(&config.address.ip()) {
-        let granted: Vec<_> = granted.iter().map(ToString::to_string).collect();
+    let permitted = network.permitted_addresses();
+    if !permitted.is_empty() && !permitted.contains(&config.address.ip()) {
+        let permitted: Vec<_> = permitted.iter().map(ToString::to_string).collect();
         return Err(ClusterError::AddressNotGranted {
             address: config.address.ip(),
-            granted: granted.join(", "),
+            granted: permitted.join(", "),
         });
     }
     Ok(())
@@ -192,8 +193,8 @@ impl Components {
             facts: None,
             store: self.store,
         };
-        let (failed, failure) = watch::channel(None);
-        let driver = spawn_supervised(driver, chitchat, failed, self.stop.clone());
+        let (failure_sender, failure) = watch::channel(None);
+        let driver = spawn_supervised(driver, chitchat, failure_sender, self.stop.clone());
         let shared = Shared {
             documents: self.documents,
             writer,
@@ -308,11 +309,11 @@ fn peer_server(
         .max_encoding_message_size(MAX_MESSAGE_LEN)
 }
 
-/// Spawns the driver, and reports to `failed` if the driver or gossip exits before shutdown.
+/// Spawns the driver, and sends an error to `failure_sender` if the driver or gossip exits before shutdown.
 fn spawn_supervised(
     driver: Driver,
     chitchat: Arc<ChitchatHandle>,
-    failed: watch::Sender<Option<Arc<ClusterError>>>,
+    failure_sender: watch::Sender<Option<Arc<ClusterError>>>,
     stop: CancellationToken,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
@@ -330,7 +331,7 @@ fn spawn_supervised(
         };
         if let Some(error) = error {
             tracing::error!(%error, "fatal cluster error");
-            failed.send_replace(Some(Arc::new(error)));
+            failure_sender.send_replace(Some(Arc::new(error)));
         }
         stop.cancelled().await;
         chitchat.abort();
@@ -360,7 +361,7 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         cluster_id: config.fleet.to_string(),
         gossip_interval: interval,
         listen_addr: config.address,
-        // `Links` connects to the seeds and introduces those that respond to chitchat.
+        // chitchat needs no seeds: `Links` connects to them, and tells chitchat about each seed that responds.
         seed_nodes: Vec::new(),
         failure_detector_config: FailureDetectorConfig {
             phi_threshold: PHI_THRESHOLD,
@@ -371,8 +372,8 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
         },
         marked_for_deletion_grace_period: DEAD_NODE_GRACE_PERIOD * 12,
         catchup_callback: None,
-        // The predicate only affects chitchat's watchers, of which there are none. Without it, chitchat would copy the
-        // state of all nodes for them on every change.
+        // chitchat copies the state of every node that passes this predicate on each change, for its watchers. Nothing
+        // watches here, so rejecting all nodes avoids the copies. Failure detection is unaffected.
         extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }

@@ -1,4 +1,4 @@
-//! The durable storage interface of the state machines. Agents use [`Store`].
+//! The [`Storage`] trait, through which the cluster's state machines persist their state. Agents use [`Store`].
 //!
 //! Every implementation must meet one contract: a successful call is durable, a failed or interrupted call is atomic,
 //! and terms and generations only increase. The simulation has an in-memory implementation that loses unsynced data in
@@ -11,12 +11,11 @@ use hafleet_model::{Digest, DocumentKind, FleetId, NodeId, RevisionId, Term};
 
 use crate::store::{Conflict, HistoryRecord, KnownMember, Store, StoreChange, StoreError};
 
-/// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics.
+/// Runs `body` on the blocking thread pool. Returns `None` if the runtime is shutting down or `body` panics. A panic
+/// still stops the agent, whose panic hook observes every thread.
 ///
-/// A panic is not resumed here, but still stops the agent: its panic hook observes every thread, including this pool.
-///
-/// The callers bound the concurrency: one write and one repair per document, one term change, and one call per peer
-/// request, which HTTP/2 limits.
+/// The callers bound the number of concurrent calls: one write and one repair per document, one term change, and one
+/// call per peer request, which HTTP/2 limits.
 pub(crate) async fn offload<T: Send + 'static>(
     body: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -29,7 +28,6 @@ pub(crate) async fn offload<T: Send + 'static>(
 ///
 /// Every method may block on an fsync, and fails if the storage cannot be read or written.
 pub trait Storage: Debug + Send + Sync + 'static {
-    /// Returns the name used in error messages.
     fn name(&self) -> String;
 
     /// Binds the storage to `node` and returns the generation of this run: `now_ms` or the previous generation plus
@@ -39,26 +37,27 @@ pub trait Storage: Debug + Send + Sync + 'static {
     /// Ensures that the next run's generation exceeds `generation`.
     fn raise_generation(&self, generation: u64) -> Result<(), StoreError>;
 
-    /// Returns whether this node has ever been part of a quorum.
+    /// Returns whether this node is established: it has been part of a quorum, and so is a confirmed member of a fleet.
     fn is_established(&self) -> Result<bool, StoreError>;
 
+    /// Marks this node as established.
     fn establish(&self) -> Result<(), StoreError>;
 
-    /// Returns the highest term ever seen.
     fn highest_term(&self) -> Result<Term, StoreError>;
 
     /// Raises the highest seen term to `term`, and returns the resulting highest term.
     fn raise_term(&self, term: Term) -> Result<Term, StoreError>;
 
-    /// Promises to accept writes only from `leader` in `term`, and from no earlier term.
+    /// Promises to accept writes in `term` only from `leader`, and to reject writes from all earlier terms.
     ///
-    /// Returns `term` on success. If an earlier promise conflicts, returns the term that `leader` must exceed.
+    /// Returns `term` on success. If a later term or another promise prevents this one, returns a term higher than
+    /// `term`.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet ID, if a quorum is known to have stored it.
     fn fleet_id(&self) -> Result<Option<FleetId>, StoreError>;
 
-    fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError>;
+    fn set_fleet_id(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError>;
 
     /// Returns the history of `kind`, oldest first.
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError>;
@@ -83,7 +82,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
         Ok(BTreeMap::new())
     }
 
-    /// Returns the space of deleted data to the file system. The default implementation does nothing.
+    /// Releases the disk space of deleted data to the file system. The default implementation does nothing.
     fn reclaim(&self) -> Result<(), StoreError> {
         Ok(())
     }
@@ -121,8 +120,9 @@ pub struct Promises {
 }
 
 impl Promises {
-    /// Returns the result of [`Storage::promise`] if it needs no write, or `None` if the promise is new and must be
-    /// persisted.
+    /// Decides a request to promise `term` to `leader`. Returns `None` if the promise is new and must be persisted.
+    /// Otherwise returns the result for [`Storage::promise`]: `term` for a repeated promise, or a higher term for a
+    /// rejected one.
     pub fn check(&self, term: Term, leader: &NodeId) -> Option<Term> {
         if self.highest > term {
             return Some(self.highest);
@@ -131,7 +131,8 @@ impl Promises {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }
-            // Two nodes may claim the same term concurrently. Only one of them can get a quorum.
+            // Another leader has the promise for this term. Rejecting the request ensures that only one of them gets a
+            // quorum.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }
@@ -175,8 +176,8 @@ impl Storage for Store {
         Self::fleet_id(self)
     }
 
-    fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
-        Self::set_fleet_id(self, origin)
+    fn set_fleet_id(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
+        Self::set_fleet_id(self, fleet_id)
     }
 
     fn history(&self, kind: DocumentKind) -> Result<Vec<HistoryRecord>, StoreError> {

@@ -11,8 +11,9 @@ use hafleet_model::report::NodeReport;
 
 /// The largest accepted increase over the highest known term.
 ///
-/// A real fleet stays below this: it equals one election per minute for two years, all of which a new node must accept
-/// at once. An attacker can raise the term by this much per message, which leaves room for billions of attempts.
+/// A new node must accept the fleet's term in one step, and even one election per minute takes two years to reach this
+/// value. An attacker can raise the term by at most this much per message, so exhausting the terms takes billions of
+/// messages.
 pub const MAX_TERM_STEP: u64 = 1_000_000;
 
 pub fn is_far_above(term: Term, known: Term) -> bool {
@@ -21,22 +22,22 @@ pub fn is_far_above(term: Term, known: Term) -> bool {
 
 /// Returns the highest term in a node's claim or revisions.
 pub(crate) fn highest_reported(report: &NodeReport) -> Term {
-    let held = report
+    let revision_terms = report
         .held
         .values()
         .map(|revision_id| revision_id.revision.term);
-    held.chain(report.claim).max().unwrap_or_default()
+    revision_terms.chain(report.claim).max().unwrap_or_default()
 }
 
 /// Returns the highest term that more than half of the nodes have reached, given one term per node. A single node
-/// cannot forge it.
+/// cannot raise the result by reporting a forged term.
 pub(crate) fn majority_term(mut terms: Vec<Term>) -> Term {
-    // In descending order, the middle element is reached by more than half of the nodes.
+    // In descending order, more than half of the terms are at least as high as the middle one.
     terms.sort_unstable_by(|a, b| b.cmp(a));
     terms.get(terms.len() / 2).copied().unwrap_or_default()
 }
 
-/// Removes the claim and revisions with terms far above `known` from `report`. Returns whether there were any.
+/// Removes the claim and revisions with terms far above `known` from `report`. Returns whether it removed anything.
 pub(crate) fn strip_implausible(report: &mut Arc<NodeReport>, known: Term) -> bool {
     if !is_far_above(highest_reported(report), known) {
         return false;

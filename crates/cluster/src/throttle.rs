@@ -1,4 +1,4 @@
-//! Rate limiting for errors that recur several times per second.
+//! Rate-limits the logging of errors that recur several times per second.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,15 +6,14 @@ use std::time::{Duration, Instant};
 /// The minimum interval between two log entries for the same error.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The last logged error of each operation, and its time.
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
     last_logged: BTreeMap<&'static str, (Instant, String)>,
 }
 
 impl LogThrottle {
-    /// Returns whether to log `error`, because it differs from the operation's previous error or that was logged long
-    /// ago.
+    /// Returns whether `error` should be logged, and if so records it as logged. An error is suppressed if `operation`
+    /// logged the same message within [`REPEAT_INTERVAL`].
     pub(crate) fn should_log(
         &mut self,
         now: Instant,

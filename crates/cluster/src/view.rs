@@ -1,7 +1,10 @@
-//! A node's view of the fleet, which combines gossip with connection state.
+//! A node's view of the fleet, which combines gossip with the state of its connection (*link*) to each peer.
 //!
 //! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
+//!
+//! A node is *new* until it has founded a fleet together with most of its seeds, or a leader has *admitted* it as a
+//! member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -56,7 +59,6 @@ impl Liveness {
         !matches!(self, Self::Dead { .. })
     }
 
-    /// Returns the name shown in status output.
     pub fn as_str(&self) -> &'static str {
         match self {
             Self::Live => "live",
@@ -78,7 +80,6 @@ impl fmt::Display for Liveness {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// The member's most recent report.
     pub report: Arc<NodeReport>,
     pub liveness: Liveness,
     /// The Unix time, by this node's clock, at which the member was last known to be alive.
@@ -88,13 +89,14 @@ pub struct Member {
     pub link: Option<LinkState>,
     /// A digest of the conflict IDs for each document that has conflicts.
     pub conflict_digests: BTreeMap<DocumentKind, Digest>,
-    /// Whether the member counts towards the quorum. A removed node does not, until it is readmitted.
+    /// Whether the member counts towards the quorum. A node that was removed from the fleet does not, until it is
+    /// readmitted.
     pub is_counted: bool,
 }
 
 impl Member {
-    /// Returns how long the member has been unreachable from this node while alive in gossip. A node that has just
-    /// failed briefly looks the same.
+    /// Returns how long this node has failed to connect to the member while gossip reports it as alive. A member that
+    /// has just crashed is also in this state, until gossip detects the failure.
     pub fn unreachable_for(&self) -> Option<Duration> {
         match (&self.liveness, self.link.as_ref()?) {
             (
@@ -135,15 +137,14 @@ impl LeadershipStatus {
     }
 }
 
-/// A snapshot of the fleet, as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     /// All known nodes including this one, sorted by ID. Dead nodes remain until the fleet removes them.
     pub members: Vec<Member>,
-    /// The seeds that have never been reached, until this node has been part of a quorum. Each may be a node of an
-    /// existing fleet, and counts as a dead member.
+    /// While this node is new, the seeds that it has never reached. Each may be a node of an existing fleet, and so
+    /// counts as a dead member.
     pub unreached_seeds: Vec<String>,
-    /// Set if this node has never been part of a quorum and too few of its seeds are live.
+    /// Set if this node is new and too few of its seeds are live.
     pub seed_shortfall: Option<SeedShortfall>,
     pub leadership: LeadershipStatus,
 }
@@ -192,8 +193,8 @@ impl View {
 
     /// Returns whether the selected members are a majority of all members, and at least half of the admitted members.
     ///
-    /// The second condition keeps the minority side of a partition from gaining a quorum through nodes that join it: the other
-    /// side does not know these nodes, and has a majority without them.
+    /// The second condition matters if new nodes join the minority side of a partition. They must not give that side a
+    /// quorum, because the other side does not know of them and still has a quorum of its own.
     fn is_quorum(&self, is_selected: impl Fn(&Member) -> bool) -> bool {
         let selected = self.counted().filter(|member| is_selected(member)).count();
         let (selected_admitted, admitted) = self.count_admitted(is_selected);
@@ -202,9 +203,8 @@ impl View {
             && selected_admitted * 2 >= admitted
     }
 
-    /// Returns the number of selected members that the fleet has admitted, and the number of all admitted members.
-    ///
-    /// A dead member counts as admitted, because its last report may be outdated.
+    /// Returns `(selected, total)` for the admitted members. Dead members count as admitted, because their reports may
+    /// be outdated.
     fn count_admitted(&self, is_selected: impl Fn(&Member) -> bool) -> (usize, usize) {
         let is_joining = |member: &Member| member.report.is_new && member.liveness.is_live();
         let admitted = || self.counted().filter(|member| !is_joining(member));
@@ -212,7 +212,7 @@ impl View {
         (selected.count(), admitted().count())
     }
 
-    /// Returns whether `nodes` includes every counted member, and no unknown member can exist.
+    /// Returns whether `nodes` includes every member that counts for the quorum, and no seed may be an unknown member.
     pub fn includes_all_members(&self, nodes: &BTreeSet<NodeId>) -> bool {
         let mut counted = self.counted();
         self.unreached_seeds.is_empty()
@@ -231,7 +231,8 @@ impl View {
             && !self.has_quorum()
     }
 
-    /// Returns the number of live nodes and the number of all nodes, in the group that decides whether there is a quorum.
+    /// Returns `(live, total)` for the group that lacks a majority: the seeds, the admitted members, or by default all
+    /// members.
     pub fn quorum_counts(&self) -> (usize, usize) {
         let (live, known) = (self.live_count(), self.known_count());
         match &self.seed_shortfall {
@@ -251,28 +252,29 @@ impl View {
         self.local_member()?.report.origin
     }
 
-    /// Returns whether `member` belongs to another fleet than a node whose documents carry `local_fleet_id`.
+    /// Returns whether `member` belongs to another fleet than this node, whose documents carry `local_fleet_id`.
     ///
-    /// A fleet has no ID until its first unforced write, and its nodes learn the ID one by one. Until then, the
-    /// member's ID is foreign if the nodes without an ID hold a spec, and form a majority alone or with the holders of
-    /// a different, most widespread ID.
+    /// The hard case is that only `member` has an ID. A fleet gets its ID at its first unforced write, and nodes learn
+    /// it one by one, so this node may simply be late. The member is then foreign only if some node without an ID has a
+    /// spec, and the nodes without an ID are a majority. If the most common ID is not the member's, the nodes with that
+    /// ID count towards this majority.
     pub(crate) fn is_foreign(&self, local_fleet_id: Option<FleetId>, member: &Member) -> bool {
         let member_fleet_id = member.report.origin;
         if local_fleet_id.is_some() || member_fleet_id.is_none() {
             return fleet_ids_differ(local_fleet_id, member_fleet_id);
         }
         let live = || self.counted().filter(|other| other.liveness.is_live());
-        let holders = |fleet_id| live().filter(move |other| other.report.origin == fleet_id);
+        let members_with = |fleet_id| live().filter(move |other| other.report.origin == fleet_id);
         let fleet_ids: BTreeSet<_> = live().filter_map(|other| other.report.origin).collect();
-        let ranked = fleet_ids
+        let counted_ids = fleet_ids
             .into_iter()
-            .map(|fleet_id| (holders(Some(fleet_id)).count(), fleet_id));
-        let rival = ranked
+            .map(|fleet_id| (members_with(Some(fleet_id)).count(), fleet_id));
+        let rival = counted_ids
             .max()
             .filter(|(_, fleet_id)| Some(*fleet_id) != member_fleet_id);
-        let others = holders(None).count() + rival.map_or(0, |(count, _)| count);
+        let opposing_count = members_with(None).count() + rival.map_or(0, |(count, _)| count);
         let has_spec = |other: &Member| other.report.held.contains_key(&DocumentKind::Spec);
-        others * 2 > self.known_count() && holders(None).any(has_spec)
+        opposing_count * 2 > self.known_count() && members_with(None).any(has_spec)
     }
 
     /// Returns the live members whose agents predate fleet IDs. The fleet gets no ID while there are any.
@@ -313,10 +315,11 @@ impl View {
             reason: "a seed that this node has never reached".to_owned(),
             last_seen_ago: None,
         });
-        // Silent seeds are usually the dead members again, so they are listed only if most members are live.
+        // Seeds that are not live are usually among the dead members, so list them only if the members alone would have
+        // a majority.
         let are_most_live = self.live_count() * 2 > self.known_count();
         let shortfall = self.seed_shortfall.iter().filter(|_| are_most_live);
-        let silent = shortfall
+        let unreachable_seeds = shortfall
             .flat_map(|shortfall| &shortfall.unreachable)
             .filter(|seed| !self.unreached_seeds.contains(seed))
             .map(|seed| AbsentNode {
@@ -324,7 +327,7 @@ impl View {
                 reason: "a seed; a new fleet needs more than half of its seeds".to_owned(),
                 last_seen_ago: None,
             });
-        dead.chain(unreached).chain(silent).collect()
+        dead.chain(unreached).chain(unreachable_seeds).collect()
     }
 
     /// Returns the live members that report this revision as their newest of `kind`.
@@ -361,15 +364,16 @@ impl View {
 #[derive(Debug, Clone)]
 pub(crate) struct PeerObservation {
     pub(crate) report: Arc<NodeReport>,
-    /// Whether the report comes from gossip rather than from the store.
+    /// Whether the report comes from gossip, and not from the member list that an earlier run stored.
     pub(crate) is_current: bool,
     pub(crate) is_alive_in_gossip: bool,
     pub(crate) has_recent_heartbeat: bool,
     pub(crate) has_left: bool,
     /// The node to which the peer wants to hand over leadership.
     pub(crate) successor: Option<NodeId>,
-    /// Whether the peer has stayed alive in gossip although its port has refused connections for longer than the
-    /// failure detection time. The refusals then come from the network in between.
+    /// Whether the peer's port has refused connections for longer than gossip needs to detect a failure. If gossip
+    /// still reports the peer as alive, the refusals come from the network, such as a firewall, and do not prove that
+    /// it has exited.
     pub(crate) is_refusal_outweighed: bool,
     pub(crate) link: Option<LinkState>,
     pub(crate) conflict_digests: BTreeMap<DocumentKind, Digest>,
@@ -403,7 +407,7 @@ impl PeerObservation {
         }
     }
 
-    /// Returns whether the peer is connected and has reported its claim.
+    /// Returns whether the peer is connected and its report, with any leadership claim, has arrived through gossip.
     pub(crate) fn is_connected(&self) -> bool {
         self.is_current && self.link == Some(LinkState::Connected)
     }
@@ -468,32 +472,32 @@ impl PeerObservation {
     }
 }
 
-/// Returns the head revisions that live peers report for each document, and the peers that hold each. Foreign revisions
-/// are excluded.
+/// Returns, for each document, the newest revision of each live peer, mapped to the peers that have that revision.
+/// Revisions of other fleets are excluded.
 pub(crate) fn held_by_peers(
     view: &View,
     documents: &Documents,
 ) -> BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> {
     let local_fleet_id = documents.effective_fleet_id();
-    let mut held: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
+    let mut holders: BTreeMap<DocumentKind, BTreeMap<RevisionId, Vec<NodeId>>> = BTreeMap::new();
     for member in view.live_peers() {
         let fleet_id = member.report.origin;
         if view.is_foreign(local_fleet_id, member) {
             continue;
         }
         for (kind, revision_id) in &member.report.held {
-            // A peer without a fleet ID may still hold a revision that is known to be foreign.
+            // A peer without a fleet ID may still hold a revision that this node knows to be another fleet's.
             if fleet_id.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
                 continue;
             }
-            held.entry(*kind)
+            holders.entry(*kind)
                 .or_default()
                 .entry(*revision_id)
                 .or_default()
                 .push(member.report.id.clone());
         }
     }
-    held
+    holders
 }
 
 #[cfg(test)]
@@ -525,7 +529,7 @@ mod tests {
         let gone = observation(LinkState::Refused { since: now });
         assert_eq!(gone.presence(), Presence::Gone);
         assert!(!gone.liveness().is_live());
-        // The exception is a peer that stays alive in gossip for longer than an exited process could.
+        // Gossip wins only if it reports the peer as alive for longer than it would after the process had exited.
         let alive = PeerObservation {
             is_refusal_outweighed: true,
             ..gone

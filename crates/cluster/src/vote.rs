@@ -9,9 +9,10 @@ use crate::documents::Documents;
 use crate::exchange::handlers::{self, HandlerError};
 use crate::view::View;
 
-/// A vote in which a node asks its peers to promise it a term.
+/// A vote in which a node asks its peers to promise that they accept only this node as the leader of a term.
 ///
-/// A candidate uses it to win an election, and a leader to confirm its term before it acts outside the fleet.
+/// A candidate uses it to win an election, and a leader to confirm its term before it changes DNS or another external
+/// system.
 #[derive(Debug, Clone)]
 pub struct TermVote {
     view: Arc<View>,
@@ -33,6 +34,7 @@ impl TermVote {
         peers: impl IntoIterator<Item = NodeId>,
         documents: &Documents,
     ) -> Result<Self, HandlerError> {
+        // The handler of the `heads` RPC makes the promise. The revision IDs that it returns are not needed.
         handlers::heads(documents, local_id, term)?;
         Ok(Self {
             view: Arc::clone(view),
@@ -60,7 +62,7 @@ impl TermVote {
         is_expected
     }
 
-    /// Returns whether a quorum has promised the term, or `None` while responses that could decide it are pending.
+    /// Returns whether a quorum has promised the term, or `None` if there is no quorum yet and responses are pending.
     pub fn outcome(&self) -> Option<bool> {
         let is_won = self.view.forms_quorum(&self.promised);
         (is_won || self.pending.is_empty()).then_some(is_won)

@@ -1,7 +1,8 @@
-//! Finds out whether another node can access the resources that the leader cannot.
+//! Finds out whether another node can access the AWS resources, such as DNS zones, that the leader cannot.
 //!
-//! The leader gossips the resources that it cannot access. Each follower probes those, and gossips the results. The leader hands
-//! over only if a follower succeeded, so a resource that is denied to every node causes no leader change.
+//! The leader gossips a *key* (a digest) for each resource that it cannot access. Each follower probes those resources
+//! and gossips the results. Leadership moves only if a follower succeeded, so a resource denied to every node causes no
+//! leader change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,12 +24,13 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The average interval between probes by any two nodes of a large fleet. AWS limits the request rate per account.
+/// The probe interval grows by this much per live node, above [`MIN_INTERVAL`], because AWS rate-limits the whole
+/// account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The delay between the first probes of consecutive nodes.
 const STAGGER: Duration = Duration::from_millis(200);
 
-/// The control loop that maintains `NodeReport::access`.
+/// The control loop that probes the resources and publishes the results in `NodeReport::access`.
 pub struct AccessLoop {
     cluster: Cluster,
     view: watch::Receiver<Arc<View>>,
@@ -36,10 +38,9 @@ pub struct AccessLoop {
     required: RequiredResources,
     ec2: Arc<dyn Ec2Api>,
     zones: Arc<dyn ZoneLookup>,
-    /// The keys that the leader listed in the last round, or `None` if this node was the leader.
+    /// The keys of the resources that the leader could not access in the last round, or `None` if this node was the
+    /// leader.
     requested: Option<BTreeSet<String>>,
-    /// For each requested key: whether the last probe succeeded (`None` before the first), and when the next probe is
-    /// due.
     results: BTreeMap<String, (Option<bool>, Instant)>,
 }
 
@@ -76,7 +77,7 @@ impl AccessLoop {
         }
     }
 
-    /// Probes the resources in `keys` that are due.
+    /// Probes those resources in `keys` whose next probe is due, and forgets the results for all other resources.
     async fn probe_requested(&mut self, keys: &BTreeSet<String>, view: &View) {
         let to_u32 = |nodes: usize| u32::try_from(nodes).unwrap_or(u32::MAX);
         let position = view.live().position(|member| member.is_self).unwrap_or(0);
@@ -140,6 +141,7 @@ impl Reconcile for AccessLoop {
             Some(keys) => self.probe_requested(&keys, &view).await,
             None => self.results.clear(),
         }
+        // Publish the resources on which this node's own leader jobs failed, and the results of its probes.
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();

@@ -1,6 +1,6 @@
-//! Reports persistent faults of leader tasks through gossip, such as unpublished DNS records or failing discovery
-//! sources. Every agent can then show them in `hafleet status` and in alerts. In the report, they have the released
-//! name `troubles`.
+//! Gossips *conditions*: persistent faults of leader tasks, such as unpublished DNS records or failing discovery
+//! sources. Every agent can then show them in `hafleet status` and in alerts. Their released name in the report is
+//! `troubles`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,12 +23,11 @@ pub(crate) struct ConditionReporter {
     cluster: Cluster,
     kinds: &'static [NodeCondition],
     first_seen: BTreeMap<NodeCondition, Instant>,
-    /// Each reported message, and when it was last updated.
     reported: BTreeMap<NodeCondition, (String, Instant)>,
 }
 
 impl ConditionReporter {
-    /// Creates a reporter that owns these `kinds` of conditions.
+    /// Creates a reporter for these `kinds` of conditions. It leaves other kinds in the report unchanged.
     pub(crate) fn new(cluster: &Cluster, kinds: &'static [NodeCondition]) -> Self {
         Self {
             cluster: cluster.clone(),
@@ -74,7 +73,8 @@ impl ConditionReporter {
     }
 }
 
-/// Formats one message per kind of condition from its `(name, reason)` pairs: the names, and the first reason.
+/// Builds one message per kind of condition, such as `a and 2 more: timed out`. Each kind comes with the `(name,
+/// reason)` of every affected item. Only the first reason is shown, and a kind without affected items gets no message.
 pub(crate) fn with_reasons<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {

@@ -1,8 +1,8 @@
 //! Anti-entropy repair, which fetches the revisions that peers have and this node lacks.
 //!
-//! A push is fast but can miss a node, whereas the heads that peers gossip reach every node eventually. Bodies are
-//! fetched from any peer that has them, and verified against their digests. [`rules`] contains the logic, and
-//! [`Repairer`] performs the I/O.
+//! The leader's push of a revision can miss a node. Each node therefore gossips the ID of its newest revision of each
+//! document (its *head*). A node that is behind fetches the revision from any peer that has it (a *holder*), and
+//! verifies its digest. [`rules`] contains the logic, and [`Repairer`] performs the I/O.
 
 pub mod rules;
 
@@ -23,10 +23,9 @@ use rules::{RepairAction, RepairState, RevisionFetch, adopt_fetched};
 
 /// The timeout per fetch, long enough for the largest document on a slow network.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of revisions fetched for one document before the next document is served.
+/// The maximum number of consecutive fetches for one document, so that it cannot starve the other documents.
 const BATCH_SIZE: usize = 64;
 
-/// An error from fetching or adopting a revision.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
     #[error("no peer that has the revision is connected")]
@@ -87,7 +86,6 @@ pub(crate) struct Repairer {
     pub(crate) documents: Arc<Documents>,
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// How long to wait for a push before fetching the revision.
     pub(crate) grace: Duration,
     /// The polling interval when the view does not change.
     pub(crate) interval: Duration,

@@ -1,4 +1,7 @@
 //! The repair state machine, which decides what to fetch, from which peers, and when to retry.
+//!
+//! A node first catches up with the newest revision that a peer reports. It then *backfills* its history: it fetches
+//! the older revisions of which it knows only the IDs.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -23,8 +26,8 @@ pub enum RepairAction {
     Wait(Option<Duration>),
 }
 
-/// An attempt to fetch one revision from a list of peers in turn. The result is "not found" only if every peer responds
-/// with that.
+/// An attempt to fetch one revision by trying each of its `holders`, the peers that may have it. The attempt fails with
+/// "not found" only if every holder responds that it lacks the revision.
 #[derive(Debug)]
 pub struct RevisionFetch {
     kind: DocumentKind,
@@ -43,10 +46,8 @@ impl RevisionFetch {
         self.revision_id
     }
 
-    /// Returns a connection to the next peer for which `connect` succeeds. After `None`, [`RevisionFetch::into_error`]
-    /// gives the result.
-    ///
-    /// A peer without a connection counts as a failure, because it may have the revision.
+    /// Returns a connection to the next holder for which `connect` succeeds, or `None` if no holder is left. A holder
+    /// without a connection counts as a failure, because it may have the revision.
     pub fn next_holder<W>(&mut self, connect: impl Fn(&NodeId) -> Option<W>) -> Option<W> {
         while let Some(holder) = self.holders.pop_front() {
             match connect(&holder) {
@@ -83,11 +84,8 @@ fn error_rank(failure: &RepairError) -> u8 {
 #[derive(Debug)]
 pub struct RepairState {
     kind: DocumentKind,
-    /// How long to wait for a push before fetching the revision.
     grace: Duration,
-    /// The revision to fetch, and the time when it was first seen.
     target: Option<(RevisionId, Instant)>,
-    /// The earliest retry time after a failure.
     retry_at: Option<Instant>,
     backoff: Backoff,
     backfill_peers: Vec<NodeId>,
@@ -96,15 +94,13 @@ pub struct RepairState {
 }
 
 impl RepairState {
-    /// Creates the state for `kind`. A push has `grace` to arrive before the revision is fetched, and `interval` is the
-    /// caller's polling interval.
-    pub fn new(kind: DocumentKind, grace: Duration, interval: Duration) -> Self {
+    pub fn new(kind: DocumentKind, push_grace_period: Duration, poll_interval: Duration) -> Self {
         Self {
             kind,
-            grace,
+            grace: push_grace_period,
             target: None,
             retry_at: None,
-            backoff: Backoff::new(interval * 2, MAX_BACKOFF),
+            backoff: Backoff::new(poll_interval * 2, MAX_BACKOFF),
             backfill_peers: Vec::new(),
             unobtainable: HashSet::new(),
         }
@@ -131,18 +127,18 @@ impl RepairState {
         RepairAction::Fetch(self.fetch(revision_id, holders, false))
     }
 
-    /// Returns the highest peer revision that is newer than the local head or diverges from it, and the peers that have
-    /// it.
+    /// Returns the highest revision on a peer that is newer than this node's newest revision (its head) or diverges
+    /// from it, together with the peers that have that revision.
     fn find_target(&self, view: &View, documents: &Documents) -> Option<(RevisionId, Vec<NodeId>)> {
         let kind = self.kind;
         let local_head = documents
             .newest(kind)
             .map(|document| document.revision_id());
-        let held = held_by_peers(view, documents).remove(&kind)?;
+        let holders_by_revision = held_by_peers(view, documents).remove(&kind)?;
         let is_needed = |revision_id: &RevisionId| match local_head {
             None => true,
-            // A lower digest under the same revision number must be fetched as a conflict, unless the document retains
-            // no conflicts.
+            // The peer has a different body under the same revision number, and the local body wins. Fetch the losing
+            // body once, to list it as a conflict. Observed documents (the endpoints) keep no conflicts.
             Some(local_head)
                 if local_head.revision == revision_id.revision && local_head > *revision_id =>
             {
@@ -150,12 +146,12 @@ impl RepairState {
             }
             Some(local_head) => *revision_id > local_head,
         };
-        held.into_iter()
+        holders_by_revision.into_iter()
             .rev()
             .find(|(revision_id, _)| is_needed(revision_id))
     }
 
-    /// Returns a fetch for the newest revision of which only the ID is known.
+    /// Returns a fetch of the newest revision that is known only by its ID, or a wait if there is nothing to backfill.
     fn backfill(&mut self, view: &View, documents: &Documents) -> RepairAction {
         let holders = live_peers(view);
         if self.backfill_peers != holders {
@@ -212,10 +208,10 @@ impl RepairState {
     }
 }
 
-/// Adopts a fetched revision. `ancestry` must be the peer's full known ancestry.
+/// Adopts a fetched revision. `ancestry` must list all of its ancestors that the peer knows.
 ///
 /// # Errors
-/// Fails if the revision is invalid or foreign, or if the store fails.
+/// Fails if the revision is invalid or belongs to another fleet, or if the store fails.
 pub fn adopt_fetched(
     documents: &Documents,
     document: Document,

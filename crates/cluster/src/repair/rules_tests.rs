@@ -19,7 +19,7 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
 
-/// Returns the view of `local_id`, in which all nodes are live.
+/// Returns the view of the node `local_id`, in which that node and all `peers` are live.
 fn view(local_id: &str, peers: &[&str]) -> View {
     let member = |name: &str, is_self| Member {
         report: blank_report(id(name), 1, "192.0.2.1:7400".parse().unwrap()).into(),
@@ -58,7 +58,7 @@ fn document(sequence: u64, parent: Option<RevisionId>) -> Document {
     Document::new(header, body).unwrap()
 }
 
-/// Returns documents that store the second revision and know only the ID of the first.
+/// Returns a node's documents with a gap to backfill: revision 2 is stored, but revision 1 is known only by its ID.
 fn documents_with_gap(directory: &TempDir) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
     let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
@@ -113,10 +113,10 @@ fn fetch_is_retried_if_a_peer_was_unreachable() {
     let directory = tempfile::tempdir().unwrap();
     let documents = documents_with_gap(&directory);
     let view = view("a", &["b", "c"]);
-    for connected in ["b", "c"] {
+    for connected_peer in ["b", "c"] {
         let (mut state, now) = (repair_state(), Instant::now());
         let mut fetch = expect_fetch(&mut state, &view, &documents, now);
-        let connect = |holder: &NodeId| (holder.as_str() == connected).then_some(());
+        let connect = |holder: &NodeId| (holder.as_str() == connected_peer).then_some(());
         while fetch.next_holder(connect).is_some() {
             fetch.record_failure(not_found());
         }

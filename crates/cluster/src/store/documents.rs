@@ -1,4 +1,7 @@
 //! The tables that hold each document's history, conflicts and bodies.
+//!
+//! A revision is stored in two parts: its metadata (the *header*) in the history or the conflicts, and its text (the
+//! *body*).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,9 +27,10 @@ pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
 /// An entry in a document's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
-    /// The revision ID, under its stored name.
+    /// The revision ID. `stamp` is its name in the stored format, here and in [`Header`].
     pub stamp: RevisionId,
-    /// `None` if the revision is known only from an ancestry and has yet to be fetched.
+    /// `None` if only the ID is known, from a later revision's list of ancestors, and the revision has yet to be
+    /// fetched.
     pub header: Option<Header>,
 }
 
@@ -42,14 +46,13 @@ pub struct Conflict {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConflictReason {
-    /// A later revision does not descend from it.
+    /// The winning revision does not descend from this revision.
     Fork,
     /// The history has a different body under the same revision number.
     Divergent,
 }
 
 impl ConflictReason {
-    /// Returns the name shown in status output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Fork => "fork",
@@ -61,15 +64,16 @@ impl ConflictReason {
 /// The changes to one document's tables, applied in a single transaction.
 #[derive(Debug, Default)]
 pub struct StoreChange {
-    /// A revision that becomes the head or fills a gap.
+    /// A revision to store in the history, either as the newest or in place of an entry that has only an ID.
     pub put: Option<Document>,
     /// A revision that is stored directly as a conflict.
     pub conflict: Option<(Document, ConflictReason)>,
-    /// Revisions that enter the history with only their IDs.
+    /// Ancestors of `put` that this node has not fetched yet. They enter the history with only their IDs.
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet ID to record in the `lost` revisions, when this node switches fleets.
+    /// The fleet ID to record in the headers of the `lost` revisions. Set only when this node switches to another
+    /// fleet.
     pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -95,9 +99,8 @@ fn history_key(kind: DocumentKind, revision: Revision) -> HistoryKey {
     (kind_code(kind), revision.term.0, revision.sequence)
 }
 
-/// Builds the key of a revision from its hexadecimal digest.
-fn revision_id_key(kind: DocumentKind, revision: Revision, digest: &str) -> (u8, u64, u64, &str) {
-    (kind_code(kind), revision.term.0, revision.sequence, digest)
+fn revision_id_key(kind: DocumentKind, revision: Revision, hex_digest: &str) -> (u8, u64, u64, &str) {
+    (kind_code(kind), revision.term.0, revision.sequence, hex_digest)
 }
 
 impl Store {
@@ -163,8 +166,8 @@ impl Store {
         self.read(|transaction| read_conflicts(kind, &transaction.open_table(CONFLICTS)?))
     }
 
-    /// Deletes the bodies that match `should_erase`, except that of `newest`, and returns their number. The freed pages
-    /// keep their contents until [`Store::rewrite`].
+    /// Deletes the bodies that match `should_erase`, except that of the revision `newest`, and returns their number.
+    /// The deleted text stays in the file until [`Store::rewrite`].
     pub(crate) fn erase_bodies(
         &self,
         kind: DocumentKind,
@@ -322,10 +325,10 @@ impl<'t> Tables<'t> {
         Ok(conflict.transpose()?)
     }
 
-    /// Adds a revision to the history by its ID.
+    /// Adds a revision to the history when the caller has only its ID.
     ///
-    /// The header is reused if the revision was a conflict, which it then ceases to be, or if it is already in the
-    /// history because an apparently failed change reached the disk.
+    /// A header that is already stored is kept. It comes from the conflicts, which the revision then leaves, or from
+    /// the history, if an earlier change reached the disk although it reported an error.
     fn put_id_only(&mut self, revision_id: RevisionId) -> Result<(), TransactionError> {
         let header = self
             .take_conflict(revision_id)?
@@ -371,8 +374,7 @@ impl<'t> Tables<'t> {
         Ok(())
     }
 
-    /// Moves a revision from the history to the conflicts. An entry without a header was never stored here, and is just
-    /// deleted.
+    /// Moves a revision from the history to the conflicts. An entry that has only an ID is just deleted.
     fn move_to_conflicts(
         &mut self,
         revision_id: RevisionId,
@@ -380,7 +382,7 @@ impl<'t> Tables<'t> {
         change: &StoreChange,
     ) -> Result<(), TransactionError> {
         let existing = self.record(revision_id.revision)?;
-        // An apparently failed change may have reached the disk and already replaced the entry.
+        // An earlier change may have reached the disk although it reported an error, and already replaced the entry.
         let Some(record) = existing.filter(|record| record.stamp == revision_id) else {
             return Ok(());
         };

@@ -14,8 +14,8 @@ pub(super) const FORMAT: u64 = 1;
 const FORMAT_KEY: &str = "format";
 
 pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(), TransactionError> {
-    let mut numbers = transaction.open_table(META)?;
-    let stored_format = numbers.get(FORMAT_KEY)?.map_or(0, |format| format.value());
+    let mut metadata = transaction.open_table(META)?;
+    let stored_format = metadata.get(FORMAT_KEY)?.map_or(0, |format| format.value());
     if stored_format > FORMAT {
         return Err(TransactionError::Rejected(StoreError::TooNew {
             path: path.to_owned(),
@@ -24,13 +24,13 @@ pub(super) fn migrate(transaction: &WriteTransaction, path: &Path) -> Result<(),
         }));
     }
     for format in stored_format..FORMAT {
-        // Format 0 is an empty file.
+        // Each iteration migrates from `format` to `format + 1`. Format 0 is a new store without tables.
         if format == 0 {
             create_tables(transaction)?;
         }
     }
     if stored_format < FORMAT {
-        numbers.insert(FORMAT_KEY, FORMAT)?;
+        metadata.insert(FORMAT_KEY, FORMAT)?;
     }
     Ok(())
 }

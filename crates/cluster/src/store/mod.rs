@@ -30,10 +30,11 @@ pub use members::KnownMember;
 use crate::storage::Promises;
 use reopen_guard::ReopenGuard;
 
-/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
+/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set). See
+/// [`Storage`](crate::storage::Storage).
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// String metadata: `node` (the store's owner), `promised_to` (the leader that holds `promised_term`) and `origin` (the
-/// fleet ID).
+/// String metadata: `node` (the store's owner), `promised_to` (the leader to which this node promised `promised_term`)
+/// and `origin` (the fleet ID).
 const META_TEXT: TableDefinition<'_, &str, &str> = TableDefinition::new("meta_text");
 
 const GENERATION: &str = "generation";
@@ -47,12 +48,10 @@ const FLEET_ID: &str = "origin";
 /// An error from the store. Each message names the file and, if there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has the store open.
     #[error(
         "{path} is in use by another agent: stop that agent, or give this one its own data directory"
     )]
     InUse { path: PathBuf },
-    /// A newer release wrote the store.
     #[error(
         "{path} has format {found}, but this version of hafleet supports only formats up to \
          {known}: reinstall the newer version, or start with an empty data directory and let the \
@@ -95,7 +94,7 @@ pub enum StoreError {
 
 pub struct Store {
     path: PathBuf,
-    /// Opens the database, which is not necessarily a file.
+    /// Opens the database, which is a file unless the store was created with [`Store::open_on`].
     open: Box<DatabaseOpener>,
     /// `None` while the database cannot be reopened after a disk error.
     database: RwLock<Option<Database>>,
@@ -104,7 +103,6 @@ pub struct Store {
 
 type DatabaseOpener = dyn Fn(OpenMode) -> Result<Database, StoreError> + Send + Sync;
 
-/// The circumstances in which the database is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum OpenMode {
     /// At startup, a missing database is created.
@@ -177,8 +175,8 @@ impl Store {
     /// Fails if the store belongs to another node or cannot be written.
     pub(crate) fn begin_generation(&self, node: &NodeId, now_ms: i64) -> Result<u64, StoreError> {
         let generation = self.write(|transaction, path| {
-            let mut strings = transaction.open_table(META_TEXT)?;
-            let owner = strings.get(NODE)?.map(|owner| owner.value().to_owned());
+            let mut text_meta = transaction.open_table(META_TEXT)?;
+            let owner = text_meta.get(NODE)?.map(|owner| owner.value().to_owned());
             match owner {
                 Some(owner) if owner != node.as_str() => {
                     return Err(TransactionError::Rejected(StoreError::OtherNode {
@@ -188,15 +186,15 @@ impl Store {
                     }));
                 }
                 Some(_) => {}
-                None => drop(strings.insert(NODE, node.as_str())?),
+                None => drop(text_meta.insert(NODE, node.as_str())?),
             }
-            let mut numbers = transaction.open_table(META)?;
-            let generation = numbers
+            let mut integer_meta = transaction.open_table(META)?;
+            let generation = integer_meta
                 .get(GENERATION)?
                 .map_or(0, |number| number.value())
                 .saturating_add(1)
                 .max(u64::try_from(now_ms).unwrap_or_default());
-            numbers.insert(GENERATION, generation)?;
+            integer_meta.insert(GENERATION, generation)?;
             Ok(generation)
         })?;
         self.reopen_guard.record_run(node, generation);
@@ -205,17 +203,17 @@ impl Store {
 
     pub(crate) fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|transaction, _| {
-            let mut numbers = transaction.open_table(META)?;
-            let stored = numbers.get(GENERATION)?.map_or(0, |number| number.value());
-            numbers.insert(GENERATION, stored.max(generation))?;
+            let mut integer_meta = transaction.open_table(META)?;
+            let stored = integer_meta.get(GENERATION)?.map_or(0, |number| number.value());
+            integer_meta.insert(GENERATION, stored.max(generation))?;
             Ok(())
         })
     }
 
     pub(crate) fn is_established(&self) -> Result<bool, StoreError> {
         self.read(|transaction| {
-            let numbers = transaction.open_table(META)?;
-            Ok(numbers.get(ESTABLISHED)?.is_some())
+            let integer_meta = transaction.open_table(META)?;
+            Ok(integer_meta.get(ESTABLISHED)?.is_some())
         })
     }
 
@@ -228,20 +226,20 @@ impl Store {
 
     pub(crate) fn fleet_id(&self) -> Result<Option<FleetId>, StoreError> {
         self.read(|transaction| {
-            let strings = transaction.open_table(META_TEXT)?;
-            let Some(origin) = strings.get(FLEET_ID)? else {
+            let text_meta = transaction.open_table(META_TEXT)?;
+            let Some(fleet_id) = text_meta.get(FLEET_ID)? else {
                 return Ok(None);
             };
-            Ok(Some(origin.value().parse()?))
+            Ok(Some(fleet_id.value().parse()?))
         })
     }
 
-    pub(crate) fn set_fleet_id(&self, origin: Option<FleetId>) -> Result<(), StoreError> {
+    pub(crate) fn set_fleet_id(&self, fleet_id: Option<FleetId>) -> Result<(), StoreError> {
         self.write(|transaction, _| {
-            let mut strings = transaction.open_table(META_TEXT)?;
-            match origin {
-                Some(origin) => drop(strings.insert(FLEET_ID, origin.to_string().as_str())?),
-                None => drop(strings.remove(FLEET_ID)?),
+            let mut text_meta = transaction.open_table(META_TEXT)?;
+            match fleet_id {
+                Some(fleet_id) => drop(text_meta.insert(FLEET_ID, fleet_id.to_string().as_str())?),
+                None => drop(text_meta.remove(FLEET_ID)?),
             }
             Ok(())
         })
@@ -253,8 +251,8 @@ impl Store {
             return Ok(term);
         }
         let term = self.read(|transaction| {
-            let numbers = transaction.open_table(META)?;
-            Ok(Term(numbers.get(TERM)?.map_or(0, |term| term.value())))
+            let integer_meta = transaction.open_table(META)?;
+            Ok(Term(integer_meta.get(TERM)?.map_or(0, |term| term.value())))
         })?;
         self.reopen_guard.record_term(term);
         Ok(term)
@@ -271,10 +269,10 @@ impl Store {
         }
         self.reopen_guard.record_attempted_term(term);
         let highest = self.write(|transaction, _| {
-            let mut numbers = transaction.open_table(META)?;
-            let known = Term(numbers.get(TERM)?.map_or(0, |term| term.value()));
+            let mut integer_meta = transaction.open_table(META)?;
+            let known = Term(integer_meta.get(TERM)?.map_or(0, |term| term.value()));
             let highest = known.max(term);
-            numbers.insert(TERM, highest.0)?;
+            integer_meta.insert(TERM, highest.0)?;
             Ok(highest)
         })?;
         self.reopen_guard.record_term(highest);
@@ -286,26 +284,26 @@ impl Store {
     /// # Errors
     /// Fails if the promise cannot be persisted. The caller must then not act on it.
     pub(crate) fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError> {
-        let current = self.read(|transaction| {
+        let promises = self.read(|transaction| {
             read_promises(
                 &transaction.open_table(META)?,
                 &transaction.open_table(META_TEXT)?,
             )
         })?;
-        if let Some(result) = current.check(term, leader) {
+        if let Some(result) = promises.check(term, leader) {
             return Ok(result);
         }
         self.reopen_guard.record_attempted_term(term);
         let result = self.write(|transaction, _| {
-            let mut numbers = transaction.open_table(META)?;
-            let mut strings = transaction.open_table(META_TEXT)?;
+            let mut integer_meta = transaction.open_table(META)?;
+            let mut text_meta = transaction.open_table(META_TEXT)?;
             // Another promise may have been made since the read.
-            if let Some(result) = read_promises(&numbers, &strings)?.check(term, leader) {
+            if let Some(result) = read_promises(&integer_meta, &text_meta)?.check(term, leader) {
                 return Ok(result);
             }
-            numbers.insert(TERM, term.0)?;
-            numbers.insert(PROMISED_TERM, term.0)?;
-            strings.insert(PROMISED_TO, leader.as_str())?;
+            integer_meta.insert(TERM, term.0)?;
+            integer_meta.insert(PROMISED_TERM, term.0)?;
+            text_meta.insert(PROMISED_TO, leader.as_str())?;
             Ok(term)
         })?;
         if result == term {
@@ -380,7 +378,7 @@ fn remedy(error: &io::Error) -> &'static str {
 
 /// A transaction error that does not include the file's path yet.
 enum TransactionError {
-    /// An earlier I/O error requires reopening the file.
+    /// An earlier I/O error has made redb unusable until the file is reopened.
     Poisoned,
     Rejected(StoreError),
     Damaged(String),
@@ -538,13 +536,13 @@ fn is_corruption(error: &io::Error) -> bool {
 }
 
 fn read_promises(
-    numbers: &impl ReadableTable<&'static str, u64>,
-    strings: &impl ReadableTable<&'static str, &'static str>,
+    integer_meta: &impl ReadableTable<&'static str, u64>,
+    text_meta: &impl ReadableTable<&'static str, &'static str>,
 ) -> Result<Promises, TransactionError> {
     let number = |key| -> Result<Option<u64>, TransactionError> {
-        Ok(numbers.get(key)?.map(|number| number.value()))
+        Ok(integer_meta.get(key)?.map(|number| number.value()))
     };
-    let last = match (number(PROMISED_TERM)?, strings.get(PROMISED_TO)?) {
+    let last = match (number(PROMISED_TERM)?, text_meta.get(PROMISED_TO)?) {
         (Some(term), Some(leader)) => {
             let leader = NodeId::new(leader.value().to_owned()).ok();
             leader.map(|leader| (Term(term), leader))

@@ -1,8 +1,8 @@
 //! Verifies that a store reopened after a disk error is the one that the agent was using.
 //!
-//! A failed disk may be unmounted and remounted while the agent runs. In between, the path is empty or shows an older
-//! file under the mount point, and the disk may return with an old copy. Continuing with either would lose terms and
-//! promises.
+//! A failed disk may be unmounted and remounted while the agent runs. While it is unmounted, the path may lead to
+//! another file beneath the mount point. The disk may also return with an old copy of the store. Using either file
+//! would lose terms and promises.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use redb::{Database, ReadableDatabase as _, TableError};
 
 use super::{GENERATION, META, META_TEXT, NODE, StoreError, TERM, TransactionError};
 
-/// The minimum state that a reopened store must have. Also caches the highest term.
+/// Remembers what this agent has stored, to compare it with a reopened store. Also serves as the cache of the highest
+/// term.
 #[derive(Debug, Default)]
 pub(super) struct ReopenGuard {
     state: Mutex<ExpectedState>,
@@ -40,7 +41,7 @@ impl ReopenGuard {
         self.state.lock().run = Some((node.clone(), generation));
     }
 
-    /// Returns the cached highest term, or `None` if it must be read from the store.
+    /// Returns the cached highest term, or `None` if there is none or a failed write may have stored a higher term.
     pub(super) fn term(&self) -> Option<Term> {
         let state = self.state.lock();
         state.term.filter(|term| *term >= state.attempted_term)
@@ -84,9 +85,9 @@ impl ExpectedState {
         if stored.generation < *generation {
             return Some("it predates the start of this agent".to_owned());
         }
-        let known = self.term.filter(|known| stored.term < *known)?;
+        let expected_term = self.term.filter(|expected_term| stored.term < *expected_term)?;
         Some(format!(
-            "its term is {}, but term {known} was already stored",
+            "its term is {}, but term {expected_term} was already stored",
             stored.term
         ))
     }

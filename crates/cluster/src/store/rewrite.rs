@@ -18,7 +18,8 @@ use super::texts::{ATTACHMENTS, is_attachments_table};
 use super::{META, META_TEXT, OpenMode, Store, StoreError, TransactionError, open_database};
 
 impl Store {
-    /// Copies the store to a new file and atomically replaces the old one, so that it is safe against `kill -9`.
+    /// Copies the store to a new file and atomically replaces the old file, so that `kill -9` leaves one of them
+    /// intact.
     ///
     /// # Errors
     /// Fails if a file cannot be read or written. The stored data is then unchanged.
@@ -37,11 +38,11 @@ impl Store {
         // The write lock blocks all other access during the copy.
         let mut database = self.database.write();
         // The database is closed after a disk error, so there is nothing to copy from.
-        let Some(old) = database.as_ref() else {
+        let Some(old_database) = database.as_ref() else {
             return Ok(());
         };
         let new_database = open_database(&temp_path, OpenMode::CreateIfMissing)?;
-        let copied = copy(old, &new_database).map_err(|failure| failure.with_path(&self.path));
+        let copied = copy(old_database, &new_database).map_err(|failure| failure.with_path(&self.path));
         let replaced =
             copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
         if let Err(error) = replaced {
@@ -49,7 +50,7 @@ impl Store {
             let _ = file::remove(&temp_path);
             return Err(error);
         }
-        // The rename has happened, so the new file is in use even if the sync fails.
+        // Switch to the new file before syncing the directory, because the old file is gone even if the sync fails.
         *database = Some(new_database);
         let synced = File::open(file::parent_directory(&self.path));
         let synced = synced.and_then(|directory| directory.sync_all());

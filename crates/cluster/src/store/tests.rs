@@ -107,8 +107,8 @@ fn acknowledged_writes_survive_a_crash() {
         let mut copies = Vec::new();
         for sequence in acknowledged {
             let copy = directory.path().join(format!("{sequence}.redb"));
-            // A copy that overlaps a write can be torn in a way that no crash causes. A copy is therefore used only if
-            // the file did not change while it was read, and only has to contain the acknowledged history.
+            // Reading the file during a write can mix old and new pages in a way that no crash does. So read it twice,
+            // and use the copy only if both reads agree. It must contain at least the revisions acknowledged so far.
             let before = fs::read(&path).unwrap();
             let after = fs::read(&path).unwrap();
             if before == after {
@@ -211,14 +211,14 @@ fn damaged_store_never_returns_corrupt_data() {
         }
     }
     let intact = fs::read(&path).unwrap();
-    let mut rejected = 0;
+    let mut rejected_count = 0;
     for seed in 0..120 {
         fs::write(&path, damage(intact.clone(), seed)).unwrap();
         let store = match Store::open(&path) {
             Ok(store) => store,
             Err(error) => {
                 assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
-                rejected += 1;
+                rejected_count += 1;
                 continue;
             }
         };
@@ -229,7 +229,7 @@ fn damaged_store_never_returns_corrupt_data() {
             assert_eq!(Digest::of(body.as_bytes()), record.stamp.digest);
         }
     }
-    assert!(rejected > 0);
+    assert!(rejected_count > 0);
 }
 
 /// Truncates `bytes` or flips random bits, depending on `seed`.
@@ -299,11 +299,11 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("state.redb");
     let store = Store::open(&path).unwrap();
-    let (old, new) = (document(1, 1, SECRET), document(1, 2, "sealed"));
+    let (unencrypted, encrypted) = (document(1, 1, SECRET), document(1, 2, "sealed"));
     store.raise_term(Term(7)).unwrap();
     store.begin_generation(&node("a"), 5).unwrap();
-    store.apply(DocumentKind::Spec, &put(&old)).unwrap();
-    store.apply(DocumentKind::Spec, &put(&new)).unwrap();
+    store.apply(DocumentKind::Spec, &put(&unencrypted)).unwrap();
+    store.apply(DocumentKind::Spec, &put(&encrypted)).unwrap();
     let conflict = StoreChange {
         conflict: Some((document(1, 3, SECRET), ConflictReason::Fork)),
         ..StoreChange::default()
@@ -312,11 +312,11 @@ fn erased_bodies_leave_no_trace_in_the_file() {
     assert!(contains_secret(&path));
 
     let is_unsealed = |body: &str| body != "sealed";
-    let erased = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
+    let erased = store.erase_bodies(DocumentKind::Spec, encrypted.revision_id(), is_unsealed);
     assert_eq!(erased.unwrap(), 2);
     store.rewrite().unwrap();
     assert!(!contains_secret(&path));
-    let erased_again = store.erase_bodies(DocumentKind::Spec, new.revision_id(), is_unsealed);
+    let erased_again = store.erase_bodies(DocumentKind::Spec, encrypted.revision_id(), is_unsealed);
     assert_eq!(erased_again.unwrap(), 0);
 
     // The rewritten store remains usable, both now and after reopening.
@@ -333,8 +333,8 @@ fn erased_bodies_leave_no_trace_in_the_file() {
             .body(DocumentKind::Spec, document.revision_id())
             .unwrap()
     };
-    assert_eq!(body(&old), None);
-    assert_eq!(body(&new).as_deref(), Some("sealed"));
+    assert_eq!(body(&unencrypted), None);
+    assert_eq!(body(&encrypted).as_deref(), Some("sealed"));
     assert!(store.begin_generation(&node("b"), 5).is_err());
     // No temporary file remains.
     assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
@@ -395,11 +395,11 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         "the second revision still references the files"
     );
     // A conflict keeps its attached files too.
-    let lose = StoreChange {
+    let move_to_conflicts = StoreChange {
         lost: vec![(second.revision_id(), ConflictReason::Fork)],
         ..StoreChange::default()
     };
-    store.apply(kind, &lose).unwrap();
+    store.apply(kind, &move_to_conflicts).unwrap();
     assert_eq!(file_count(&store), 3);
     let evict = StoreChange {
         evicted_conflicts: vec![second.revision_id()],
@@ -424,7 +424,7 @@ fn simulate_disk_error(store: &Store) {
 #[test]
 fn missing_store_is_not_recreated_after_a_disk_error() {
     let directory = tempfile::tempdir().unwrap();
-    let (path, aside) = (
+    let (path, moved_path) = (
         directory.path().join("state.redb"),
         directory.path().join("aside"),
     );
@@ -433,7 +433,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
     store.promise(Term(4), &node("b")).unwrap();
     simulate_disk_error(&store);
     // Simulate an unmounted disk.
-    fs::rename(&path, &aside).unwrap();
+    fs::rename(&path, &moved_path).unwrap();
     for _ in 0..2 {
         let error = store.promise(Term(4), &node("c")).unwrap_err().to_string();
         assert!(error.contains("mount its disk"), "{error}");
@@ -444,7 +444,8 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // The path shows an empty store, as under the mount point, or another node's store.
+    // Another store appears at the path: first one without an owner, as beneath a mount point, then the store of node
+    // `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
         owner.map(|owner| other.begin_generation(&node(owner), 9).unwrap());
@@ -453,7 +454,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         assert!(matches!(&error, StoreError::Replaced { .. }), "{error}");
         fs::remove_file(&path).unwrap();
     }
-    fs::rename(&aside, &path).unwrap();
+    fs::rename(&moved_path, &path).unwrap();
     assert_eq!(
         store.promise(Term(4), &node("c")).unwrap(),
         Term(5),

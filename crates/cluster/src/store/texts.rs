@@ -1,4 +1,5 @@
-//! Content-addressed storage for attachments, which revisions share. Their stored names are `texts` and `kept`.
+//! Stores attachments by their digest, so that revisions can share them. The stored format uses older names: the table
+//! is `texts`, and a revision's header lists the digests of its attachments in `kept`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,32 +48,32 @@ impl Store {
     }
 }
 
-/// Stores `attachments`, skipping the digests in `known`.
+/// Stores `attachments`, except those whose digests are in `already_stored`.
 pub(super) fn put(
     transaction: &WriteTransaction,
     attachments: &Attachments,
-    known: &[Digest],
+    already_stored: &[Digest],
 ) -> Result<(), TransactionError> {
-    let mut new = attachments
+    let mut unstored = attachments
         .iter()
-        .filter(|(digest, _)| !known.contains(digest));
+        .filter(|(digest, _)| !already_stored.contains(digest));
     // Opening the table would create it, so return early if there is nothing to store.
-    let Some(first) = new.next() else {
+    let Some(first) = unstored.next() else {
         return Ok(());
     };
     let mut table = transaction.open_table(ATTACHMENTS)?;
-    for (digest, text) in [first].into_iter().chain(new) {
+    for (digest, content) in [first].into_iter().chain(unstored) {
         let digest = digest.to_string();
         // An older revision may still reference the file, and reading is cheaper than writing.
         let exists = table.get(digest.as_str())?.is_some();
         if !exists {
-            table.insert(digest.as_str(), &**text)?;
+            table.insert(digest.as_str(), &**content)?;
         }
     }
     Ok(())
 }
 
-/// Deletes the `candidates` that no revision with a stored body references.
+/// Deletes those attachments among `candidates` that are no longer referenced by any revision whose body is stored.
 pub(super) fn sweep(
     transaction: &WriteTransaction,
     mut candidates: BTreeSet<Digest>,
@@ -81,7 +82,7 @@ pub(super) fn sweep(
         return Ok(());
     }
     let bodies = transaction.open_table(BODIES)?;
-    let mut mark_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
+    let mut spare_referenced = |kind: u8, header: &Header| -> Result<(), TransactionError> {
         let (revision, digest) = (header.stamp.revision, header.stamp.digest.to_string());
         let key = (kind, revision.term.0, revision.sequence, digest.as_str());
         if header.kept.iter().any(|digest| candidates.contains(digest))
@@ -94,13 +95,13 @@ pub(super) fn sweep(
     for entry in transaction.open_table(HISTORY)?.iter()? {
         let (key, record) = entry?;
         if let Some(header) = serde_json::from_str::<HistoryRecord>(record.value())?.header {
-            mark_referenced(key.value().0, &header)?;
+            spare_referenced(key.value().0, &header)?;
         }
     }
     for entry in transaction.open_table(CONFLICTS)?.iter()? {
         let (key, conflict) = entry?;
         let conflict: Conflict = serde_json::from_str(conflict.value())?;
-        mark_referenced(key.value().0, &conflict.header)?;
+        spare_referenced(key.value().0, &conflict.header)?;
     }
     let mut table = transaction.open_table(ATTACHMENTS)?;
     for digest in candidates {

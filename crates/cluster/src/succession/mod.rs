@@ -1,9 +1,9 @@
-//! Fast failover: replaces a leader that a quorum cannot reach, without waiting for the election delay.
+//! Succession, or fast failover: replaces a leader that a quorum cannot reach, without waiting for the election delay.
 //!
 //! A node considers its leader unreachable if the leader's port refuses connections, or if the connection is down and
-//! no heartbeats arrive through other nodes. It then asks its peers which leader they can reach. If a quorum reaches
-//! none and promises the next term to this node, it claims that term. If only this node has lost the leader, it keeps
-//! following.
+//! no heartbeats arrive through other nodes. The node then asks its peers which leader they can reach. If a quorum can
+//! reach no leader and promises the next term to the node, the node claims that term. Otherwise it keeps following the
+//! old leader.
 //!
 //! Agents up to 0.2.0 do not support the query. Without enough responses, the election delay in [`crate::leadership`]
 //! applies.
@@ -28,7 +28,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) struct SuccessionTimer {
     leaderless_since: Option<Instant>,
     is_attempt_running: bool,
-    /// The earliest time of the next attempt, and the backoff after that attempt.
     retry: Option<(Instant, Backoff)>,
 }
 
@@ -39,17 +38,17 @@ impl SuccessionTimer {
         self.retry = None;
     }
 
-    /// Returns whether to start an attempt, given that no leader is reachable and `nodes_ahead` nodes precede this one
-    /// in the election order.
+    /// Returns whether to start an attempt, while no leader is reachable. Each of the `nodes_ahead` nodes that precede
+    /// this node in the election order delays the attempt, so that they can try first.
     ///
     /// After `true`, the caller must call [`SuccessionTimer::on_attempt_finished`].
     pub(crate) fn should_start(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
         let since = *self.leaderless_since.get_or_insert(now);
-        let slot = since + timing.succession_stagger.saturating_mul(nodes_ahead);
+        let staggered_start = since + timing.succession_stagger.saturating_mul(nodes_ahead);
         let earliest = self
             .retry
             .as_ref()
-            .map_or(slot, |(retry_at, _)| slot.max(*retry_at));
+            .map_or(staggered_start, |(retry_at, _)| staggered_start.max(*retry_at));
         if self.is_attempt_running || now < earliest {
             return false;
         }
@@ -67,8 +66,8 @@ impl SuccessionTimer {
         delay
     }
 
-    /// Returns whether the leader has been unreachable for long enough that peers would have noticed a real failure
-    /// too.
+    /// Returns whether the leader has been unreachable for so long that, if it had really failed, peers would have
+    /// noticed.
     pub(crate) fn is_persistent(&self, now: Instant, timing: &Timing) -> bool {
         self.leaderless_since
             .is_some_and(|since| now.saturating_duration_since(since) >= timing.succession_stagger)

@@ -1,4 +1,5 @@
-//! The state machine of one succession attempt.
+//! The state machine of one attempt to replace an unreachable leader. The node first asks its peers which leader they
+//! can reach. If a quorum can reach no leader, the node then asks those peers to promise it the next term.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use crate::vote::TermVote;
 /// The caller's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionAction {
-    /// Wait for another response.
     Wait,
     /// Call [`Succession::start_vote`]. If it succeeds, request these peers' promises for [`Succession::term`], as a
     /// leader does before writing, and pass each response to [`Succession::on_promise`].
@@ -24,7 +24,7 @@ pub enum SuccessionAction {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SuccessionOutcome {
-    /// A quorum reaches no leader and has promised this term, which the node should claim immediately.
+    /// A quorum cannot reach any leader, and has promised this term to this node, which should claim it immediately.
     Elected(Term),
     /// A peer can still reach this leader.
     LeaderReachable(NodeId),
@@ -39,10 +39,10 @@ pub struct Succession {
     view: Arc<View>,
     /// The peers that have not reported their leader yet.
     pending: BTreeSet<NodeId>,
-    /// The nodes that reach no leader.
+    /// The nodes that cannot reach any leader, including this node.
     leaderless: BTreeSet<NodeId>,
     reported_leader: Option<NodeId>,
-    /// The vote on the next term, which starts once a quorum reaches no leader.
+    /// The vote on the next term, which starts once the `leaderless` nodes form a quorum.
     vote: Option<TermVote>,
 }
 
@@ -81,7 +81,7 @@ impl Succession {
         match response {
             Ok(None) => drop(self.leaderless.insert(from.clone())),
             Ok(leader) => self.reported_leader = leader,
-            // A peer that fails to respond counts for neither side.
+            // A peer that fails to respond is no evidence for or against a reachable leader.
             Err(_) => {}
         }
         if self.view.forms_quorum(&self.leaderless) {
@@ -98,7 +98,7 @@ impl Succession {
         ))
     }
 
-    /// Promises the next term to this node itself, so that it cannot promise that term to another candidate.
+    /// Starts the vote with this node's own promise, so that it cannot promise the next term to another candidate.
     ///
     /// # Errors
     /// Fails if this node has promised a later term to another node, or if the promise cannot be persisted.
@@ -120,7 +120,6 @@ impl Succession {
         let Some(vote) = &mut self.vote else {
             return SuccessionAction::Wait;
         };
-        // The outer `None` is an unexpected response, and the inner `None` an undecided vote.
         match vote.record(from, has_promised).then(|| vote.outcome()) {
             Some(Some(true)) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
             Some(Some(false)) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),

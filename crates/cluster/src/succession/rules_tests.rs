@@ -82,7 +82,8 @@ fn leaderless_quorum_elects_the_candidate() {
         succession.on_promise(&id("d"), true),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
-    // This node does not promise the same term to another candidate.
+    // Term 5 is now promised to `a` itself, so the `heads` handler rejects a rival's request for it and returns a
+    // higher term.
     let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
@@ -101,9 +102,9 @@ fn isolated_node_learns_that_the_leader_is_reachable() {
         succession.on_leader_response(&id("c"), Ok(None)),
         SuccessionAction::Wait
     );
-    let unimplemented = Err(PeerCallError::Failed("Unimplemented".to_owned()));
+    let old_agent_response = Err(PeerCallError::Failed("Unimplemented".to_owned()));
     assert_eq!(
-        succession.on_leader_response(&id("d"), unimplemented),
+        succession.on_leader_response(&id("d"), old_agent_response),
         SuccessionAction::Finish(SuccessionOutcome::LeaderReachable(id("e")))
     );
 }

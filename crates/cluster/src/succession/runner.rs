@@ -1,4 +1,4 @@
-//! Performs the RPCs of a succession attempt.
+//! Performs the RPCs of a succession attempt, in which this node tries to replace an unreachable leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,7 +29,8 @@ pub(crate) struct SuccessionRunner {
 }
 
 impl SuccessionRunner {
-    /// Runs one attempt, waits for the backoff if it failed, and then wakes the driver.
+    /// Runs one attempt, waits for the backoff if it failed, and then wakes the cluster's main loop to act on the
+    /// outcome.
     pub(crate) async fn attempt(self, view: Arc<View>) {
         let outcome = self
             .query_leaders(Succession::begin(&self.local_id, &view))
@@ -71,8 +72,9 @@ impl SuccessionRunner {
     ) -> SuccessionOutcome {
         let documents = Arc::clone(&self.documents);
         let membership = Arc::clone(&self.membership);
-        let promise = move || {
-            // A leader may have appeared while the peers were queried. A new term would only interrupt its writes.
+        let start_vote = move || {
+            // A leader may have appeared while the peers were queried. Give up then: a new term would only interrupt
+            // its writes.
             let leader = membership.lock().reachable_leader().ok()?;
             if leader.is_some() {
                 return None;
@@ -81,7 +83,7 @@ impl SuccessionRunner {
             let term = succession.start_vote(&documents).ok()?;
             Some((succession, term))
         };
-        let Some((mut succession, term)) = offload(promise).await.flatten() else {
+        let Some((mut succession, term)) = offload(start_vote).await.flatten() else {
             return SuccessionOutcome::NoQuorum;
         };
         let requests = peers.into_iter().map(|id| async {

@@ -77,7 +77,6 @@ pub struct WriteReceipt {
     pub committed: bool,
 }
 
-/// The known replication state of a revision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicationStatus {
     /// The nodes that have the revision, including dead nodes that acknowledged it to this leader.
@@ -87,15 +86,15 @@ pub struct ReplicationStatus {
     /// Whether the revision is certain to stay in the history: a quorum acknowledged it to the leader that wrote it, or
     /// it is the newest on all nodes.
     ///
-    /// It is not enough that a majority has it now. A node that fetched it may already have made a promise to a later
-    /// leader, which may have written without seeing it.
+    /// It is not enough that a majority has the revision now. A node may have fetched it after promising its vote to a
+    /// later leader. That leader has not seen the revision, and may overwrite it.
     pub is_committed: bool,
 }
 
 /// The result of [`Cluster::ensure_committed`](crate::Cluster::ensure_committed).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfirmedRevision {
-    /// The original revision, or its rewritten successor with the same body.
+    /// The header of the original revision or, if it had to be written again to reach a quorum, of the new revision.
     pub header: Header,
     pub replication: ReplicationStatus,
 }

@@ -1,8 +1,9 @@
-//! The state machine of one write.
+//! The state machine of one write. Each [`WriteStep`] names the caller's next action and the method that receives its
+//! result.
 //!
-//! Each [`WriteStep`] names the caller's next action and the method that receives its result. Before its first write in
-//! a term, the leader asks a quorum for their newest revisions and for their promises to reject other leaders of the
-//! same or earlier terms.
+//! Before its first write in a term, the leader asks a quorum for their newest revisions (their *heads*), and for their
+//! promises to reject other leaders of the same or earlier terms. It fetches any newer revision, appends its own, and
+//! pushes that to the peers with its *ancestry*, the IDs of the preceding revisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -103,7 +104,8 @@ impl PendingWrite {
         self.request.kind
     }
 
-    /// Processes the peers' heads. Revisions from another fleet are ignored.
+    /// Decides the next step from the peers' responses to [`WriteStep::RequestHeads`]. Other fleets' revisions are
+    /// ignored.
     pub fn on_heads(
         &self,
         documents: &Documents,
@@ -113,15 +115,15 @@ impl PendingWrite {
             .newest(self.kind())
             .map(|newest| newest.revision_id());
         // Give up if a peer has promised a later term.
-        let later = responses
+        let later_term = responses
             .iter()
             .filter_map(|(_, response)| response.as_ref().err().and_then(later_term_of))
             // A response with an implausible term counts as no response.
-            .filter(|later| !is_far_above(*later, self.term));
-        if let Some(later) = later.max() {
+            .filter(|later_term| !is_far_above(*later_term, self.term));
+        if let Some(later_term) = later_term.max() {
             return WriteStep::Reject {
                 error: WriteError::Superseded,
-                later_term: Some(later),
+                later_term: Some(later_term),
             };
         }
         let responders = responses.iter().filter(|(_, response)| response.is_ok());
@@ -199,7 +201,8 @@ impl PendingWrite {
                 self.build_revision(newest, fleet_id)
             })
         };
-        // This node may have made a promise to another leader since its view was last refreshed.
+        // Check the promise again: this node may have promised a later term to another leader since its view was
+        // refreshed.
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later) => {
@@ -210,8 +213,8 @@ impl PendingWrite {
         }
     }
 
-    /// Returns whether this write may generate the fleet ID. Only spec writes do, because the next spec's writer learns
-    /// of the ID from its quorum.
+    /// Returns whether this write may generate the fleet ID. Only unforced spec writes may: a later leader fetches the
+    /// newest spec from a quorum before it writes one, and so finds the ID and does not generate a second one.
     fn can_generate_fleet_id(&self) -> bool {
         let is_spec = self.kind() == DocumentKind::Spec;
         is_spec && !self.request.force && self.view.can_generate_fleet_id()
@@ -258,7 +261,7 @@ impl PendingWrite {
         Ok(document.with_attachments(&request.attachments))
     }
 
-    /// Completes the write. `stored` lists the peers that acknowledged `document`.
+    /// Returns the receipt of the write. `stored` lists the peers that acknowledged `document`.
     pub fn finish(&self, document: &Document, view: &View, stored: Vec<NodeId>) -> WriteReceipt {
         let mut stored_by = stored;
         stored_by.push(self.local_id.clone());
@@ -271,7 +274,8 @@ impl PendingWrite {
         }
     }
 
-    /// Persists the fleet ID in a spec, once a quorum has stored that spec.
+    /// Persists the fleet ID from the header of the written spec as this node's own, once a quorum has stored that
+    /// spec.
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.
@@ -323,7 +327,7 @@ impl PendingWrite {
     }
 }
 
-/// The push of one revision to one peer. It starts with a short ancestry, and sends the full one if the peer requests
+/// The push of one revision to one peer. It sends a short ancestry first, and the full ancestry if the peer requests
 /// it.
 #[derive(Debug, Clone)]
 pub struct Push {
@@ -331,7 +335,6 @@ pub struct Push {
     sends_full_ancestry: bool,
 }
 
-/// The interpretation of a peer's response to a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushStatus {
     Stored,
@@ -380,16 +383,16 @@ impl Push {
 }
 
 /// Returns a revision's replication status. `acknowledged` are the nodes that stored it for the leader that wrote it,
-/// and `newest` are those that report it as their head.
+/// and `head_holders` are the nodes that report it as their newest revision.
 pub fn replication_status(
     view: &View,
     acknowledged: &BTreeSet<NodeId>,
-    newest: &BTreeSet<NodeId>,
+    head_holders: &BTreeSet<NodeId>,
 ) -> ReplicationStatus {
     ReplicationStatus {
-        nodes: acknowledged.union(newest).cloned().collect(),
+        nodes: acknowledged.union(head_holders).cloned().collect(),
         known_members: view.known_count(),
-        is_committed: view.forms_quorum(acknowledged) || view.includes_all_members(newest),
+        is_committed: view.forms_quorum(acknowledged) || view.includes_all_members(head_holders),
     }
 }
 
@@ -445,9 +448,9 @@ fn check_size(request: &WriteRequest) -> Result<(), WriteError> {
             Attachments::MAX_BYTES,
         ),
     ];
-    let files = request.attachments.iter().count();
-    if files > MAX_ATTACHMENTS {
-        return Err(WriteError::TooManyAttachments(files));
+    let file_count = request.attachments.iter().count();
+    if file_count > MAX_ATTACHMENTS {
+        return Err(WriteError::TooManyAttachments(file_count));
     }
     match parts.into_iter().find(|(_, len, limit)| len > limit) {
         Some((part, len, limit)) => Err(WriteError::TooLarge {

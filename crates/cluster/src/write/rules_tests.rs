@@ -1,4 +1,5 @@
-//! Tests of promises, commitment and fleet ID in the write state machine.
+//! Tests of promises, commitment and the fleet ID in the write state machine. `handlers::heads` is how a node promises
+//! a term to a leader; it also returns the node's newest revisions. `origin` is the released name of the fleet ID.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,7 @@ fn leader_cannot_write_after_promising_a_later_term() {
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
     assert!(first.append(&documents, ENTROPY, |_| true).is_ok());
-    // A later leader reads this node's heads, and will write on top of them.
+    // This node promises term 6 to another leader, which sees the first write and will build on it.
     assert_eq!(
         handlers::heads(&documents, &other, Term(6)).unwrap().len(),
         1
@@ -100,7 +101,7 @@ fn term_is_promised_to_one_leader_across_restarts() {
     let write = begin(&single_node_view(Term(5)));
     let result = write.append(&documents, ENTROPY, |_| true);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
-    // The node raises its term, so it cannot lead the term in which the other leader writes.
+    // Term 5 belongs to the other leader, so this node raises its term and can lead only a later one.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
     let rival = handlers::heads(&documents, &local_id(), Term(5));
     assert!(
@@ -132,7 +133,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     // The leader of term 1 writes, but its push reaches no peer.
     let first_view = fleet_view(&names, Term(1));
     let first = begin(&first_view).append(&a, ENTROPY, |_| true).unwrap();
-    // A quorum makes its promise to the leader of term 2, and one of its members then fetches that write.
+    // `b` and `c` promise term 2 to `b`. Only afterwards does `c` fetch the write from `a`, so `b` never sees it.
     for documents in [&b, &c] {
         assert!(
             handlers::heads(documents, &id("b"), Term(2))
@@ -158,18 +159,18 @@ fn revision_fetched_by_a_majority_is_not_committed() {
 }
 
 #[test]
-fn revision_adopted_before_the_fleet_id_is_served_as_local() {
+fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
     let foreign = begin(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, |_| true);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
-    let other = open(&directory, "other");
-    other.adopt(foreign.clone(), &[], true).unwrap();
-    for documents in [&other, &b] {
+    let serving_node = open(&directory, "other");
+    serving_node.adopt(foreign.clone(), &[], true).unwrap();
+    for documents in [&serving_node, &b] {
         documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
-    let (document, ancestry) = handlers::fetch(&other, DocumentKind::Spec, None).unwrap();
+    let (document, ancestry) = handlers::fetch(&serving_node, DocumentKind::Spec, None).unwrap();
     crate::repair::rules::adopt_fetched(&b, document, &ancestry).unwrap();
     assert!(b.is_in_history(DocumentKind::Spec, foreign.revision_id()));
 }
@@ -178,16 +179,16 @@ fn revision_adopted_before_the_fleet_id_is_served_as_local() {
 fn implausible_term_is_neither_promised_nor_learned() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, "a");
-    let (implausible, liar) = (Term(1 << 50), NodeId::new("n9").unwrap());
+    let (implausible, forger) = (Term(1 << 50), NodeId::new("n9").unwrap());
     documents.raise_term(Term(7)).unwrap();
-    let promised = handlers::heads(&documents, &liar, implausible);
+    let promised = handlers::heads(&documents, &forger, implausible);
     assert!(
         matches!(promised, Err(HandlerError::Invalid(_))),
         "{promised:?}"
     );
     let pushed = begin(&single_node_view(Term(8))).append(&documents, 0, |_| true);
     let document = (*pushed.unwrap()).clone();
-    let stored = handlers::store(&documents, leader_of(&liar, implausible), document, &[]);
+    let stored = handlers::store(&documents, leader_of(&forger, implausible), document, &[]);
     assert!(
         matches!(stored, Err(HandlerError::Invalid(_))),
         "{stored:?}"
@@ -207,18 +208,18 @@ fn implausible_term_is_neither_promised_nor_learned() {
     assert!(matches!(step, WriteStep::Append), "{step:?}");
 }
 
-/// Returns a view in which all agents except `old` support fleet IDs.
-fn with_fleet_id_support(names: &[&str], old: &[&str]) -> Arc<View> {
+/// Returns a view of the nodes `names`, in which all agents except `old_agents` support fleet IDs.
+fn with_fleet_id_support(names: &[&str], old_agents: &[&str]) -> Arc<View> {
     let mut view = View::clone(&fleet_view(names, Term(1)));
     for member in &mut view.members {
         let report = Arc::make_mut(&mut member.report);
-        report.knows_origins = !old.contains(&report.id.as_str());
+        report.knows_origins = !old_agents.contains(&report.id.as_str());
     }
     Arc::new(view)
 }
 
 #[test]
-fn identity_is_committed_by_a_quorum_write() {
+fn fleet_id_is_committed_by_a_quorum_write() {
     let directory = tempfile::tempdir().unwrap();
     let documents = open(&directory, "a");
     let names = ["a", "b", "c"];

@@ -1,4 +1,6 @@
-//! Performs the I/O of the leader's writes.
+//! Performs the I/O of the leader's writes, as the state machine in [`super::rules`] directs. The `heads` RPC asks a
+//! peer to promise a term to this leader, and returns the ID of the peer's newest revision (its *head*) of each
+//! document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +37,7 @@ pub(crate) struct Writer {
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) push_timeout: Duration,
-    /// For each document, the term in which promises were last collected. The lock also serializes the document's
+    /// For each document, the term in which a quorum's promises were last collected. The lock also serializes its
     /// writes.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
     /// For each document, the last revision written by this node and the nodes that acknowledged it.
@@ -70,10 +72,10 @@ impl Writer {
         }
     }
 
-    /// Waits for the outcome of a superseded `term`, and returns whether this node leads in a later one.
+    /// If a later term has superseded `term`, waits for the election and returns whether this node has won it.
     ///
-    /// A candidate that loses an election leaves promises behind, and the leader may only discover them at its next write. That write has
-    /// stored nothing, so it can be repeated once the leader has claimed a higher term.
+    /// Peers keep their promises to a candidate even if it loses the election, and then reject the leader's next write.
+    /// That write has stored nothing, so it can be repeated once the leader has claimed a higher term.
     async fn wait_for_reelection(&self, term: Term, deadline: tokio::time::Instant) -> bool {
         let is_superseded = self
             .documents
@@ -123,7 +125,7 @@ impl Writer {
         Ok(receipt)
     }
 
-    /// Asks the live peers to promise `term` to this node, and returns as soon as a quorum has or cannot.
+    /// Asks the live peers to promise `term` to this node, and returns whether a quorum did.
     pub(crate) async fn confirm_term(&self, term: Term) -> bool {
         let view = self.view();
         if view.leadership.role != Role::Leader(term) || !view.has_quorum() {
@@ -170,14 +172,14 @@ impl Writer {
         revision_id: RevisionId,
     ) -> ReplicationStatus {
         let view = self.view();
-        let mut newest: BTreeSet<NodeId> = view.holders(kind, revision_id).cloned().collect();
+        let mut head_holders: BTreeSet<NodeId> = view.holders(kind, revision_id).cloned().collect();
         if self
             .documents
             .newest(kind)
-            .map(|newest| newest.revision_id())
+            .map(|head_holders| head_holders.revision_id())
             == Some(revision_id)
         {
-            newest.insert(self.local_id.clone());
+            head_holders.insert(self.local_id.clone());
         }
         let acknowledged = self.acknowledged.lock();
         let acknowledged = acknowledged
@@ -185,7 +187,7 @@ impl Writer {
             .filter(|(last, _)| *last == revision_id);
         let nodes = acknowledged.iter().flat_map(|(_, nodes)| nodes);
         let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
-        replication_status(&view, &nodes.collect(), &newest)
+        replication_status(&view, &nodes.collect(), &head_holders)
     }
 
     fn view(&self) -> Arc<View> {
@@ -245,8 +247,8 @@ impl Writer {
         let (documents, write) = (Arc::clone(&self.documents), Arc::clone(write));
         let view = self.view.clone();
         let entropy = rand::random();
-        let still_leads = move |term| view.borrow().leadership.role == Role::Leader(term);
-        let appended = offload(move || write.append(&documents, entropy, still_leads));
+        let still_leads_term = move |term| view.borrow().leadership.role == Role::Leader(term);
+        let appended = offload(move || write.append(&documents, entropy, still_leads_term));
         appended.await.ok_or(WriteError::Stopping)?
     }
 

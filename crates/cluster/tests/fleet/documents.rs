@@ -103,8 +103,8 @@ async fn write_without_quorum_requires_force() {
     assert!(!receipt.committed);
     assert_eq!(receipt.stored_by, std::slice::from_ref(&leader));
 
-    // The revision stays uncommitted. A returning node that fetches it does not change that while a third node might
-    // know another leader's write; only a copy on every node would.
+    // The revision stays uncommitted, even after a second node has fetched it: the third node might hold a write by
+    // another leader. Without a quorum's acknowledgement, a revision is committed only once every node has it.
     let newest = survivor.newest(DocumentKind::Spec).unwrap();
     let revision_id = newest.revision_id();
     let short_wait = Duration::from_millis(50);
@@ -130,7 +130,8 @@ async fn write_without_quorum_requires_force() {
         .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
-    // Rewriting the body commits the new revision, and with it its parent.
+    // `ensure_committed` writes the same body again. A quorum acknowledges the new revision, which also commits its
+    // parent.
     let confirmed = survivor
         .cluster
         .ensure_committed(&newest, "ada", short_wait)
@@ -158,7 +159,8 @@ fn forced(body: &str) -> WriteRequest {
     }
 }
 
-/// Makes `left` and `right` each write while the other is down, and leaves both running.
+/// Forks the history: `left` writes "left" and is killed, then `right` starts and writes "right". `left` is then
+/// restarted.
 async fn write_divergently(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
@@ -168,9 +170,9 @@ async fn write_divergently(
     assert!(!receipt.committed, "{receipt:?}");
     fleet.kill(left).await;
     fleet.start(right).await;
-    let other = fleet.node(right);
-    other.wait_until_leader().await;
-    other.cluster.write(write("right")).await.unwrap();
+    let right_node = fleet.node(right);
+    right_node.wait_until_leader().await;
+    right_node.cluster.write(write("right")).await.unwrap();
     fleet.start(left).await;
 }
 
@@ -185,7 +187,7 @@ async fn endpoints_need_no_quorum_and_leave_no_conflicts() {
     let receipt = fleet.node(&leader).cluster.write(endpoints("all")).await;
     assert!(receipt.unwrap().committed);
     fleet.kill_all_except(&leader).await;
-    // The other side never sees the first write, and also writes with only one of three nodes.
+    // The leader and one follower each write alone, without seeing the other's write.
     let sides = [&leader, &followers[0]];
     write_divergently(&mut fleet, sides, endpoints).await;
     for id in sides {
@@ -212,7 +214,8 @@ async fn divergent_writes_converge_with_one_conflict() {
     for id in [&leader, other] {
         fleet.node(id).wait_for_spec("right").await;
     }
-    // The node that never held the losing revision also lists it, and keeps it across a restart while its peer is down.
+    // Both nodes list the losing revision, even `other`, which never had it in its history. It also survives a restart
+    // of `other`.
     for id in [&leader, other] {
         fleet.node(id).wait_for_conflict("left").await;
     }

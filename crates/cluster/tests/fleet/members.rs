@@ -11,18 +11,18 @@ use crate::support::Fleet;
 async fn killed_leader_is_replaced_and_writes_continue() {
     let mut fleet = Fleet::launch(3).await;
     let leader = fleet.wait_for_leader().await;
-    let (old_id, first) = (leader.id.clone(), leader.write("one").await);
+    let (old_id, first_receipt) = (leader.id.clone(), leader.write("one").await);
     fleet.kill(&old_id).await;
-    let next = fleet.wait_for_leader().await;
-    assert_ne!(next.id, old_id);
-    let next_id = next.id.clone();
-    let first = first.header.stamp.revision;
-    let receipt = next.write_after(first, "two").await;
+    let new_leader = fleet.wait_for_leader().await;
+    assert_ne!(new_leader.id, old_id);
+    let new_leader_id = new_leader.id.clone();
+    let first_revision = first_receipt.header.stamp.revision;
+    let receipt = new_leader.write_after(first_revision, "two").await;
     assert!(
         receipt.committed,
         "two of three nodes form a quorum: {receipt:?}"
     );
-    assert!(receipt.header.stamp.revision.term > first.term);
+    assert!(receipt.header.stamp.revision.term > first_revision.term);
 
     // The old leader returns as a follower and fetches the write that it missed.
     fleet.start(&old_id).await;
@@ -30,7 +30,7 @@ async fn killed_leader_is_replaced_and_writes_continue() {
     restarted.wait_for_spec("two").await;
     let agreed = fleet.wait_for_leader().await;
     assert_eq!(
-        agreed.id, next_id,
+        agreed.id, new_leader_id,
         "a joining node with a lower ID does not preempt the leader"
     );
 }
@@ -158,7 +158,7 @@ async fn new_node_rejects_writes_until_it_reaches_most_seeds() {
     assert_eq!(missing.len(), 2);
     assert!(message.contains("never reached"), "{message}");
 
-    // A restart does not make the node established.
+    // A restart does not help: the unreached seeds still count as dead members.
     fleet.restart(&ids[0]).await;
     let first = fleet.node(&ids[0]);
     first.wait_until_leader().await;
@@ -205,18 +205,18 @@ async fn each_restart_supersedes_the_previous_generation() {
     let mut fleet = Fleet::launch(2).await;
     fleet.wait_for_leader().await;
     let ids = fleet.ids();
-    let mut last = fleet.node(&ids[1]).generation();
+    let mut previous_generation = fleet.node(&ids[1]).generation();
     for _ in 0..3 {
         fleet.restart(&ids[1]).await;
-        let next = fleet.node(&ids[1]).generation();
-        assert!(next > last, "{next} after {last}");
-        last = next;
+        let generation = fleet.node(&ids[1]).generation();
+        assert!(generation > previous_generation, "{generation} after {previous_generation}");
+        previous_generation = generation;
         let observer = fleet.node(&ids[0]);
         observer
             .wait_until("the new generation is live", |node| {
                 let view = node.view();
                 let member = view.member(&ids[1]).unwrap();
-                member.report.generation == next && member.liveness.is_live()
+                member.report.generation == generation && member.liveness.is_live()
             })
             .await;
         assert_eq!(observer.view().members.len(), 2);

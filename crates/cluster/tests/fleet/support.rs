@@ -148,14 +148,13 @@ impl Drop for Node {
     }
 }
 
-/// The state that survives a node's restart.
+/// A node's data directory, address and certificate, which survive its restarts.
 struct Machine {
     directory: TempDir,
     address: SocketAddr,
     credentials: Arc<Credentials>,
 }
 
-/// A set of nodes, each of which may be running or stopped.
 pub(crate) struct Fleet {
     ca: RootCa,
     machines: BTreeMap<NodeId, Machine>,
@@ -270,7 +269,7 @@ impl Fleet {
         (leader.clone(), others.cloned().collect())
     }
 
-    /// Kills all nodes except `survivor`, and waits until it has detected that.
+    /// Kills all nodes except `survivor`, and waits until `survivor` reports them as dead.
     pub(crate) async fn kill_all_except(&mut self, survivor: &NodeId) {
         for id in self.ids() {
             if id != *survivor && self.running.contains_key(&id) {

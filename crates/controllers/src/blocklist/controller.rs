@@ -1,5 +1,4 @@
-//! Applies the blocklist to the local HAProxy, without waiting for any other change. Each node expires blocks
-//! independently.
+//! Applies the blocklist to the local HAProxy, without waiting for a reload. Each node expires blocks independently.
 
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use hafleet_state::{Activation, BlocksCache, Fleet, Outcome, Reconcile, Schedule
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// The interval at which external changes to HAProxy's map are reverted.
+/// The loop also runs periodically, to revert external changes to the map in which HAProxy holds the blocks.
 pub const SCHEDULE: Schedule = Schedule::every_ms(10_000).backoff_ms(200, 10_000);
 
 /// The state of the blocklist in the local HAProxy.
@@ -26,9 +25,9 @@ pub struct BlocklistStatus {
 #[derive(Clone)]
 pub struct BlocklistHandle {
     pub fleet: Fleet,
-    /// The source of the guard against lockouts.
+    /// Provides the lockout guard, which objects to blocks that would lock out the caller, a node or a trusted proxy.
     pub lists: ListsCache,
-    /// `None` on a witness.
+    /// Changes the blocks in the local HAProxy. `None` on a witness, a node that runs no HAProxy.
     pub blocker: Option<Blocker>,
     pub status: watch::Sender<BlocklistStatus>,
 }
@@ -84,7 +83,7 @@ impl Reconcile for BlocklistController {
             status.problem.clone_from(&problem);
         });
         if !active.networks.is_empty() {
-            // Collect the rejection counters now, because they are lost when the HAProxy process exits.
+            // `counts` also saves HAProxy's counters of rejected requests, which would be lost when its process exits.
             self.blocker.counts().await;
         }
         match (result, problem) {

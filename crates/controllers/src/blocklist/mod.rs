@@ -1,4 +1,4 @@
-//! Clients that every HAProxy in the fleet rejects.
+//! The blocklist: the client addresses and CIDRs that every HAProxy in the fleet rejects.
 
 pub mod controller;
 pub mod rpc;

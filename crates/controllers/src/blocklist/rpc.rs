@@ -1,4 +1,5 @@
-//! RPC handlers that add, remove and list blocks.
+//! RPC handlers that add, remove and list blocks. In the API's released names, a `network` is a CIDR, `lasting` is a
+//! block's TTL, and `refused` counts rejected requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
@@ -35,15 +36,16 @@ pub async fn block(
     let networks = parse_client_networks(&request.networks)?;
     check_size(&networks, &request.comment)?;
     let ttl = parse_duration(request.lasting)?;
+    // The caller may name another address to protect from a lockout, such as that of its SSH client.
     let reported_ip: Option<IpAddr> = optional("caller_address", &request.caller_address)?;
     if !request.force {
         let guard = blocklist.lists.guard();
-        let callers: Vec<_> = [Some(remote_ip), reported_ip]
+        let caller_ips: Vec<_> = [Some(remote_ip), reported_ip]
             .into_iter()
             .flatten()
             .collect();
         for &network in &networks {
-            if let Some(reason) = guard.objection_to_block(network, &callers) {
+            if let Some(reason) = guard.objection_to_block(network, &caller_ips) {
                 return Err(Failure::LocksOut {
                     network,
                     why: reason,
@@ -93,7 +95,8 @@ pub async fn unblock(
             }
             // Fail if another block still covers some of the unblocked addresses.
             let mut overlapping = networks.iter().filter_map(|network| {
-                // Networks are ordered by their first address, so a narrower one directly follows.
+                // Networks are sorted by their first address, so a narrower block within `network` would be the next
+                // entry.
                 let narrower = blocked.range(network..).next().map(|(other, _)| *other);
                 let narrower = narrower.filter(|other| other.overlaps(network));
                 let wider = network
@@ -132,7 +135,7 @@ pub async fn list(
     Ok(Response::new(list))
 }
 
-/// Parses CIDRs. A single IPv6 address is widened to the prefix within which its client can choose any other address.
+/// Parses CIDRs. An IPv6 address is widened to its /64, because the same client can use any address in that prefix.
 fn parse_client_networks(texts: &[String]) -> Result<Vec<Network>, Failure> {
     if texts.is_empty() {
         // This fails with the standard error for a missing field.
@@ -170,8 +173,8 @@ fn check_size(networks: &[Network], comment: &str) -> Result<(), Failure> {
 
 impl BlocklistHandle {
     /// Applies `change` to the active blocks, writes the result as the leader, and waits briefly for the nodes to apply
-    /// it. `change` receives the blocks and the current time by this node's clock, and returns whether it modified
-    /// them.
+    /// it. `change` receives the blocks and the current Unix time in milliseconds, and returns whether it modified the
+    /// blocks.
     async fn change_blocks(
         &self,
         intent: &WriteIntent,
@@ -187,15 +190,16 @@ impl BlocklistHandle {
         };
         let draft = |current: Option<&Document>| -> Result<Option<Draft>, Failure> {
             if let Some(current) = current {
-                // A document that a newer release wrote must not be overwritten.
+                // Do not overwrite a blocklist that this agent cannot parse, such as one from a newer release.
                 let parsed = Blocklist::parse(current.body());
                 parsed.map_err(|error| Failure::Internal(with_causes(&error)))?;
             }
-            // This node leads, so its clock is the leader's.
+            // Stored expiry times use the previous writer's clock. Convert them to this leader's clock, keeping the
+            // remaining time.
             cache.sync_clock(now_ms());
             let stored = cache.newest();
-            let ahead_ms = now_ms().saturating_sub(stored.clock.now_ms());
-            let mut blocks = stored.unexpired().with_clock_offset(ahead_ms);
+            let clock_offset_ms = now_ms().saturating_sub(stored.clock.now_ms());
+            let mut blocks = stored.unexpired().with_clock_offset(clock_offset_ms);
             if !change(&mut blocks.networks, now_ms())? {
                 return Ok(None);
             }
@@ -275,7 +279,7 @@ impl BlocklistHandle {
     fn list_response(
         &self,
         rejected: &BTreeMap<Network, u64>,
-        since: Option<SystemTime>,
+        counted_since: Option<SystemTime>,
     ) -> v1::ListBlocksResponse {
         let blocks = self.fleet.blocks.unexpired();
         let networks =
@@ -288,8 +292,8 @@ impl BlocklistHandle {
                     refused: rejected.get(&network).copied().unwrap_or_default(),
                 });
         let status = self.status.borrow().clone();
-        let node = since.map(|since| {
-            let since = since.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let node = counted_since.map(|counted_since| {
+            let counted_since = counted_since.duration_since(UNIX_EPOCH).unwrap_or_default();
             v1::BlocksOnNode {
                 node_id: self.fleet.node.to_string(),
                 revision: status
@@ -299,7 +303,7 @@ impl BlocklistHandle {
                 problem: status.problem.unwrap_or_default(),
                 live: true,
                 counted_since: Some(timestamp(
-                    i64::try_from(since.as_millis()).unwrap_or(i64::MAX),
+                    i64::try_from(counted_since.as_millis()).unwrap_or(i64::MAX),
                 )),
             }
         });
@@ -313,7 +317,8 @@ impl BlocklistHandle {
         }
     }
 
-    /// Queries the other load balancers for their status of `revision`, and sums their rejected requests per CIDR.
+    /// Queries the other load balancers. Returns each node's status for `revision`, and their total rejected requests
+    /// per CIDR.
     async fn query_peers(&self, revision: &str) -> (Vec<v1::BlocksOnNode>, BTreeMap<String, u64>) {
         let requests = self
             .fleet

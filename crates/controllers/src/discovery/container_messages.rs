@@ -1,5 +1,5 @@
-//! Converts the containers that a node discovers to and from the protobuf message for the leader, whose payload is
-//! `Said`.
+//! Converts the containers that a node discovers to and from the protobuf message for the leader. In its released
+//! names, `Said` is the payload, `left_out` lists the skipped containers, and `set_aside` means out of service.
 
 use std::net::IpAddr;
 
@@ -35,8 +35,8 @@ pub(super) fn encode_skipped(item: SkippedItem) -> v1::LeftOut {
     }
 }
 
-fn encode_server(found: DiscoveredServer) -> v1::FoundServer {
-    let addresses = found.addresses.into_iter().map(|address| v1::FoundAddress {
+fn encode_server(server: DiscoveredServer) -> v1::FoundServer {
+    let addresses = server.addresses.into_iter().map(|address| v1::FoundAddress {
         ip: address.ip.to_string(),
         network: match address.kind {
             AddressKind::Network(network) => network,
@@ -44,17 +44,18 @@ fn encode_server(found: DiscoveredServer) -> v1::FoundServer {
         },
     });
     v1::FoundServer {
-        id: found.id,
+        id: server.id,
         addresses: addresses.collect(),
-        port: found.port.map(u32::from),
-        weight: found.weight.map(u32::from),
-        zone: found.zone.unwrap_or_default(),
-        set_aside: found.readiness == Readiness::OutOfService,
-        labels: found.labels.into_iter().collect(),
+        port: server.port.map(u32::from),
+        weight: server.weight.map(u32::from),
+        zone: server.zone.unwrap_or_default(),
+        set_aside: server.readiness == Readiness::OutOfService,
+        labels: server.labels.into_iter().collect(),
     }
 }
 
-/// Decodes the result of the Docker source of `node`. The inner error is the failure that the node reported.
+/// Decodes the report of `node`. The outer error means that the report is malformed, the inner that its Docker engine
+/// failed.
 pub fn decode_report(
     report: Said,
     node: &str,

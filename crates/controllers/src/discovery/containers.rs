@@ -27,7 +27,6 @@ pub struct ContainersLoop {
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
     readings: watch::Receiver<Option<SourceUpdate>>,
-    /// The recipient and the sequence number of the last delivered reading.
     last_sent: Option<(Leader, u64)>,
     /// Stops the Docker source when dropped.
     _stop: DropGuard,
@@ -39,7 +38,7 @@ impl ContainersLoop {
     /// Starts watching `engine`. Must be called within a tokio runtime.
     pub fn new(fleet: &Fleet, handle: DiscoveryHandle, engine: DockerEngine) -> Self {
         let stop = CancellationToken::new();
-        let (sender, readings) = ResponseSender::new(stop.clone());
+        let (sender, docker_updates) = ResponseSender::new(stop.clone());
         let source = DockerSource::new(engine, SourceSettings::default());
         tokio::spawn(Box::new(source).run(sender));
         Self {
@@ -47,7 +46,7 @@ impl ContainersLoop {
             view: fleet.cluster.view(),
             cluster: fleet.cluster.clone(),
             handle,
-            readings,
+            readings: docker_updates,
             last_sent: None,
             _stop: stop.drop_guard(),
         }
@@ -82,24 +81,24 @@ impl Reconcile for ContainersLoop {
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
         let leader = leader(&self.view.borrow_and_update());
-        let reading = self.readings.borrow_and_update().clone();
+        let update = self.readings.borrow_and_update().clone();
         let Some(leader) = leader else {
             return Outcome::Idle("there is no leader");
         };
-        let Some(reading) = reading else {
+        let Some(update) = update else {
             return Outcome::Idle("no response from the Docker engine yet");
         };
-        let delivery = (leader, reading.count);
+        let delivery = (leader, update.count);
         if self.last_sent.as_ref() == Some(&delivery) {
             return Outcome::Done;
         }
         let (leader, _) = &delivery.0;
         if *leader == self.node {
-            let (node, result) = (self.node.clone(), reading.result);
+            let (node, result) = (self.node.clone(), update.result);
             self.handle.send(DiscoveryRequest::Publish { node, result });
         } else {
             let result = match Peer::new(&self.cluster, leader) {
-                Ok(peer) => peer.publish(encode_report(reading.result)).await,
+                Ok(peer) => peer.publish(encode_report(update.result)).await,
                 Err(failure) => Err(PeerCallError::Final(failure)),
             };
             match result {
