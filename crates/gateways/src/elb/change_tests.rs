@@ -157,7 +157,7 @@ fn invalid_requests_return_aws_error_codes() {
     let fleet = snapshot("version: 1");
     let code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
     let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
-    assert_eq!(code(&["Action=Fly&LoadBalancerName=x"]), "InvalidAction");
+    assert_eq!(code(&["Action=NoSuchAction&LoadBalancerName=x"]), "InvalidAction");
     assert_eq!(
         code(&[&query("ConfigureHealthCheck")]),
         "LoadBalancerNotFound"

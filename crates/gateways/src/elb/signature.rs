@@ -253,9 +253,9 @@ mod tests {
         assert_eq!(signature.access_key_id, "AKIDEXAMPLE");
         let now: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
         signature.verify(SECRET, &head, b"", now).unwrap();
-        let error = signature.verify("another", &head, b"", now).unwrap_err();
+        let error = signature.verify("wrong-secret", &head, b"", now).unwrap_err();
         assert_eq!(error.code, "SignatureDoesNotMatch");
-        assert!(signature.verify(SECRET, &head, b"more", now).is_err());
+        assert!(signature.verify(SECRET, &head, "added body", now).is_err());
         let late: Timestamp = "2015-08-30T12:48:00Z".parse().unwrap();
         let error = signature.verify(SECRET, &head, b"", late).unwrap_err();
         assert!(error.message.contains("12:48:00"), "{}", error.message);

@@ -590,7 +590,7 @@ fn token_must_be_long_and_private() {
     for (text, mode, expected) in [
         (TOKEN, 0o644, "accessible to all users"),
         ("short", 0o600, "openssl rand"),
-        ("two words of some length here", 0o600, "one line"),
+        ("a long enough token with spaces", 0o600, "one line"),
     ] {
         let error = read(text, mode).unwrap_err();
         assert!(error.contains(expected), "{error}");

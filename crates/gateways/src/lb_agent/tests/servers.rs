@@ -38,7 +38,7 @@ async fn every_haproxy_status_maps_to_elb_state() {
         ("NOLB", "1", "OutOfService"),
         ("MAINT", "1", "OutOfService"),
         ("MAINT (via app/x)", "1", "OutOfService"),
-        ("DOZING", "1", "Unknown"),
+        ("UNRECOGNIZED", "1", "Unknown"),
     ];
     for (status, weight, state) in rows {
         let page = format!("app,BACKEND,1,UP,1,,\napp,s,2,{status},{weight},,\n");
