@@ -1,5 +1,8 @@
+//! Emulations of three other tools: the AWS Classic Load Balancer API ([`elb`]), the lb-agent sidecar ([`lb_agent`])
+//! and the haproxy-autoscale cron script ([`update`], which implements `hafleet compat update` and needs no agent).
+//!
 //! The first two are HTTP listeners inside the agent. Each has a section in `agent.toml` and a trait that the agent
-//! implements: [`elb::Elb`] and [`lb_agent::LbAgent`]. The third implements `hafleet compat update` and needs no agent.
+//! implements: [`elb::Elb`] and [`lb_agent::LbAgent`].
 //!
 //! Responses and error messages keep their released wording, even where it reads oddly, because scripts may match them.
 

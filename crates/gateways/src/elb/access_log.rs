@@ -34,6 +34,7 @@ struct LogRecord {
     ms: String,
     client: String,
     server: String,
+    /// The time spent waiting in HAProxy's queues.
     queue: i64,
     connect: i64,
     received: u64,
@@ -47,6 +48,7 @@ struct LogRecord {
 /// The fields that only HTTP requests have.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 struct HttpFields {
+    /// The time to receive the request headers. `response` is the time until the server's response headers arrived.
     request: i64,
     response: i64,
     status: i64,
@@ -63,7 +65,7 @@ impl LogRecord {
         serde_json::from_str(line).ok()
     }
 
-    /// Extracts the load balancer's name and listener port from the backend name.
+    /// Extracts the load balancer's name and listener port from the backend name, which has the form `elb-NAME-PORT`.
     fn balancer(&self) -> Option<(&str, u16)> {
         let (name, port) = self.backend.strip_prefix("elb-")?.rsplit_once('-')?;
         Some((name, port.parse().ok()?))
@@ -73,16 +75,16 @@ impl LogRecord {
     fn to_entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.connect >= 0;
         let server = if has_server { &self.server } else { "-" };
-        let seconds = |parts: &[i64]| match has_server && parts.iter().all(|part| *part >= 0) {
+        let sum_as_seconds = |timers: &[i64]| match has_server && timers.iter().all(|timer| *timer >= 0) {
             true => {
-                let ms: i64 = parts.iter().sum();
+                let ms: i64 = timers.iter().sum();
                 format!("{}.{:03}000", ms / 1000, ms % 1000)
             }
             false => "-1".to_owned(),
         };
-        // ELB logs the request, backend and response processing times. `seconds(&[])` is 0 for a time that is not
+        // ELB logs the request, backend and response processing times. An empty sum gives 0 for a time that is not
         // measured.
-        let (times, status, request, agent) = match &self.request {
+        let (times, statuses, request_line, user_agent) = match &self.request {
             Some(http) => {
                 let listeners = balancer.listeners.iter();
                 let mut listeners = listeners.filter(|listener| listener.port == port);
@@ -95,9 +97,9 @@ impl LogRecord {
                 let backend_status = if has_server { http.status } else { 0 };
                 (
                     [
-                        seconds(&[http.request, self.queue, self.connect]),
-                        seconds(&[http.response]),
-                        seconds(&[]),
+                        sum_as_seconds(&[http.request, self.queue, self.connect]),
+                        sum_as_seconds(&[http.response]),
+                        sum_as_seconds(&[]),
                     ],
                     format!("{} {backend_status}", http.status),
                     format!(
@@ -112,9 +114,9 @@ impl LogRecord {
             }
             None => (
                 [
-                    seconds(&[self.queue, self.connect]),
-                    seconds(&[]),
-                    seconds(&[]),
+                    sum_as_seconds(&[self.queue, self.connect]),
+                    sum_as_seconds(&[]),
+                    sum_as_seconds(&[]),
                 ],
                 "- -".to_owned(),
                 "- - - ".to_owned(),
@@ -122,7 +124,7 @@ impl LogRecord {
             ),
         };
         format!(
-            "{time}.{}000Z {} {} {server} {} {status} {} {} \"{request}\" \"{agent}\" {} {}",
+            "{time}.{}000Z {} {} {server} {} {statuses} {} {} \"{request_line}\" \"{user_agent}\" {} {}",
             self.ms,
             balancer.name,
             self.client,
@@ -190,20 +192,20 @@ impl AccessLogs {
         let mut batch = Vec::with_capacity(MAX_BATCH_LEN);
         let mut is_failing = false;
         while receiver.recv_many(&mut batch, MAX_BATCH_LEN).await > 0 {
-            let last = batch.last().map(|last| last.timestamp.clone());
-            let Some((spec, last)) = latest_spec().zip(last) else {
+            let last_timestamp = batch.last().map(|last_timestamp| last_timestamp.timestamp.clone());
+            let Some((spec, last_timestamp)) = latest_spec().zip(last_timestamp) else {
                 batch.clear();
                 continue;
             };
-            let mut lines = BTreeMap::new();
+            let mut text_by_file = BTreeMap::new();
             for LogEvent { line, .. } in batch.drain(..) {
                 if let Some((file, line)) = self.convert(&line, &spec) {
-                    let text: &mut String = lines.entry(file).or_default();
+                    let text: &mut String = text_by_file.entry(file).or_default();
                     text.push_str(&line);
                     text.push('\n');
                 }
             }
-            if lines.is_empty() {
+            if text_by_file.is_empty() {
                 continue;
             }
             let checkpoint_file = self.checkpoint_file.clone();
@@ -212,10 +214,10 @@ impl AccessLogs {
                 reason = "only one batch is in flight, so a hung disk blocks nothing else"
             )]
             let result = tokio::task::spawn_blocking(move || {
-                append(&lines)?;
+                append(&text_by_file)?;
                 // No fsync is needed: HAProxy's log buffer does not survive a reboot either.
                 file::open_or_create(&checkpoint_file, file::PRIVATE)?
-                    .write_all_at(last.as_bytes(), 0)
+                    .write_all_at(last_timestamp.as_bytes(), 0)
             });
             let error = result.await.map_err(io::Error::other).flatten().err();
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
@@ -263,10 +265,10 @@ impl AccessLogs {
 
 /// Appends lines to their files. Only the owner and group can read the files, because URLs may contain tokens.
 fn append(lines: &BTreeMap<PathBuf, String>) -> io::Result<()> {
-    for (path, lines) in lines {
+    for (path, text) in lines {
         file::create_dir_all_with_mode(file::parent_directory(path), 0o750)?;
         let mut file = file::append(path, 0o640)?;
-        file.write_all(lines.as_bytes())?;
+        file.write_all(text.as_bytes())?;
     }
     Ok(())
 }

@@ -1,4 +1,5 @@
-//! Load balancer attributes and health checks, validated against AWS's ranges. Messages keep their released wording.
+//! `ConfigureHealthCheck` and `ModifyLoadBalancerAttributes`, which validate values against the ranges that AWS allows.
+//! Error messages keep their released wording.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +11,8 @@ use super::FleetSnapshot;
 use super::form::Form;
 use super::response::ElbError;
 
-/// The only key that AWS defines for `AdditionalAttributes`. It has no effect: HAProxy always rejects desync requests.
+/// The only key that AWS defines for `AdditionalAttributes`. It has no effect: HAProxy always rejects request
+/// smuggling.
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
 
@@ -43,13 +45,13 @@ pub(super) fn configure_health_check(
             "HealthCheck Target must begin with one of HTTP, TCP, HTTPS, SSL, and go on with a port, and a path for HTTP and HTTPS, such as HTTP:80/health",
         ));
     }
-    let numbers = [
+    let range_checks = [
         ("Interval", check.interval, 5..=300),
         ("Timeout", check.timeout, 2..=60),
         ("UnhealthyThreshold", check.unhealthy_threshold, 2..=10),
         ("HealthyThreshold", check.healthy_threshold, 2..=10),
     ];
-    for (name, number, allowed) in numbers {
+    for (name, number, allowed) in range_checks {
         check_range(&format!("HealthCheck {name}"), number, &allowed)?;
     }
     if check.timeout >= check.interval {
@@ -84,10 +86,10 @@ pub(super) fn modify(
         &mut attributes.connection_draining,
         "ConnectionDraining.Enabled",
     )?;
-    let draining = "ConnectionDraining.Timeout";
-    set_number(&mut attributes.draining_timeout, draining, 1..=3600)?;
-    let idle = "ConnectionSettings.IdleTimeout";
-    set_number(&mut attributes.idle_timeout, idle, 1..=4000)?;
+    let draining_parameter = "ConnectionDraining.Timeout";
+    set_number(&mut attributes.draining_timeout, draining_parameter, 1..=3600)?;
+    let idle_parameter = "ConnectionSettings.IdleTimeout";
+    set_number(&mut attributes.idle_timeout, idle_parameter, 1..=4000)?;
     if form.has("AccessLog") {
         let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
             interval: 60,
@@ -155,7 +157,7 @@ pub(super) fn describe_health_check(check: &InstanceCheck) -> Value {
 
 pub(super) fn describe_attributes(attributes: &Attributes) -> Value {
     let log = attributes.access_log.clone().unwrap_or_default();
-    let is_logged = log.enabled || !log.bucket.is_empty();
+    let is_log_configured = log.enabled || !log.bucket.is_empty();
     let mut additional = attributes.additional.clone();
     additional
         .entry(DESYNC_MODE.to_owned())
@@ -166,9 +168,9 @@ pub(super) fn describe_attributes(attributes: &Attributes) -> Value {
         "CrossZoneLoadBalancing": {"Enabled": attributes.cross_zone},
         "AccessLog": {
             "Enabled": log.enabled,
-            "S3BucketName": is_logged.then_some(log.bucket),
-            "EmitInterval": is_logged.then_some(log.interval),
-            "S3BucketPrefix": is_logged.then_some(log.prefix),
+            "S3BucketName": is_log_configured.then_some(log.bucket),
+            "EmitInterval": is_log_configured.then_some(log.interval),
+            "S3BucketPrefix": is_log_configured.then_some(log.prefix),
         },
         "ConnectionDraining": {
             "Enabled": attributes.connection_draining,

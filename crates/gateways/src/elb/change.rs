@@ -58,6 +58,7 @@ pub(super) fn apply_action(
     )
 }
 
+/// Validates the load balancers that are new or modified in `after`, and reports the first problem.
 pub(super) fn validate_changed(
     before: &[LoadBalancer],
     after: &[LoadBalancer],
@@ -75,7 +76,8 @@ pub(super) fn validate_changed(
     })
 }
 
-/// Rejects the first use of an `except_*` field while an outdated agent is live, which would reject all later specs.
+/// Rejects the fleet's first use of an `except_*` field (excluded instances, zones or subnets) if a live agent is too
+/// old to know these fields, because that agent would reject this spec and all later ones.
 pub(super) fn check_agent_support(
     fleet: &FleetSnapshot,
     after: &[LoadBalancer],
@@ -185,12 +187,12 @@ fn create(
     }
     let response = json!({"DNSName": fleet.dns_name(&balancer)});
     if let Some(existing) = balancers.iter().find(|existing| existing.name == name) {
-        // Creation is idempotent, even if listeners have been added since.
+        // Repeating a creation succeeds, even if the existing load balancer has gained other listeners since.
         let has_listener = |requested: &Listener| {
             existing
                 .listeners
                 .iter()
-                .any(|item| is_same_listener(item, requested))
+                .any(|listener| is_same_listener(listener, requested))
         };
         if balancer.listeners.iter().all(has_listener) && existing.scheme == balancer.scheme {
             return Ok(response);
@@ -275,11 +277,11 @@ fn check_certificate_exists(certificate: &str, fleet: &FleetSnapshot) -> Result<
 
 /// Compares two listeners, ignoring the policies that were attached to `existing` after its creation.
 fn is_same_listener(existing: &Listener, requested: &Listener) -> bool {
-    let bare = Listener {
+    let without_policies = Listener {
         policies: Vec::new(),
         ..existing.clone()
     };
-    bare == *requested
+    without_policies == *requested
 }
 
 fn add_listener(balancer: &mut LoadBalancer, listener: Listener) -> Result<(), ElbError> {
@@ -391,7 +393,7 @@ fn apply_reserved_tag(balancer: &mut LoadBalancer, key: &str, value: &str) {
 }
 
 fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
-    let mut keys = Vec::new();
+    let mut seen_keys = Vec::new();
     for member in form.members("Tags") {
         let key = member.required("Key")?.to_owned();
         let value = member.text("Value").unwrap_or_default().to_owned();
@@ -400,13 +402,13 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
                 "a tag's Key may have 128 characters, and its Value 256",
             ));
         }
-        if keys.contains(&key) {
+        if seen_keys.contains(&key) {
             let message = format!("the tag {key} is there twice");
             return Err(ElbError::new(400, "DuplicateTagKeys", message));
         }
         apply_reserved_tag(balancer, &key, &value);
         balancer.tags.insert(key.clone(), value);
-        keys.push(key);
+        seen_keys.push(key);
     }
     if balancer.tags.len() > MAX_TAGS {
         let message = format!("a load balancer may have {MAX_TAGS} tags");
@@ -415,9 +417,10 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     Ok(())
 }
 
-/// Returns the edits that turn `before` into `after`. A `Set` lists only changed fields, with null for removed ones.
+/// Returns the edits that turn `before` into `after`. A `Set` edit lists only changed fields, with null for removed
+/// ones.
 pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::SpecEdit> {
-    let fields = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
+    let fields_of = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
@@ -430,11 +433,11 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         },
         ..v1::SpecEdit::default()
     };
-    let by_name = |balancers: &'_ [LoadBalancer]| -> BTreeMap<String, usize> {
+    let indices_by_name = |balancers: &'_ [LoadBalancer]| -> BTreeMap<String, usize> {
         let names = balancers.iter().map(|balancer| balancer.name.clone());
         names.zip(0..).collect()
     };
-    let (old_indices, new_indices) = (by_name(before), by_name(after));
+    let (old_indices, new_indices) = (indices_by_name(before), indices_by_name(after));
     let mut edits = Vec::new();
     for old in before {
         let new = new_indices
@@ -447,7 +450,7 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         if new == old {
             continue;
         }
-        let (old, new) = (fields(old), fields(new));
+        let (old, new) = (fields_of(old), fields_of(new));
         let keys = old
             .keys()
             .chain(new.keys().filter(|key| !old.contains_key(*key)));
@@ -463,7 +466,7 @@ pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::
         .iter()
         .filter(|new| !old_indices.contains_key(&new.name))
     {
-        let mut fields = fields(new);
+        let mut fields = fields_of(new);
         fields.shift_remove("name");
         edits.push(edit(Action::Add, &new.name, fields));
     }

@@ -136,11 +136,11 @@ fn create_is_idempotent_and_can_be_described() {
     assert_eq!(balancers.len(), 1);
     let edits = edits(&[], &balancers);
     assert_eq!(edits.len(), 1);
-    let text = format!(
+    let spec_text = format!(
         "version: 1\nload_balancers: [{}]",
         serde_json::to_string(&balancers[0]).unwrap()
     );
-    let stored = self::snapshot(&text);
+    let stored = self::snapshot(&spec_text);
     let form = Form::default();
     let description = describe::describe("DescribeLoadBalancers", &form, &stored).unwrap();
     let description = &description["LoadBalancerDescriptions"][0];
@@ -155,31 +155,31 @@ fn create_is_idempotent_and_can_be_described() {
 #[test]
 fn invalid_requests_return_aws_error_codes() {
     let fleet = snapshot("version: 1");
-    let code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
-    let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
-    assert_eq!(code(&["Action=NoSuchAction&LoadBalancerName=x"]), "InvalidAction");
+    let error_code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
+    let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
+    assert_eq!(error_code(&["Action=NoSuchAction&LoadBalancerName=x"]), "InvalidAction");
     assert_eq!(
-        code(&[&query("ConfigureHealthCheck")]),
+        error_code(&[&shop_request("ConfigureHealthCheck")]),
         "LoadBalancerNotFound"
     );
-    let other = CREATE.replace("8080", "8081");
-    assert_eq!(code(&[CREATE, &other]), "DuplicateLoadBalancerName");
-    let add_listener = other.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
-    assert_eq!(code(&[CREATE, &add_listener]), "DuplicateListener");
+    let other_instance_port = CREATE.replace("8080", "8081");
+    assert_eq!(error_code(&[CREATE, &other_instance_port]), "DuplicateLoadBalancerName");
+    let add_listener = other_instance_port.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
+    assert_eq!(error_code(&[CREATE, &add_listener]), "DuplicateListener");
     let secure = CREATE.replace("=http", "=https");
-    assert_eq!(code(&[&secure]), "ValidationError");
+    assert_eq!(error_code(&[&secure]), "ValidationError");
     let secure = format!(
         "{secure}&Listeners.member.1.SSLCertificateId=arn:aws:iam::1:server-certificate/x.pem"
     );
-    assert_eq!(code(&[&secure]), "CertificateNotFound");
+    assert_eq!(error_code(&[&secure]), "CertificateNotFound");
     run(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
-    let unknown = query("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
-    assert_eq!(code(&[CREATE, &unknown]), "InvalidInstance");
-    let policy =
-        query("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
-    assert_eq!(code(&[CREATE, &policy]), "PolicyNotFound");
+    let register_unknown = shop_request("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
+    assert_eq!(error_code(&[CREATE, &register_unknown]), "InvalidInstance");
+    let set_unknown_policy =
+        shop_request("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
+    assert_eq!(error_code(&[CREATE, &set_unknown_policy]), "PolicyNotFound");
     assert_eq!(
-        code(&[CREATE, &policy.replace("=80", "=81")]),
+        error_code(&[CREATE, &set_unknown_policy.replace("=80", "=81")]),
         "ListenerNotFound"
     );
 }
@@ -210,7 +210,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         agents: [agent].into_iter().collect(),
         names: [("here.example.com".to_owned(), Some([127, 0, 0, 1].into()))].into(),
     };
-    let create = |port: &str| CREATE.replace("=8080", &format!("={port}"));
+    let create_with_instance_port = |instance_port: &str| CREATE.replace("=8080", &format!("={instance_port}"));
     let register = |instance: &str| {
         format!(
             "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId={instance}"
@@ -221,7 +221,7 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         let error = check_addresses(&fleet, &addresses, balancers).err();
         error.map(|error| (error.code, error.message))
     };
-    for (instance, port, expected) in [
+    for (instance, instance_port, expected_message) in [
         (
             "127.0.0.11",
             "6666",
@@ -242,21 +242,21 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         ("169.254.169.254", "80", "link-local"),
         ("0.0.0.0", "80", "unspecified"),
     ] {
-        let (code, message) = rejection(&[&create(port), &register(instance)]).unwrap();
+        let (code, message) = rejection(&[&create_with_instance_port(instance_port), &register(instance)]).unwrap();
         assert!(
-            code == "InvalidInstance" && message.contains(expected),
+            code == "InvalidInstance" && message.contains(expected_message),
             "{message}"
         );
         assert!(message.contains(instance), "{message}");
     }
     // A server that a spec backend already lists is allowed, by name or by address.
     for instance in ["web1", "127.0.0.21", "192.0.2.7"] {
-        assert_eq!(rejection(&[&create("9000"), &register(instance)]), None);
+        assert_eq!(rejection(&[&create_with_instance_port("9000"), &register(instance)]), None);
     }
     // Adding a listener later does not bypass the check.
-    let listener = create("6666").replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
-    let listener = listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
-    assert!(rejection(&[&create("9000"), &register("web1"), &listener]).is_some());
+    let add_listener = create_with_instance_port("6666").replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
+    let add_listener = add_listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
+    assert!(rejection(&[&create_with_instance_port("9000"), &register("web1"), &add_listener]).is_some());
 }
 
 #[test]
@@ -277,16 +277,16 @@ fn excluded_instances_and_zones_can_be_restored() {
         backends: [("elb-shop-80".to_owned(), discovered)].into(),
         services: Vec::new(),
     });
-    let query = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
+    let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
     let instance = "Instances.member.1.InstanceId=i-000000a1";
-    let deregister = query(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
+    let deregister = shop_request(&format!("DeregisterInstancesFromLoadBalancer&{instance}"));
     let (balancers, response) = run(&fleet, &[&deregister]).unwrap();
     assert_eq!(balancers[0].except_instances, ["i-000000a1"]);
     assert_eq!(
         response,
         json!({"Instances": [{"InstanceId": "i-000000a2"}]})
     );
-    let register = query(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
+    let register = shop_request(&format!("RegisterInstancesWithLoadBalancer&{instance}"));
     let (balancers, _) = run(&fleet, &[&deregister, &register]).unwrap();
     assert_eq!(
         balancers,
@@ -294,21 +294,22 @@ fn excluded_instances_and_zones_can_be_restored() {
         "the instance is managed by its group again"
     );
 
-    let zone = |action: &str, zone: &str| {
-        query(&format!(
-            "{action}AvailabilityZonesForLoadBalancer&AvailabilityZones.member.1={zone}"
+    let zone_request = |action: &str, zone_request: &str| {
+        shop_request(&format!(
+            "{action}AvailabilityZonesForLoadBalancer&AvailabilityZones.member.1={zone_request}"
         ))
     };
-    let (disable, enable) = (zone("Disable", "a"), zone("Enable", "a"));
+    let (disable, enable) = (zone_request("Disable", "a"), zone_request("Enable", "a"));
     let (balancers, _) = run(&fleet, &[&disable]).unwrap();
     assert!(balancers[0].excludes(&endpoint("i-000000a1")));
-    // Older agents would reject the spec.
+    // Disabling a zone sets `except_zones`, which older agents do not know, so the change is rejected while one is
+    // live.
     fleet.outdated_nodes = vec!["lb2".to_owned()];
     let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");
     let (balancers, _) = run(&fleet, &[&disable, &enable]).unwrap();
     assert!(!balancers[0].excludes(&endpoint("i-000000a1")));
     check_agent_support(&fleet, &balancers).unwrap();
-    let last = run(&fleet, &[&disable, &zone("Disable", "b")]).unwrap_err();
-    assert_eq!(last.code, "InvalidConfigurationRequest");
+    let last_zone_error = run(&fleet, &[&disable, &zone_request("Disable", "b")]).unwrap_err();
+    assert_eq!(last_zone_error.code, "InvalidConfigurationRequest");
 }

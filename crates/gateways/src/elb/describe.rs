@@ -74,40 +74,40 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
         let descriptions = descriptions.collect::<Result<Vec<_>, ElbError>>()?;
         return Ok(json!({"LoadBalancerDescriptions": descriptions}));
     }
-    let size = form.value("PageSize")?.unwrap_or(MAX_PAGE_SIZE);
-    if !(1..=MAX_PAGE_SIZE).contains(&size) {
+    let page_size = form.value("PageSize")?.unwrap_or(MAX_PAGE_SIZE);
+    if !(1..=MAX_PAGE_SIZE).contains(&page_size) {
         return Err(ElbError::invalid(format!(
             "PageSize is to be from 1 to {MAX_PAGE_SIZE}"
         )));
     }
     let balancers = &fleet.spec().load_balancers;
-    // Sorting by name keeps the marker valid when load balancers are added or removed between pages.
+    // The marker is the last name on the previous page, so it stays valid if load balancers are added or removed.
     let mut sorted: Vec<_> = balancers.iter().collect();
     sorted.sort_by(|a, b| a.name.cmp(&b.name));
     let marker = form.text("Marker").unwrap_or_default();
     sorted.retain(|balancer| balancer.name.as_str() > marker);
-    let page = sorted.get(..size.min(sorted.len())).unwrap_or_default();
-    let next = (sorted.len() > size).then(|| page.last().map(|last| last.name.clone()));
+    let page = sorted.get(..page_size.min(sorted.len())).unwrap_or_default();
+    let next_marker = (sorted.len() > page_size).then(|| page.last().map(|last| last.name.clone()));
     let page: Vec<_> = page
         .iter()
         .map(|balancer| describe_balancer(fleet, balancer))
         .collect();
-    Ok(json!({"LoadBalancerDescriptions": page, "NextMarker": next.flatten()}))
+    Ok(json!({"LoadBalancerDescriptions": page, "NextMarker": next_marker.flatten()}))
 }
 
 /// Builds a `LoadBalancerDescription`. All elements are included, because clients fail on missing ones.
 fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
-    let name = fleet.dns_name(balancer);
+    let dns_name = fleet.dns_name(balancer);
     let listeners = balancer.listeners.iter();
-    let listeners = listeners.map(|item| {
-        let default_policy = security::default_policy(balancer, item);
-        let names: Vec<_> = item
+    let listeners = listeners.map(|listener| {
+        let default_policy = security::default_policy(balancer, listener);
+        let names: Vec<_> = listener
             .policies
             .iter()
             .map(String::as_str)
             .chain(default_policy)
             .collect();
-        json!({"Listener": describe_listener(item), "PolicyNames": names})
+        json!({"Listener": describe_listener(listener), "PolicyNames": names})
     });
     let instances = fleet.instances(balancer).into_iter();
     let of_type = |policy_type: &'static str| {
@@ -123,7 +123,7 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
         json!({"PolicyName": policy.name, "CookieExpirationPeriod": period.filter(|period| *period > 0)})
     });
     let all_policies = security::policies(balancer);
-    let others = all_policies.iter().filter(|policy| {
+    let other_policies = all_policies.iter().filter(|policy| {
         ![Policy::APP_COOKIE, Policy::LB_COOKIE].contains(&policy.policy_type.as_str())
     });
     let backend_servers = balancer.instance_policies.iter();
@@ -131,16 +131,16 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
         .map(|entry| json!({"InstancePort": entry.instance_port, "PolicyNames": entry.policies}));
     json!({
         "LoadBalancerName": balancer.name,
-        "DNSName": name,
-        "CanonicalHostedZoneName": name,
-        // Many scripts read these two elements without checking that they exist.
+        "DNSName": dns_name,
+        "CanonicalHostedZoneName": dns_name,
+        // Many scripts read the next two elements without checking that they exist.
         "CanonicalHostedZoneNameID": balancer.zone_id(fleet.spec()).unwrap_or_default(),
         "SourceSecurityGroup": {"OwnerAlias": "amazon-elb", "GroupName": "amazon-elb-sg"},
         "ListenerDescriptions": listeners.collect::<Vec<_>>(),
         "Policies": {
             "AppCookieStickinessPolicies": app_cookies.collect::<Vec<_>>(),
             "LBCookieStickinessPolicies": lb_cookies.collect::<Vec<_>>(),
-            "OtherPolicies": others.map(|policy| policy.name.as_str()).collect::<Vec<_>>(),
+            "OtherPolicies": other_policies.map(|policy| policy.name.as_str()).collect::<Vec<_>>(),
         },
         "BackendServerDescriptions": backend_servers.collect::<Vec<_>>(),
         "AvailabilityZones": balancer.availability_zones,
@@ -153,7 +153,6 @@ fn describe_balancer(fleet: &FleetSnapshot, balancer: &LoadBalancer) -> Value {
     })
 }
 
-/// Returns the IAM ARN of a fleet certificate.
 pub(super) fn arn(certificate: &str) -> String {
     format!("arn:aws:iam::000000000000:server-certificate/{certificate}")
 }

@@ -26,7 +26,6 @@ impl Form {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Like [`Self::text`], but fails if the parameter is missing.
     pub(super) fn required(&self, name: &str) -> Result<&str, ElbError> {
         self.text(name)
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
@@ -43,14 +42,13 @@ impl Form {
             .ok_or_else(|| ElbError::invalid(format!("{name}: {text:?} is not allowed")))
     }
 
-    /// Like [`Self::value`], but fails if the parameter is missing.
     pub(super) fn required_value<T: FromStr>(&self, name: &str) -> Result<T, ElbError> {
         self.required(name)?;
         self.value(name)?
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
-    /// Returns whether `name` or a parameter under it is present, even with an empty value, which encodes an empty
+    /// Returns whether `name` or a parameter under it is present. An empty value counts, because it encodes an empty
     /// list.
     pub(super) fn has(&self, name: &str) -> bool {
         let prefix = format!("{name}.");

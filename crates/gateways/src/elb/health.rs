@@ -1,4 +1,5 @@
-//! `DescribeInstanceHealth`: derives instance states from HAProxy, the spec and EC2 (API Reference, `InstanceState`).
+//! `DescribeInstanceHealth`: derives instance states from HAProxy, the spec and EC2 (ELB API Reference,
+//! `InstanceState`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,7 @@ pub fn stats_request(backends: BTreeSet<String>) -> PartRequest {
     request
 }
 
-/// An ELB `InstanceState`: the state, reason code and description.
+/// An ELB `InstanceState`. `reason` is its reason code, which blames `ELB` or the `Instance`, or is `N/A`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct InstanceHealth {
     state: &'static str,
@@ -52,7 +53,7 @@ impl InstanceHealth {
         Self::new("InService", "N/A", description)
     }
 
-    /// Maps the HAProxy state of a registered instance.
+    /// Converts the HAProxy state of a registered instance to the state and description that ELB would report.
     fn from_server_state(server: ServerState) -> Self {
         match server {
             ServerState::Up | ServerState::GoingDown | ServerState::Unchecked => {
@@ -156,7 +157,8 @@ fn is_excluded(fleet: &FleetSnapshot, balancer: &LoadBalancer, instance: &str) -
     endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
-/// Explains why an instance is out of service, based on its EC2 state. Returns `None` if the instance is running.
+/// Explains why an instance is out of service, given its EC2 state (`None` if unlisted). Returns `None` if it is
+/// running.
 fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
@@ -190,13 +192,13 @@ pub(super) async fn describe(
     let mut states = Vec::new();
     for id in requested {
         let is_registered = registered.contains(&id);
-        let is_busy = stats.is_busy(&id);
-        if !is_registered && !is_busy && !agent.was_registered(&balancer.name, &id) {
+        let is_still_in_use = stats.is_busy(&id);
+        if !is_registered && !is_still_in_use && !agent.was_registered(&balancer.name, &id) {
             return Err(invalid_instance(&id));
         }
         let state = match &stats.unknown_reason {
             Some(reason) => InstanceHealth::new("Unknown", "ELB", reason.as_str()),
-            None if !is_registered && is_busy => {
+            None if !is_registered && is_still_in_use => {
                 InstanceHealth::draining("Instance deregistration currently in progress.")
             }
             None if !is_registered => InstanceHealth::out_of_service(
@@ -204,7 +206,7 @@ pub(super) async fn describe(
                 "Instance is not currently registered with the LoadBalancer.",
             ),
             None if !is_excluded(fleet, balancer, &id) => stats.state(&id),
-            None if is_busy => {
+            None if is_still_in_use => {
                 InstanceHealth::draining("Disable Availability Zone is currently in progress.")
             }
             None => InstanceHealth::out_of_service(

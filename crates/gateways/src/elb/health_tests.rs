@@ -24,7 +24,8 @@ load_balancers:
   except_zones: [z1]
 ";
 
-/// An agent with fixed HAProxy statistics and EC2 instance states. If `ec2` is `None`, EC2 does not respond.
+/// An agent with fixed HAProxy statistics. `ec2` lists instance IDs with their states, or is `None` if EC2 is
+/// unreachable.
 struct MockAgent {
     rows: &'static str,
     ec2: Option<&'static [(&'static str, &'static str)]>,
@@ -130,8 +131,8 @@ async fn health(agent: &MockAgent, instances: &[&str]) -> Result<Vec<String>, El
     Ok(states.collect())
 }
 
-/// Statistics rows, whose third column is the connection count. a5 and a6 are in the disabled zone; only a6 has
-/// connections.
+/// Statistics rows: backend, server, connections, status, weight, check status and type. Instances a5 and a6 are in the
+/// disabled zone z1. HAProxy has already removed a5, while a6 still has connections.
 const ROWS: &str = "elb-shop-80,i-000000a1,0,UP,1,L4OK,2,
 elb-shop-80,i-000000a2,0,DOWN,1,L4CON,2,
 elb-shop-80,i-000000a3,0,DOWN 1/2,1,L4OK,2,

@@ -20,7 +20,7 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
         let metadata_list: Vec<_> = names.map(|name| metadata(&name, None)).collect();
         return Ok(json!({"ServerCertificateMetadataList": metadata_list, "IsTruncated": false}));
     }
-    // A missing name is reported only for a known action.
+    // Each arm applies `?` to `name` itself, so that an unknown action is reported in preference to a missing name.
     let name = form.required("ServerCertificateName");
     match action {
         "UploadServerCertificate" => {
@@ -29,12 +29,12 @@ pub(super) async fn handle(agent: &dyn Elb, action: &str, form: &Form) -> Result
                 let message = format!("The Server Certificate with name {name} already exists.");
                 return Err(ElbError::new(409, "EntityAlreadyExists", message));
             }
-            let parts = [
+            let pem_parts = [
                 form.required("CertificateBody")?,
                 form.text("CertificateChain").unwrap_or_default(),
                 form.required("PrivateKey")?,
             ];
-            let result = agent.put_certificate(name, parts.join("\n")).await;
+            let result = agent.put_certificate(name, pem_parts.join("\n")).await;
             result.map_err(|failure| iam_error(failure, "MalformedCertificate"))?;
             Ok(json!({"ServerCertificateMetadata": metadata(name, Some(Timestamp::now()))}))
         }
@@ -107,7 +107,8 @@ fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbEr
     }
 }
 
-/// Converts `failure` to an IAM error. Errors caused by the request get `code`; others keep their ELB code.
+/// Converts `failure` to an IAM error. Errors caused by the request get the IAM error `code`; others keep their ELB
+/// code.
 fn iam_error(failure: Failure, code: &'static str) -> ElbError {
     let error = ElbError::from(failure);
     match error.code {
@@ -119,7 +120,7 @@ fn iam_error(failure: Failure, code: &'static str) -> ElbError {
     }
 }
 
-fn metadata(name: &str, uploaded: Option<Timestamp>) -> Value {
+fn metadata(name: &str, uploaded_at: Option<Timestamp>) -> Value {
     let id: String = Digest::of(name.as_bytes())
         .to_string()
         .chars()
@@ -130,6 +131,6 @@ fn metadata(name: &str, uploaded: Option<Timestamp>) -> Value {
         "ServerCertificateName": name,
         "ServerCertificateId": format!("ASCA{}", id.to_ascii_uppercase()),
         "Arn": arn(name),
-        "UploadDate": uploaded.map(|at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
+        "UploadDate": uploaded_at.map(|at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
     })
 }

@@ -29,25 +29,25 @@ pub(super) fn ec2_ids(ids: impl IntoIterator<Item = String>) -> BTreeSet<String>
         .collect()
 }
 
-/// Checks that the instances being registered exist in EC2. If EC2 does not respond, they are accepted: the load
-/// balancer's discovery sources then fail too, which `hafleet status` reports.
+/// Checks that the instances being registered exist in EC2. If EC2 does not respond, the instances are accepted. Their
+/// discovery then fails too, which `hafleet status` reports.
 pub(super) async fn check_exist_in_ec2(
     agent: &dyn Elb,
     fleet: &FleetSnapshot,
     form: &Form,
 ) -> Result<(), ElbError> {
     let existing = fleet.instances(requested_balancer(form, fleet)?);
-    let new = requested_ids(form)?
+    let new_ids = requested_ids(form)?
         .into_iter()
         .filter(|id| !existing.contains(id));
-    let new = ec2_ids(new);
-    if new.is_empty() {
+    let new_ids = ec2_ids(new_ids);
+    if new_ids.is_empty() {
         return Ok(());
     }
-    let Some(states) = agent.instance_states(&new).await else {
+    let Some(states) = agent.instance_states(&new_ids).await else {
         return Ok(());
     };
-    match new.iter().find(|id| !states.contains_key(*id)) {
+    match new_ids.iter().find(|id| !states.contains_key(*id)) {
         Some(unknown) => Err(invalid_instance(unknown)),
         None => Ok(()),
     }
@@ -75,13 +75,14 @@ pub(super) fn register(
             return Err(invalid_instance(id));
         }
     }
-    // A restored Auto Scaling group member is not listed explicitly, so that it is removed when it leaves the group.
-    let group = fleet.group_instances(balancer);
+    // For a member of the Auto Scaling group that was deregistered, only its exclusion is lifted. Adding it to
+    // `instances` would keep it registered after it leaves the group.
+    let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
     let (restored, excluded) = excluded.into_iter().partition(|id| ids.contains(id));
     let restored: Vec<String> = restored;
     balancer.except_instances = excluded;
-    ids.retain(|id| !(restored.contains(id) && group.contains(id)));
+    ids.retain(|id| !(restored.contains(id) && group_members.contains(id)));
     add_unique(&mut balancer.instances, ids);
     if balancer.instances.len() > account_limit("classic-registered-instances") {
         return Err(ElbError::invalid_configuration(
@@ -98,7 +99,7 @@ pub(super) fn deregister(
 ) -> Result<Value, ElbError> {
     let ids = requested_ids(form)?;
     remove_all(&mut balancer.instances, &ids);
-    // Discovery cannot rule out that the instance also belongs to the Auto Scaling group, so exclude it explicitly.
+    // Any discovered instance may also be in the Auto Scaling group, which would register it again, so exclude it.
     let discovered = fleet.discovered(balancer).map(|endpoint| &endpoint.name);
     let discovered = discovered.filter(|_| balancer.auto_scaling_group.is_some());
     let discovered: BTreeSet<_> = discovered.collect();
@@ -192,7 +193,7 @@ pub(super) fn check_addresses(
     // An unresolved hostname receives no traffic, so it is allowed.
     let mut new_violations = after
         .iter()
-        .filter(|item| item.error != InstanceAddressError::Unresolved && !before.contains(item));
+        .filter(|violation| violation.error != InstanceAddressError::Unresolved && !before.contains(violation));
     match new_violations.next() {
         Some(violation) => Err(ElbError::new(400, "InvalidInstance", violation.to_string())),
         None => Ok(()),

@@ -117,8 +117,8 @@ pub(super) fn delete(
     Ok(json!({}))
 }
 
-/// Returns the request's `PolicyNames`, which `balancer` must have. Predefined security policies are added on first
-/// use.
+/// Returns the request's `PolicyNames`, or fails if `balancer` has no such policy. A predefined security policy is
+/// added to `balancer` when it is first named.
 fn requested_policies(form: &Form, balancer: &mut LoadBalancer) -> Result<Vec<String>, ElbError> {
     let names = form.strings("PolicyNames");
     for name in &names {
@@ -140,10 +140,10 @@ pub(super) fn set_for_listener(
     // Report a missing listener before a missing policy.
     requested_listener(form, balancer)?;
     let names = requested_policies(form, balancer)?;
-    let sticky = names.iter().filter_map(|name| balancer.policy(name));
-    let cookies = [Policy::APP_COOKIE, Policy::LB_COOKIE];
-    let sticky = sticky.filter(|policy| cookies.contains(&policy.policy_type.as_str()));
-    if sticky.count() > 1 {
+    let sticky_policies = names.iter().filter_map(|name| balancer.policy(name));
+    let cookie_policy_types = [Policy::APP_COOKIE, Policy::LB_COOKIE];
+    let sticky_policies = sticky_policies.filter(|policy| cookie_policy_types.contains(&policy.policy_type.as_str()));
+    if sticky_policies.count() > 1 {
         return Err(ElbError::invalid_configuration(
             "a listener can follow one cookie",
         ));

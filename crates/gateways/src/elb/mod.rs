@@ -123,7 +123,6 @@ pub struct FleetSnapshot {
     /// The spec's revision, or `None` if the fleet has no spec yet.
     pub revision: Option<Revision>,
     pub loaded: Arc<LoadedSpec>,
-    /// The servers found by discovery.
     pub endpoints: Arc<Endpoints>,
     pub certificates: BTreeSet<String>,
     /// The `DNSName` of load balancers for which the spec publishes no DNS record.
@@ -227,11 +226,11 @@ async fn handle(
 
 /// Returns the action and the name of its target, for the audit log and the spec history.
 fn subject(action: &str, form: &Form) -> String {
-    let balancer = form
+    let target_name = form
         .text("LoadBalancerName")
         .or_else(|| form.text("LoadBalancerNames.member.1"))
         .or_else(|| form.text("ServerCertificateName"));
-    let parts = [action, balancer.unwrap_or_default()];
+    let parts = [action, target_name.unwrap_or_default()];
     let truncated = parts.map(|text| text.chars().take(80).collect::<String>());
     truncated.join(" ").trim().to_owned()
 }

@@ -11,7 +11,6 @@ use serde_json::Value;
 /// The XML namespace of ELB responses, which clients verify.
 pub(super) const NAMESPACE: &str = "http://elasticloadbalancing.amazonaws.com/doc/2012-06-01/";
 
-/// The result of a successful action.
 #[derive(Debug)]
 pub(super) struct ElbResponse {
     pub(super) namespace: &'static str,
@@ -47,8 +46,8 @@ impl ElbError {
         Self::new(409, "InvalidConfigurationRequest", message)
     }
 
-    /// Creates the error for a change that would make the spec invalid. Paths are omitted: ELB clients never see the
-    /// spec.
+    /// Creates the error for a change that would make the spec invalid. Field paths are omitted, because ELB clients
+    /// never see the spec.
     fn from_diagnostics(diagnostics: &[Diagnostic]) -> Self {
         let messages = diagnostics
             .iter()
@@ -77,16 +76,17 @@ impl ElbError {
 
     pub(super) fn into_http(self) -> Response<Body> {
         let id = request_id();
-        let kind = match self.status {
+        let faulty_party = match self.status {
             500.. => "Receiver",
             _ => "Sender",
         };
         let (code, message) = (self.code, escape(&self.message));
         let text = format!(
-            "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{kind}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
+            "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{faulty_party}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
         );
         let mut response = xml_response(self.status, text, &id);
-        // Close the connection of an unauthenticated client, as for statuses 401 and 403.
+        // These two authentication failures have status 400, so close the connection explicitly, as happens for 401 and
+        // 403.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);

@@ -104,7 +104,7 @@ pub(super) const ATTRIBUTES: [&str; 94] = [
     "EXP-KRB5-RC4-MD5",
 ];
 
-/// Returns the default security policy if `listener` uses TLS and has no explicit one.
+/// Returns the default (strictest) security policy if `listener` uses TLS and has no security policy of its own.
 pub(super) fn default_policy(balancer: &LoadBalancer, listener: &Listener) -> Option<&'static str> {
     let uses_default = listener.protocol.is_tls() && balancer.security_policy(listener).is_none();
     uses_default.then_some(SECURITY_POLICIES[0])
@@ -119,7 +119,7 @@ pub(super) fn policies(balancer: &LoadBalancer) -> Vec<Policy> {
     balancer.policies.iter().cloned().chain(implicit).collect()
 }
 
-/// Returns every attribute of `policy`, with values that reflect what HAProxy actually offers to clients.
+/// Returns the name and value of every attribute of `policy`. The values reflect what HAProxy really offers to clients.
 pub(super) fn effective_attributes(policy: &Policy) -> Vec<(&str, &str)> {
     let (min_version, ciphers) = policy_tls_settings(policy);
     let is_enabled = |name: &str| match name {
@@ -136,8 +136,8 @@ pub(super) fn effective_attributes(policy: &Policy) -> Vec<(&str, &str)> {
     reference.into_iter().chain(flags).collect()
 }
 
-/// Rejects attributes and reference policies that AWS does not define. Ignoring them would make the policy weaker than
-/// its author expects.
+/// Rejects attributes, given as names and values, that AWS does not define, and references to unknown predefined
+/// policies. Ignoring either would make the policy weaker than its author expects.
 pub(super) fn validate_attributes(attributes: &[(&str, &str)]) -> Result<(), ElbError> {
     for (name, value) in attributes {
         let (requested, allowed) = match *name {

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 
-/// The settings of the ELB API listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -40,8 +39,7 @@ impl Settings {
         self.tls.unwrap_or(!self.listen.ip().is_loopback())
     }
 
-    /// Returns the listen address if it accepts plaintext from other hosts, which exposes the private keys that clients
-    /// upload.
+    /// Returns the listen address if other hosts can reach it without TLS, which would expose uploaded private keys.
     pub fn plaintext_address(&self) -> Option<SocketAddr> {
         let is_exposed = !self.has_tls() && !self.listen.ip().is_loopback();
         is_exposed.then_some(self.listen)

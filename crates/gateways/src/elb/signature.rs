@@ -17,9 +17,7 @@ use jiff::tz::TimeZone;
 use super::response::ElbError;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// Maximum clock skew between client and agent, in seconds.
 const MAX_SKEW: i64 = 300;
-/// Maximum lifetime of a presigned URL, in seconds.
 const MAX_EXPIRY: i64 = 7 * 24 * 3600;
 
 /// The unverified signature of a request, with its parameters.
@@ -32,7 +30,7 @@ pub(super) struct RequestSignature {
     signature: Vec<u8>,
     /// The signing time as sent, such as `20261221T095300Z`.
     date: String,
-    /// The lifetime of a presigned URL, in seconds.
+    /// The lifetime of a presigned URL, in seconds, or `None` if the signature is in the `Authorization` header.
     expires: Option<i64>,
 }
 
@@ -47,47 +45,47 @@ impl RequestSignature {
             let message = format!("the signature has no {component}");
             ElbError::new(400, "IncompleteSignature", message)
         };
-        let text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let (parts, date, expires) = match text("authorization") {
+        let header_text = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let (components, date, expires) = match header_text("authorization") {
             Some(authorization) => {
                 let rest = authorization.strip_prefix(ALGORITHM);
                 let rest = rest.ok_or_else(|| incomplete(ALGORITHM))?;
-                let parts = rest
+                let components = rest
                     .split(',')
                     .filter_map(|part| part.trim().split_once('='));
-                let parts: BTreeMap<_, _> = parts
+                let components: BTreeMap<_, _> = components
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect();
-                (parts, text("x-amz-date").map(str::to_owned), None)
+                (components, header_text("x-amz-date").map(str::to_owned), None)
             }
             None => {
                 let query = head.uri.query().unwrap_or_default();
                 let pairs = form_urlencoded::parse(query.as_bytes()).into_owned();
-                let mut parts: BTreeMap<_, _> = pairs
+                let mut components: BTreeMap<_, _> = pairs
                     .filter_map(|(name, value)| {
                         Some((name.strip_prefix("X-Amz-")?.to_owned(), value))
                     })
                     .collect();
-                if !parts.contains_key("Signature") {
+                if !components.contains_key("Signature") {
                     return Err(missing());
                 }
-                let expires = parts.get("Expires").and_then(|text| text.parse().ok());
+                let expires = components.get("Expires").and_then(|text| text.parse().ok());
                 let expires = expires.ok_or_else(|| incomplete("X-Amz-Expires"))?;
-                (parts.clone(), parts.remove("Date"), Some(expires))
+                (components.clone(), components.remove("Date"), Some(expires))
             }
         };
-        let part = |name: &str| parts.get(name).ok_or_else(|| incomplete(name));
-        let (id, scope) = part("Credential")?
+        let required_component = |name: &str| components.get(name).ok_or_else(|| incomplete(name));
+        let (id, scope) = required_component("Credential")?
             .split_once('/')
             .ok_or_else(|| incomplete("scope in Credential"))?;
         Ok(Self {
             access_key_id: id.to_owned(),
             scope: scope.to_owned(),
-            headers: part("SignedHeaders")?
+            headers: required_component("SignedHeaders")?
                 .split(';')
                 .map(str::to_owned)
                 .collect(),
-            signature: decode_hex(part("Signature")?)
+            signature: decode_hex(required_component("Signature")?)
                 .ok_or_else(|| incomplete("hexadecimal digits"))?,
             date: date.ok_or_else(|| incomplete("X-Amz-Date"))?,
             expires,
@@ -158,7 +156,7 @@ impl RequestSignature {
     }
 
     fn string_to_sign(&self, head: &Parts, host: &str, body: &[u8]) -> String {
-        let mut request = format!(
+        let mut canonical_request = format!(
             "{}\n{}\n{}\n",
             head.method,
             encode(head.uri.path(), true),
@@ -172,14 +170,14 @@ impl RequestSignature {
                 "host" => host.to_owned(),
                 _ => values.collect::<Vec<_>>().join(","),
             };
-            request.push_str(&format!("{name}:{value}\n"));
+            canonical_request.push_str(&format!("{name}:{value}\n"));
         }
-        request.push_str(&format!(
+        canonical_request.push_str(&format!(
             "\n{}\n{}",
             self.headers.join(";"),
             sha256_hex(body)
         ));
-        let hashed = sha256_hex(request.as_bytes());
+        let hashed = sha256_hex(canonical_request.as_bytes());
         format!("{ALGORITHM}\n{}\n{}\n{hashed}", self.date, self.scope)
     }
 

@@ -1,8 +1,8 @@
 //! Authentication by client certificate, bearer token or loopback connection. Of the loopback callers, only root and
 //! the users in `lb_agent.users` may make changes. Responses keep their released wording ("person" means user).
 //!
-//! Each token is tied to a user certificate and has that certificate's role for as long as it is valid. Roles therefore
-//! always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
+//! Each token is tied to a user certificate, and grants that certificate's role while the certificate is valid. Roles
+//! therefore always come from the fleet's CA, and requests are forwarded to the leader on behalf of a user.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -30,7 +30,7 @@ pub struct AuthConfig {
     pub users: LocalUsers,
 }
 
-/// A bearer token and the user it represents. Both files are reread on each use.
+/// The files that hold a bearer token and the certificate of the user it represents. Both are reread on each use.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenFiles {
@@ -88,8 +88,8 @@ impl Authenticator {
         }
     }
 
-    /// Checks that an authenticated caller may make changes. Returns the local user's label, or `None` if the caller
-    /// presented a token or certificate.
+    /// Checks that an authenticated caller may make changes. Returns a loopback user's label, such as `deploy, uid
+    /// 1001`, or `None` if the caller presented a token or certificate.
     pub(super) fn authorize_change(
         &self,
         peer: &HttpPeer,

@@ -136,7 +136,6 @@ fn format_missing(missing: &Missing) -> String {
 struct ServerReport {
     state: ElbState,
     status: String,
-    /// The last health check result.
     check: String,
 }
 
@@ -178,7 +177,6 @@ impl ServerReport {
 struct NodeReport<'a> {
     node_id: &'a str,
     has_backend: bool,
-    /// The server names in HAProxy's order.
     order: Vec<&'a str>,
     servers: BTreeMap<&'a str, ServerReport>,
 }
@@ -186,8 +184,8 @@ struct NodeReport<'a> {
 impl<'a> NodeReport<'a> {
     fn new(backend: &str, part: &'a Part) -> Self {
         let rows = || {
-            let pages = part.table.iter();
-            pages
+            let tables = part.table.iter();
+            tables
                 .flat_map(hafleet_query::Statistics::rows)
                 .filter(|row| row.proxy() == backend)
         };
@@ -204,34 +202,34 @@ impl<'a> NodeReport<'a> {
 }
 
 fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat) -> Instance {
-    let mut groups: Vec<(ServerReport, Vec<&str>)> = Vec::new();
+    let mut nodes_by_report: Vec<(ServerReport, Vec<&str>)> = Vec::new();
     for node in nodes {
         let report = node
             .servers
             .get(name)
             .cloned()
             .unwrap_or_else(ServerReport::absent);
-        match groups.iter_mut().find(|(existing, _)| *existing == report) {
+        match nodes_by_report.iter_mut().find(|(existing, _)| *existing == report) {
             Some((_, node_ids)) => node_ids.push(node.node_id),
-            None => groups.push((report, vec![node.node_id])),
+            None => nodes_by_report.push((report, vec![node.node_id])),
         }
     }
     // The worst state sorts first and becomes the overall state.
-    groups.sort_by_key(|(report, _)| match report.state {
+    nodes_by_report.sort_by_key(|(report, _)| match report.state {
         ElbState::OutOfService => 0,
         ElbState::Unknown => 1,
         ElbState::InService => 2,
     });
-    let (state, status) = groups
+    let (state, status) = nodes_by_report
         .first()
         .map_or((ElbState::Unknown, ""), |(report, _)| {
             (report.state, report.status.as_str())
         });
-    let description = match (groups.as_slice(), state_format) {
+    let description = match (nodes_by_report.as_slice(), state_format) {
         ([(report, _)], StateFormat::Haproxy) => report.check.clone(),
         ([(report, _)], StateFormat::Elb) => report.summary(),
-        (groups, _) => {
-            let parts = groups.iter();
+        (nodes_by_report, _) => {
+            let parts = nodes_by_report.iter();
             let parts = parts
                 .map(|(report, node_ids)| format!("{}: {}", node_ids.join(", "), report.summary()));
             parts.collect::<Vec<_>>().join("; ")

@@ -224,11 +224,11 @@ impl Shared {
         self.gate.authorize(&caller, access::GET_BACKENDS)?;
         let scope = parse_scope(uri)?;
         let backend = &self.settings.default_backend;
-        let gathered = async { Ok(self.agent.server_stats(backend, scope).await) };
+        let gather = async { Ok(self.agent.server_stats(backend, scope).await) };
         let audit = AuditContext::default();
         let gathered = self
             .gate
-            .run_audited(caller, access::GET_BACKENDS, &audit, gathered);
+            .run_audited(caller, access::GET_BACKENDS, &audit, gather);
         let mut instances = backends::instances(backend, &gathered.await?, self.settings.states)?;
         instances.retain(|instance| instance.instance_id.starts_with(&self.settings.only_prefix));
         serde_json::to_value(instances)
@@ -275,8 +275,8 @@ impl Shared {
                 "it is empty: send the whole haproxy.cfg",
             ));
         }
-        let form = "application/x-www-form-urlencoded";
-        let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|t| t == form);
+        let form_content_type = "application/x-www-form-urlencoded";
+        let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|value| value == form_content_type);
         if is_form && !text.trim_end().contains('\n') {
             return Err(RequestError::bad_body(
                 "it is one line: curl takes line ends out with --data and -d, and leaves them with --data-binary",
@@ -303,7 +303,7 @@ async fn read_body(body: Body) -> Result<Vec<u8>, RequestError> {
     Ok(bytes)
 }
 
-/// Parses the `scope` query parameter. Unlike the setting of that name, it defaults to this node.
+/// Parses the `scope` query parameter. It defaults to this node, whereas `lb_agent.scope` defaults to the fleet.
 fn parse_scope(uri: &Uri) -> Result<Scope, RequestError> {
     let mut scope = Scope::ThisNode;
     let query = uri.query().unwrap_or_default();

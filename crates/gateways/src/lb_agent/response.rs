@@ -93,12 +93,12 @@ impl RequestError {
         Self::new(StatusCode::FORBIDDEN, message)
     }
 
-    /// Creates the error for a local user who may not make changes without a token. `user` is the UID, if known.
-    pub(super) fn local_user_denied(user: Option<u32>) -> Self {
+    /// Creates the error for a local user who may not make changes without a token. `caller_uid` is `None` if unknown.
+    pub(super) fn local_user_denied(caller_uid: Option<u32>) -> Self {
         const RULE: &str =
             "without a token only root and users whom lb_agent.users names may change this";
         const TOKEN: &str = "name one in lb_agent.tokens in agent.toml, which everybody then has to send as Authorization: Bearer TOKEN, and restart the agent";
-        let Some(uid) = user else {
+        let Some(uid) = caller_uid else {
             return Self::forbidden(format!(
                 "{RULE}, and which user calls cannot be told, as of all that comes through HAProxy: {TOKEN}"
             ));

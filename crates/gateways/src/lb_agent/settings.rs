@@ -9,7 +9,6 @@ use serde::Deserialize;
 
 use super::{AuthConfig, LocalUsers, LoopbackIdentity, Scope, StateFormat, TokenFiles, read_token};
 
-/// The settings of the lb-agent listener.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -33,7 +32,6 @@ pub struct Settings {
     /// The local users, besides root, who may make changes without a token.
     #[serde(default)]
     users: Vec<String>,
-    /// The accepted bearer tokens.
     #[serde(default)]
     pub tokens: Vec<TokenFiles>,
 }
@@ -44,7 +42,7 @@ fn default_listen() -> SocketAddr {
 }
 
 impl Settings {
-    /// Validates the settings and appends a message to `errors` for each problem.
+    /// Validates the settings and appends a message to `errors` for each problem. A witness is a node without HAProxy.
     pub fn check(&self, is_witness: bool, errors: &mut Vec<String>) {
         let listen = self.listen;
         if is_witness {
@@ -64,22 +62,22 @@ impl Settings {
                  one of lb_agent.tokens, or listen on 127.0.0.1"
             ));
         }
-        let local = self.loopback_identity();
-        if local == LoopbackIdentity::Rejected && self.certificate.is_some() {
+        let loopback_identity = self.loopback_identity();
+        if loopback_identity == LoopbackIdentity::Rejected && self.certificate.is_some() {
             errors.push(
                 "lb_agent.certificate: applies only to loopback callers without a token; remove it \
                  if lb_agent.tokens is set or lb_agent.listen is not loopback"
                     .into(),
             );
         }
-        if local == LoopbackIdentity::Rejected && !self.users.is_empty() {
+        if loopback_identity == LoopbackIdentity::Rejected && !self.users.is_empty() {
             errors.push(
                 "lb_agent.users: applies only to callers without a token, but all callers need one \
                  if lb_agent.tokens is set or lb_agent.listen is not loopback; remove it"
                     .into(),
             );
         }
-        if local == LoopbackIdentity::Node && self.scope == Scope::Fleet {
+        if loopback_identity == LoopbackIdentity::Node && self.scope == Scope::Fleet {
             errors.push(
                 "lb_agent.certificate: required with scope = \"fleet\"; set it to the admin \
                  certificate as which callers without a token change the spec (create one with \
@@ -113,8 +111,8 @@ impl Settings {
         }
     }
 
-    /// Checks the configured files, and returns the errors for unreadable tokens and for invalid certificates. An
-    /// invalid certificate must not prevent startup, because a certificate can also expire while the agent runs.
+    /// Checks the configured files and returns two lists of errors: first for unreadable tokens, then for invalid
+    /// certificates. The latter must not prevent startup, because a certificate can also expire while the agent runs.
     pub fn check_files(&self, credentials: &Credentials) -> (Vec<String>, Vec<String>) {
         let tokens = self.tokens.iter().map(|token| &token.file);
         let unreadable = tokens.filter_map(|file| read_token(file).err());

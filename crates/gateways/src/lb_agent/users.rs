@@ -34,7 +34,6 @@ impl LocalUsers {
         (users, unresolved)
     }
 
-    /// Returns the label of `uid` if that user is allowed.
     pub(super) fn get(&self, uid: u32) -> Option<&str> {
         self.0.get(&uid).map(String::as_str)
     }

@@ -46,10 +46,11 @@ impl Inventory {
     }
 }
 
-/// Queries EC2 once for all groups. `previous` has the regions that supplied servers in the last update; none of them may be skipped.
+/// Queries EC2 for the instances of all groups. `previous_regions` supplied servers in the last update, so none of them
+/// may be skipped.
 pub(super) async fn instances(
     settings: &Settings,
-    previous: &BTreeSet<String>,
+    previous_regions: &BTreeSet<String>,
 ) -> Result<Inventory, UpdateError> {
     let ec2 = settings.ec2.as_ref();
     let mut query = InstanceQuery {
@@ -58,23 +59,23 @@ pub(super) async fn instances(
         ..InstanceQuery::default()
     };
     let has_region = !settings.regions.is_empty() || is_region_configured().await;
-    // The outer error of `query_all_regions` is ready to report; an EC2 error in `found` is converted below.
-    let (mut found, warning) = match has_region {
+    // `?` handles only errors that are ready to report. An error from EC2 itself stays in `query_result` until later.
+    let (mut query_result, warning) = match has_region {
         true => (ec2.instances(&query).await, None),
-        false => query_all_regions(ec2, &mut query, previous).await?,
+        false => query_all_regions(ec2, &mut query, previous_regions).await?,
     };
-    // Omit instances launched within `delay`, which a second query finds.
+    // Omit instances that were launched less than `delay` ago. A second query, filtered by launch time, finds them.
     if !settings.delay.is_zero()
-        && let Ok(found) = &mut found
+        && let Ok(query_result) = &mut query_result
     {
         let launch_times = launched_since(Timestamp::now(), settings.delay);
         query.filters = [("launch-time".to_owned(), launch_times)].into();
         let recent = ec2.instances(&query).await;
         let recent = recent.map_err(|error| source_error(&error))?;
-        found.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
+        query_result.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
     }
-    let found = found.map_err(|error| source_error(&error))?;
-    let instances: Vec<_> = found.into_iter().filter(Instance::is_in_service).collect();
+    let query_result = query_result.map_err(|error| source_error(&error))?;
+    let instances: Vec<_> = query_result.into_iter().filter(Instance::is_in_service).collect();
     let groups = settings
         .security_groups
         .iter()
@@ -97,13 +98,13 @@ async fn is_region_configured() -> bool {
 /// The result of [`Ec2Api::instances`], with a warning about skipped regions.
 type QueryResult = (Result<Vec<Instance>, SourceError>, Option<String>);
 
-/// Queries all regions, and adds those that responded to `query`. A region that rejects the request is skipped, because
-/// organizations block unused regions (AWS Organizations User Guide, "Service control policies"). The query fails if
-/// all regions reject it, or if one in `previous` does.
+/// Queries all regions, and adds each region that responded to `query.regions`. A region that denies the request is
+/// skipped, because organizations block unused regions (AWS Organizations User Guide, "Service control policies"). The
+/// query fails if all regions deny it, or if any of `previous_regions` does.
 async fn query_all_regions(
     ec2: &dyn Ec2Api,
     query: &mut InstanceQuery,
-    previous: &BTreeSet<String>,
+    previous_regions: &BTreeSet<String>,
 ) -> Result<QueryResult, UpdateError> {
     let query_for = |region: &str| InstanceQuery {
         regions: [region.to_owned()].into(),
@@ -120,7 +121,7 @@ async fn query_all_regions(
                 .map_err(|error| source_error(&error))?;
             let is_missing =
                 |region: &&String| found.iter().all(|instance| instance.region != **region);
-            if let Some(region) = previous.iter().find(is_missing) {
+            if let Some(region) = previous_regions.iter().find(is_missing) {
                 return Err(region_lost(region, &"ec2:DescribeRegions is denied"));
             }
             return Ok((Ok(found), Some(warning.to_owned())));
@@ -147,7 +148,7 @@ async fn query_all_regions(
                 query.regions.insert(region);
                 found.extend(instances);
             }
-            Err(error @ SourceError::Denied { .. }) if previous.contains(&region) => {
+            Err(error @ SourceError::Denied { .. }) if previous_regions.contains(&region) => {
                 return Err(region_lost(&region, &error));
             }
             Err(error @ SourceError::Denied { .. }) => rejected.push((region, error)),
@@ -247,20 +248,21 @@ mod tests {
     #[test]
     fn launch_time_filter_uses_few_values() {
         let now: Timestamp = "2026-03-01T00:00:30.5Z".parse().unwrap();
-        let values = |seconds| launched_since(now, Duration::from_secs(seconds));
-        let last = values(32);
-        assert_eq!(last.len(), 4, "{last:?}");
+        let filter_values = |seconds| launched_since(now, Duration::from_secs(seconds));
+        let last_32_seconds = filter_values(32);
+        assert_eq!(last_32_seconds.len(), 4, "{last_32_seconds:?}");
         for value in [
             "2026-02-28T23:59:58*",
             "2026-02-28T23:59:59*",
             "2026-03-01T*",
             "2026-03-02T*",
         ] {
-            assert!(last.contains(value), "{last:?}");
+            assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // The longest allowed delay stays within EC2's limit on filter values.
-        assert!(values(30 * 24 * 3600 - 86_399).len() <= 200);
-        assert!(values(90).contains("2026-02-28T23:59:*"));
+        // The longest allowed delay is 30 days. Even an unaligned delay near that length stays within EC2's 200 filter
+        // values.
+        assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
+        assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }
 
     #[test]

@@ -35,7 +35,6 @@ pub struct Settings {
     pub security_groups: Vec<String>,
     /// The regions to query. If empty, the environment's region is used, or else all regions.
     pub regions: Vec<String>,
-    /// The HAProxy configuration file to write.
     pub config: PathBuf,
     /// The HAProxy binary. Located automatically if unset.
     pub haproxy: Option<PathBuf>,
@@ -133,11 +132,11 @@ impl Updater {
             );
             UpdateError::new(UpdateErrorKind::Unreachable, message)
         })??;
-        let empty = inventory.empty_groups();
-        if !empty.is_empty() && !settings.allow_empty {
+        let empty_groups = inventory.empty_groups();
+        if !empty_groups.is_empty() && !settings.allow_empty {
             let message = format!(
                 "no running instance was found in {}: nothing was changed (--allow-empty permits it)",
-                empty.join(", ")
+                empty_groups.join(", ")
             );
             return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
@@ -146,7 +145,8 @@ impl Updater {
                            (use --template, or --allow-empty)";
             return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
-        // The record is created only by a query of all regions, and is then kept up to date.
+        // The `.regions` file is created only after a query of all regions. Once it exists, every update keeps it
+        // current.
         let record_regions = || {
             let regions = inventory.regions();
             let is_outdated = match &recorded_regions {
@@ -177,15 +177,15 @@ impl Updater {
         if let Some(candidate) = &candidate {
             candidate.check(&binary.path, target.path()).await?;
         }
-        let running = RunMode::find(settings, &binary.path, target.path()).await?;
+        let run_mode = RunMode::find(settings, &binary.path, target.path()).await?;
         if let Some(candidate) = candidate {
             target.replace(candidate)?;
         }
         record_regions()?;
-        let process = reload::reload(&running, &binary.path, target.path(), &settings.pid_file);
-        let process = process.await?;
+        let process_change = reload::reload(&run_mode, &binary.path, target.path(), &settings.pid_file);
+        let process_change = process_change.await?;
         target.mark_loaded()?;
-        Ok(outcome(inventory, &target, changed, process))
+        Ok(outcome(inventory, &target, changed, process_change))
     }
 }
 

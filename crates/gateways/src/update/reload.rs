@@ -37,25 +37,25 @@ pub enum ProcessChange {
 
 /// Makes the running HAProxy load `config`, or starts HAProxy if it is not running.
 pub(super) async fn reload(
-    running: &RunMode,
+    run_mode: &RunMode,
     binary: &Path,
     config: &Path,
     pid_file: &Path,
 ) -> Result<ProcessChange, UpdateError> {
-    let result = match running {
+    let result = match run_mode {
         RunMode::Stopped => start_daemon(&[], binary, config, pid_file).await,
-        RunMode::Daemons(before) => start_daemon(before, binary, config, pid_file).await,
+        RunMode::Daemons(daemons) => start_daemon(daemons, binary, config, pid_file).await,
         RunMode::Master(master) => {
-            let before = WorkerWatch::new(|| running::workers(*master, binary));
+            let watch = WorkerWatch::new(|| running::workers(*master, binary));
             match master.signal(Signal::USR2) {
-                Ok(true) => before.wait_for_replacement(Some(*master)).await,
+                Ok(true) => watch.wait_for_replacement(Some(*master)).await,
                 Ok(false) => Err("its master has ended".to_owned()),
                 Err(error) => Err(format!("its master cannot be told to: {error}")),
             }
         }
         RunMode::Service(service) => {
             // Watch the workers of the service's main process, or else all processes that serve `config`.
-            let before = WorkerWatch::new(|| match service.main {
+            let watch = WorkerWatch::new(|| match service.main {
                 Some(main) if !running::workers(main, binary).is_empty() => {
                     running::workers(main, binary)
                 }
@@ -73,7 +73,7 @@ pub(super) async fn reload(
                 }
             });
             match service.reload().await {
-                Ok(()) => before.wait_for_replacement(service.main).await,
+                Ok(()) => watch.wait_for_replacement(service.main).await,
                 Err(message) => Err(message),
             }
         }
@@ -118,9 +118,9 @@ async fn start_daemon(
     if !output.status.success() {
         return Err(combined_output(&output));
     }
-    let after = running::in_pid_file(pid_file, binary).map_err(|error| error.to_string())?;
-    let new = after.iter().find(|process| !previous.contains(&process.id));
-    match new.map(|process| process.id.pid) {
+    let processes = running::in_pid_file(pid_file, binary).map_err(|error| error.to_string())?;
+    let new_process = processes.iter().find(|process| !previous.contains(&process.id));
+    match new_process.map(|process| process.id.pid) {
         Some(pid) if previous.is_empty() => Ok(ProcessChange::Started { pid }),
         Some(pid) => Ok(ProcessChange::Reloaded { pid }),
         None => Err(format!("{} names no new process", pid_file.display())),
@@ -129,17 +129,16 @@ async fn start_daemon(
 
 /// The workers that were serving before a reload by a master process or service manager.
 struct WorkerWatch<F> {
-    /// Lists the current workers.
     find: F,
     /// Each old worker with its listening sockets.
     before: Vec<(ProcessId, Vec<ListeningSocket>)>,
 }
 
 impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
-    fn new(find: F) -> Self {
+    fn new(list_workers: F) -> Self {
         let listening = |process: ProcessId| (process, process.listeners());
-        let before = find().into_iter().map(listening).collect();
-        Self { find, before }
+        let old_workers = list_workers().into_iter().map(listening).collect();
+        Self { find: list_workers, before: old_workers }
     }
 
     /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
@@ -148,30 +147,30 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
         self,
         master: Option<ProcessId>,
     ) -> Result<ProcessChange, String> {
-        let failed_before = master.map(failed_reloads);
+        let failures_before = master.map(failed_reloads);
         let deadline = Instant::now() + START_TIMEOUT;
         // The new worker, and when it was first seen.
-        let mut new: Option<(ProcessId, Instant)> = None;
-        let load_failed = "the new process could not load it; HAProxy's log says why, and the one before serves on";
+        let mut new_worker: Option<(ProcessId, Instant)> = None;
+        let load_failed_message = "the new process could not load it; HAProxy's log says why, and the one before serves on";
         while Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
             let is_old = |process: &ProcessId| self.before.iter().any(|(old, _)| old == process);
-            let found = (self.find)().into_iter().find(|process| !is_old(process));
-            new = match (found, new) {
-                (Some(found), Some((tracked, since))) if found == tracked => Some((tracked, since)),
-                (Some(found), _) => Some((found, Instant::now())),
-                (None, Some(_)) => return Err(load_failed.to_owned()),
+            let current = (self.find)().into_iter().find(|process| !is_old(process));
+            new_worker = match (current, new_worker) {
+                (Some(current), Some((tracked, first_seen))) if current == tracked => Some((tracked, first_seen)),
+                (Some(current), _) => Some((current, Instant::now())),
+                (None, Some(_)) => return Err(load_failed_message.to_owned()),
                 (None, None) => None,
             };
-            if master.map(failed_reloads) > failed_before {
-                return Err(load_failed.to_owned());
+            if master.map(failed_reloads) > failures_before {
+                return Err(load_failed_message.to_owned());
             }
             // While a port is in use, the new worker retries and the old one pauses but keeps its sockets.
             let has_released = |(old, listeners): &(ProcessId, Vec<ListeningSocket>)| {
                 !old.is_alive() || !old.holds(listeners)
             };
-            if let Some((process, since)) = new
-                && since.elapsed() >= MIN_WORKER_UPTIME
+            if let Some((process, first_seen)) = new_worker
+                && first_seen.elapsed() >= MIN_WORKER_UPTIME
                 && self.before.iter().all(has_released)
             {
                 let pid = process.pid;
@@ -185,8 +184,9 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
     }
 }
 
-/// Returns the number of failed reloads. Up to HAProxy 3.0, the master records it in its environment when it
-/// re-executes itself in wait mode. Later versions never do that, and record a failure only at the next reload.
+/// Returns the number of failed reloads. Up to HAProxy 3.0, a master whose reload fails re-executes itself in wait
+/// mode, and records the count in its environment. Later versions record a failure only at the next reload, so this
+/// returns 0.
 fn failed_reloads(master: ProcessId) -> u32 {
     let bytes = fs::read(format!("/proc/{}/environ", master.pid)).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);

@@ -1,5 +1,6 @@
-//! Finds the HAProxy that must load the file, before anything is written. A supervised process would be restarted when
-//! it exits, so it is reloaded through its supervisor or not at all.
+//! Finds the HAProxy process that must load the configuration file, before anything is written. A supervisor would
+//! restart a process that a new daemon replaces, so a supervised process is reloaded through its supervisor or not at
+//! all.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -109,8 +110,8 @@ impl HaproxyProcess {
         self.has_any_flag(&["-W", "-Ws"]) || !workers(self.id, binary).is_empty()
     }
 
-    /// Returns whether the process runs in the foreground of a live parent. A daemon leads its own session, and a
-    /// process orphaned by a shell has no supervisor.
+    /// Returns whether the process runs in the foreground of a live parent, which may restart it. That excludes a
+    /// daemon, which leads its own session, and a process that a shell has left behind and PID 1 has adopted.
     fn is_supervised(&self) -> bool {
         let is_daemon = self.has_any_flag(&["-D"])
             || (!self.has_any_flag(&["-db", "-d"]) && self.session == self.id.pid);
@@ -142,7 +143,7 @@ impl HaproxyProcess {
         })
     }
 
-    /// Fails unless the process was started with `config`, because a master or service reloads only those files.
+    /// Fails unless the process was started with `config`, because a master or service reloads only its original files.
     fn check_uses_config(&self, config: &Path, name: &str) -> Result<(), UpdateError> {
         if self.uses_config(config) {
             return Ok(());
@@ -215,10 +216,10 @@ fn haproxy_process(pid: u32, binary: &Path) -> Option<HaproxyProcess> {
     let id = ProcessId::of(pid)?;
     let comm = process_name(pid);
     // The binary may be a wrapper that executes a program with a different name.
-    let real = fs::canonicalize(binary).unwrap_or_default();
+    let resolved_binary = fs::canonicalize(binary).unwrap_or_default();
     let names = [
         binary.file_name(),
-        real.file_name(),
+        resolved_binary.file_name(),
         Some(OsStr::new("haproxy")),
     ];
     let matches_comm = |name: &OsStr| {

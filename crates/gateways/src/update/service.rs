@@ -108,14 +108,14 @@ impl Unit {
     async fn show(name: &str) -> Result<Self, String> {
         let args = ["show", "--property=LoadState,CanReload,MainPID", name];
         let text = run("systemctl", &args).await?;
-        let value = |name: &str| {
+        let property = |name: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
-            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
+            pairs.find(|(key, _)| *key == name).map(|(_, property)| property)
         };
-        let main = value("MainPID").and_then(|pid| pid.parse().ok());
+        let main = property("MainPID").and_then(|pid| pid.parse().ok());
         Ok(Self {
-            is_loaded: value("LoadState") == Some("loaded"),
-            can_reload: value("CanReload") == Some("yes"),
+            is_loaded: property("LoadState") == Some("loaded"),
+            can_reload: property("CanReload") == Some("yes"),
             main: main.and_then(ProcessId::of),
         })
     }

@@ -1,7 +1,7 @@
-//! The configuration file that an update writes, and the state files beside it.
+//! The *target*, which is the configuration file that an update writes, and two state files beside it.
 //!
-//! `haproxy.cfg.not-loaded` exists from just before the file is replaced until HAProxy has loaded it. After a crash or
-//! a failed reload, it tells the next update that a reload is still pending.
+//! The marker `haproxy.cfg.not-loaded` exists from just before the target is replaced until HAProxy has loaded it.
+//! After a crash or a failed reload, the marker tells the next update that a reload is still pending.
 //!
 //! `haproxy.cfg.regions` lists the regions that supplied the servers, once an update has queried all regions.
 
@@ -69,7 +69,7 @@ impl Target {
     /// Returns the file's contents, or `None` if it does not exist.
     pub(super) fn text(&self) -> Result<Option<String>, UpdateError> {
         match fs::read(&self.path) {
-            // Invalid UTF-8 only has to compare as different from the rendered text.
+            // A lossy conversion is enough, because the text is only compared with the rendered configuration.
             Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error("reading", &self.path)(error)),
@@ -169,7 +169,8 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl Candidate {
-    /// Validates the candidate with `haproxy -c`. Errors refer to it as `path`.
+    /// Validates the candidate with `haproxy -c`. Error messages show the target's `path` instead of the temporary
+    /// file's.
     pub(super) async fn check(&self, binary: &Path, path: &Path) -> Result<(), UpdateError> {
         let output = Command::new(binary)
             .arg("-c")
@@ -200,7 +201,7 @@ impl Candidate {
     /// to, because the file at `path` still has the old contents.
     fn annotate_errors(&self, output: &str, path: &Path) -> String {
         let staged_path = self.staged.path().display().to_string();
-        let mut numbers: Vec<usize> = output
+        let mut line_numbers: Vec<usize> = output
             .split(&format!("{staged_path}:"))
             .skip(1)
             .filter_map(|rest| {
@@ -210,9 +211,9 @@ impl Candidate {
                     .ok()
             })
             .collect();
-        numbers.sort_unstable();
-        numbers.dedup();
-        let lines = numbers.into_iter().filter_map(|number| {
+        line_numbers.sort_unstable();
+        line_numbers.dedup();
+        let lines = line_numbers.into_iter().filter_map(|number| {
             let line = self.text.lines().nth(number.checked_sub(1)?)?.trim();
             Some(format!("\nline {number} would be: {line}"))
         });

@@ -63,20 +63,20 @@ impl LbAgent for MockAgent {
     }
 
     async fn server_stats(&self, _: &str, scope: Scope) -> GatheredParts {
-        let count = if scope == Scope::Fleet { usize::MAX } else { 1 };
+        let node_count = if scope == Scope::Fleet { usize::MAX } else { 1 };
         let part = |(node_id, rows): &(&str, &str)| {
-            let page = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
+            let csv = format!("# pxname,svname,type,status,weight,check_desc,last_chk\n{rows}");
             Part {
                 message: NodePart {
                     node_id: (*node_id).to_owned(),
                     ..NodePart::default()
                 },
-                table: Some(Statistics::parse(&page).unwrap()),
+                table: Some(Statistics::parse(&csv).unwrap()),
                 ..Part::default()
             }
         };
         GatheredParts {
-            parts: self.stats_by_node.iter().take(count).map(part).collect(),
+            parts: self.stats_by_node.iter().take(node_count).map(part).collect(),
             missing: self.missing.clone(),
             ..GatheredParts::default()
         }
@@ -248,13 +248,13 @@ async fn loopback_caller_acts_as_configured_user() {
 #[tokio::test]
 async fn invalid_body_is_rejected_with_reason() {
     let fixture = Fixture::new(MockAgent::default());
-    let form = |body: &'static str| {
+    let form_request = |body: &'static str| {
         let request = Request::post("/reload");
         request
             .header("content-type", "application/x-www-form-urlencoded")
             .body(body.into())
     };
-    let zipped = Request::post("/reload").header("content-encoding", "gzip");
+    let gzip_request = Request::post("/reload").header("content-encoding", "gzip");
     let cases = [
         (post("/reload", ""), StatusCode::BAD_REQUEST, "it is empty"),
         (
@@ -278,29 +278,29 @@ async fn invalid_body_is_rejected_with_reason() {
             "16777216",
         ),
         (
-            form("globaldefaults").unwrap(),
+            form_request("globaldefaults").unwrap(),
             StatusCode::BAD_REQUEST,
             "--data-binary",
         ),
         (
-            zipped.body("x".into()).unwrap(),
+            gzip_request.body("x".into()).unwrap(),
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "gzip",
         ),
     ];
-    for (request, status, expected) in cases {
-        let (actual, response) = fixture
+    for (request, expected_status, expected_message) in cases {
+        let (actual_status, response) = fixture
             .send(fixture.loopback_auth(Role::Admin), request)
             .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            actual == status && error.contains(expected),
-            "{actual}: {response}"
+            actual_status == expected_status && error.contains(expected_message),
+            "{actual_status}: {response}"
         );
         assert_eq!(response["success"], false);
     }
     assert_eq!(fixture.configured(), []);
-    let body = form("global\n  maxconn 5\n").unwrap();
+    let body = form_request("global\n  maxconn 5\n").unwrap();
     assert_eq!(
         fixture
             .send(fixture.loopback_auth(Role::Admin), body)
@@ -456,13 +456,13 @@ async fn only_root_and_listed_users_can_reload_without_token() {
         stats_by_node: vec![("lb1", "app,BACKEND,1,UP,1,,\napp,i-1,2,UP,1,,\n")],
         ..MockAgent::default()
     });
-    let account = Account::parse_passwd("deploy:x:1001:1001::/:/bin/sh\n");
+    let accounts = Account::parse_passwd("deploy:x:1001:1001::/:/bin/sh\n");
     let auth_config = |fixture: &Fixture| AuthConfig {
-        users: LocalUsers::resolve(&["deploy".to_owned()], &account).0,
+        users: LocalUsers::resolve(&["deploy".to_owned()], &accounts).0,
         ..fixture.loopback_auth(Role::Admin)
     };
     // An unlisted user, the overflow UID, and a caller whose UID is unknown.
-    for (user, expected) in [
+    for (uid, expected_message) in [
         (
             Some(1002),
             "and this is uid 1002: write `users = [\"1002\"]` below [lb_agent]",
@@ -476,13 +476,13 @@ async fn only_root_and_listed_users_can_reload_without_token() {
             "all that comes through HAProxy: name one in lb_agent.tokens",
         ),
     ] {
-        fixture.uid = user;
+        fixture.uid = uid;
         let (status, response) = fixture
             .send(auth_config(&fixture), post("/reload", "global\n"))
             .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            status == StatusCode::FORBIDDEN && error.contains(expected),
+            status == StatusCode::FORBIDDEN && error.contains(expected_message),
             "{response}"
         );
         let read = Request::get("/getBackends").body(Body::empty()).unwrap();
@@ -539,7 +539,7 @@ async fn unknown_path_method_or_scope_lists_alternatives() {
             .body(Body::empty())
             .unwrap()
     };
-    for (method, path, status, expected) in [
+    for (method, path, expected_status, expected_message) in [
         (
             Method::GET,
             "/reloadHaproxy",
@@ -566,13 +566,13 @@ async fn unknown_path_method_or_scope_lists_alternatives() {
             "scope=fleet",
         ),
     ] {
-        let (actual, response) = fixture
+        let (actual_status, response) = fixture
             .send(fixture.loopback_auth(Role::Admin), request(method, path))
             .await;
         let error = response["error"].as_str().unwrap_or_default();
         assert!(
-            actual == status && error.contains(expected),
-            "{path}: {actual}: {response}"
+            actual_status == expected_status && error.contains(expected_message),
+            "{path}: {actual_status}: {response}"
         );
     }
 }
@@ -587,12 +587,12 @@ fn token_must_be_long_and_private() {
         read_token(&file)
     };
     assert!(read(&format!(" {TOKEN}\n"), 0o640).is_ok());
-    for (text, mode, expected) in [
+    for (text, mode, expected_message) in [
         (TOKEN, 0o644, "accessible to all users"),
         ("short", 0o600, "openssl rand"),
         ("a long enough token with spaces", 0o600, "one line"),
     ] {
         let error = read(text, mode).unwrap_err();
-        assert!(error.contains(expected), "{error}");
+        assert!(error.contains(expected_message), "{error}");
     }
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Statistics rows: backend, server, type, status, weight, check description and check result.
+/// Statistics rows: backend, server, type (1 for a backend, 2 for a server), status, weight, check description and
+/// result.
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
@@ -40,22 +41,22 @@ async fn every_haproxy_status_maps_to_elb_state() {
         ("MAINT (via app/x)", "1", "OutOfService"),
         ("UNRECOGNIZED", "1", "Unknown"),
     ];
-    for (status, weight, state) in rows {
-        let page = format!("app,BACKEND,1,UP,1,,\napp,s,2,{status},{weight},,\n");
+    for (status, weight, expected_state) in rows {
+        let csv = format!("app,BACKEND,1,UP,1,,\napp,s,2,{status},{weight},,\n");
         let agent = MockAgent {
-            stats_by_node: vec![("n1", page.leak())],
+            stats_by_node: vec![("n1", csv.leak())],
             ..MockAgent::default()
         };
-        let second_agent = MockAgent {
+        let haproxy_format_agent = MockAgent {
             stats_by_node: agent.stats_by_node.clone(),
             ..MockAgent::default()
         };
-        let (_, native) = backends(second_agent, "", "/getBackends").await;
-        let native_state = native["message"][0]["state"].as_str().unwrap();
-        assert!(native_state.starts_with(status), "{native}");
+        let (_, haproxy_response) = backends(haproxy_format_agent, "", "/getBackends").await;
+        let haproxy_state = haproxy_response["message"][0]["state"].as_str().unwrap();
+        assert!(haproxy_state.starts_with(status), "{haproxy_response}");
         let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
         let server = &response["message"][0];
-        assert_eq!(server["state"], state, "{status} at {weight}: {response}");
+        assert_eq!(server["state"], expected_state, "{status} at {weight}: {response}");
         let description = server["description"].as_str().unwrap();
         assert!(description.starts_with(status), "{response}");
     }

@@ -2,7 +2,7 @@
 
 use super::expression::{Expr, ValueType};
 
-/// An attribute's name in Mako templates, its name in the engine, and its type.
+/// An attribute's name in Mako templates, its name in hafleet's template engine, and its type.
 type Field = (&'static str, &'static str, ValueType);
 
 /// The attributes of an instance (`boto.ec2.instance.Instance`). EC2 DNS names map to IP addresses, so that HAProxy
@@ -35,7 +35,6 @@ const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("odd", "(loop.index0 % 2 == 1)"),
 ];
 
-/// Translates the attribute access `base.name`.
 pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
     let Expr { text, kind } = base;
     match kind {

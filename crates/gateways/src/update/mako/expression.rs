@@ -4,7 +4,7 @@
 use super::attributes;
 use super::lexer::Token;
 
-/// A translated expression and its inferred type.
+/// A translated expression: its Jinja source text and its inferred type.
 #[derive(Debug, Clone)]
 pub(super) struct Expr {
     pub(super) text: String,
@@ -253,11 +253,11 @@ impl Parser<'_> {
     }
 
     fn product(&mut self) -> Result<Expr, String> {
-        let is_text = matches!(self.peek(), Some(Token::Str(_)));
+        let starts_with_string_literal = matches!(self.peek(), Some(Token::Str(_)));
         let mut left = self.unary()?;
         loop {
             if self.eat_punct("%") {
-                if is_text || left.kind == ValueType::Text {
+                if starts_with_string_literal || left.kind == ValueType::Text {
                     let values = self.format_arguments()?;
                     left = Expr::new(
                         format!("({} | format({values}))", left.text),
@@ -418,7 +418,7 @@ impl Parser<'_> {
 
     fn function(&mut self, name: &str) -> Result<Expr, String> {
         let arguments = self.list(")")?;
-        let filtered = |filter: &str, kind| match arguments.as_slice() {
+        let as_jinja_filter = |filter: &str, kind| match arguments.as_slice() {
             [argument] => Ok(Expr::new(format!("({} | {filter})", argument.text), kind)),
             _ => Err(format!("{name}() takes one value here")),
         };
@@ -426,15 +426,15 @@ impl Parser<'_> {
             .first()
             .map_or(ValueType::Other, |argument| argument.kind);
         match name {
-            "len" => filtered("length", ValueType::Other),
-            "str" | "unicode" => filtered("string", ValueType::Text),
-            "int" => filtered("int", ValueType::Other),
-            "reversed" => filtered("reverse", kind),
-            "list" => filtered("list", kind),
+            "len" => as_jinja_filter("length", ValueType::Other),
+            "str" | "unicode" => as_jinja_filter("string", ValueType::Text),
+            "int" => as_jinja_filter("int", ValueType::Other),
+            "reversed" => as_jinja_filter("reverse", kind),
+            "list" => as_jinja_filter("list", kind),
             // Instances are already sorted by ID.
-            "sorted" if kind == ValueType::Instances => filtered("list", kind),
-            "sorted" if kind == ValueType::Groups => filtered("list", ValueType::Groups),
-            "sorted" => filtered("sort", kind),
+            "sorted" if kind == ValueType::Instances => as_jinja_filter("list", kind),
+            "sorted" if kind == ValueType::Groups => as_jinja_filter("list", ValueType::Groups),
+            "sorted" => as_jinja_filter("sort", kind),
             "range" => Ok(Expr::new(
                 format!("range({})", comma_separated(&arguments)),
                 ValueType::Other,
@@ -480,7 +480,6 @@ fn comma_separated(exprs: &[Expr]) -> String {
     texts.join(", ")
 }
 
-/// Translates the method call `base.name(arguments)`.
 fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
     let text = &base.text;
     let is_mapping = matches!(

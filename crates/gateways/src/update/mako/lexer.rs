@@ -67,20 +67,20 @@ fn prefix_len(text: &str, predicate: impl Fn(char) -> bool) -> usize {
 /// Parses a string literal at the start of `text`, and returns its value and its length in the source.
 fn string_literal(text: &str) -> Result<Option<(String, usize)>, String> {
     let is_prefix = |c: char| matches!(c, 'u' | 'U' | 'r' | 'R');
-    let prefix = usize::from(text.starts_with(is_prefix));
+    let prefix_length = usize::from(text.starts_with(is_prefix));
     let is_raw = text.starts_with(['r', 'R']);
-    let Some(quote) = text[prefix..].chars().next().filter(|c| "'\"".contains(*c)) else {
+    let Some(quote) = text[prefix_length..].chars().next().filter(|c| "'\"".contains(*c)) else {
         return Ok(None);
     };
-    if text[prefix..].starts_with(&quote.to_string().repeat(3)) {
+    if text[prefix_length..].starts_with(&quote.to_string().repeat(3)) {
         return Err("strings in three quotes are not known here: write it in one".to_owned());
     }
     let mut value = String::new();
-    let mut chars = text[prefix + 1..].char_indices();
+    let mut chars = text[prefix_length + 1..].char_indices();
     while let Some((offset, c)) = chars.next() {
         match c {
             // The length covers the prefix, both quotes and the contents.
-            c if c == quote => return Ok(Some((value, prefix + 1 + offset + 1))),
+            c if c == quote => return Ok(Some((value, prefix_length + 1 + offset + 1))),
             '\\' if !is_raw => match chars.next().map(|(_, c)| c) {
                 Some('n') => value.push('\n'),
                 Some('t') => value.push('\t'),
@@ -100,14 +100,14 @@ mod tests {
 
     #[test]
     fn terminators_in_brackets_and_strings_are_ignored() {
-        let (tokens, end, length) = tokenize(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
-        assert_eq!((tokens.len(), end, length), (4, Some("|"), 9));
-        let (tokens, end, _) = tokenize(r"u'it\'s' 10", &["}"]).unwrap();
+        let (tokens, terminator, consumed_bytes) = tokenize(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
+        assert_eq!((tokens.len(), terminator, consumed_bytes), (4, Some("|"), 9));
+        let (tokens, terminator, _) = tokenize(r"u'it\'s' 10", &["}"]).unwrap();
         assert_eq!(
             tokens,
             [Token::Str("it's".into()), Token::Number("10".into())]
         );
-        assert_eq!(end, None);
+        assert_eq!(terminator, None);
         for invalid in ["'open", "a ? b", "a)"] {
             assert!(tokenize(invalid, &["}"]).is_err(), "{invalid}");
         }

@@ -19,14 +19,14 @@ fn detects_mako_syntax() {
     ] {
         assert!(is_mako(mako), "{mako}");
     }
-    for other in [
+    for not_mako in [
         "server {{ instance.id }} \"${HOST}:80\"\n",
         "bind \"${ADDRESS-127.0.0.1}:80\"\nserver s ${A[*]}\n",
         "{% for instance in instances %}\nlog-format %ci:%cp\n{% endfor %}\n",
         "http-request set-header x %[src]\n  %[x]\n",
         "",
     ] {
-        assert!(!is_mako(other), "{other}");
+        assert!(!is_mako(not_mako), "{not_mako}");
     }
 }
 
@@ -77,8 +77,8 @@ fn unsupported_syntax_reports_line_and_alternative() {
         assert!(error.message.contains(expected), "{text}: {error:?}");
         assert_eq!(error.line, line, "{text}: {error:?}");
     }
-    let deep = format!("${{ {}1{} }}", "(".repeat(5000), ")".repeat(5000));
-    assert!(translate_error(&deep).message.contains("deep"));
+    let deeply_nested = format!("${{ {}1{} }}", "(".repeat(5000), ")".repeat(5000));
+    assert!(translate_error(&deeply_nested).message.contains("deep"));
 }
 
 #[test]

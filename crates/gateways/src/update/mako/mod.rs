@@ -1,8 +1,9 @@
 //! Translates the Mako templates of haproxy-autoscale to the syntax of hafleet's template engine (Jinja).
 //!
-//! Templates are data: [`lexer`] and [`expression`] parse the small subset of Python that they use, and the result runs
-//! in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion, worded as released.
-//! Empty `{% if true %}` blocks preserve line numbers, so that the engine's errors point at the original line.
+//! No Python is executed: [`lexer`] and [`expression`] parse the small subset that templates use, and the translation
+//! runs in the sandboxed engine. Unsupported syntax is rejected with a line number and a suggestion; these messages
+//! keep their released wording. Input that produces no output becomes an empty `{% if true %}` block, which preserves
+//! line numbers for the engine's errors. A `+` in a tag stops the engine from trimming whitespace on that side.
 
 mod attributes;
 mod expression;
@@ -88,14 +89,12 @@ pub(super) fn translate(text: &str, groups: &[&str]) -> Result<String, Translate
 struct Block {
     keyword: &'static str,
     line: usize,
-    /// The number of variables defined before the block.
     outer_variables: usize,
 }
 
 struct Translator<'a> {
-    /// The remaining input.
     rest: &'a str,
-    /// The line number at which `rest` starts.
+    /// The line number at which the remaining input starts.
     line: usize,
     groups: &'a [&'a str],
     output: String,
@@ -125,12 +124,12 @@ impl<'a> Translator<'a> {
                 self.advance(2);
                 is_line_start = true;
             } else {
-                let until = DELIMITERS
+                let next_delimiter = DELIMITERS
                     .iter()
                     .filter_map(|delimiter| rest.find(delimiter))
                     .min();
-                let until = until.unwrap_or(rest.len());
-                let end = rest.find('\n').map_or(until, |end| until.min(end + 1));
+                let next_delimiter = next_delimiter.unwrap_or(rest.len());
+                let end = rest.find('\n').map_or(next_delimiter, |end| next_delimiter.min(end + 1));
                 self.emit_text(&rest[..end]);
                 self.advance(end);
                 is_line_start = rest[..end].ends_with('\n');
@@ -145,7 +144,8 @@ impl<'a> Translator<'a> {
         self.rest = rest;
     }
 
-    /// Emits literal text, escaping the engine's delimiters, and a trailing brace because a tag may follow it.
+    /// Emits literal text. Escapes the engine's delimiters, and also a final `{`, which could combine with the next
+    /// tag.
     fn emit_text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
@@ -278,9 +278,9 @@ impl<'a> Translator<'a> {
     }
 
     fn tokens_before_colon(&self, keyword: &str, text: &str) -> Result<Vec<Token>, String> {
-        let (tokens, end, length) = lexer::tokenize(text, &[":"])?;
+        let (tokens, colon, length) = lexer::tokenize(text, &[":"])?;
         let after = text[length..].trim();
-        match end {
+        match colon {
             Some(_) if after.is_empty() || after.starts_with('#') => Ok(tokens),
             Some(_) => Err(format!(
                 "{after:?} stands after the colon: give it a line of its own"
@@ -295,8 +295,8 @@ impl<'a> Translator<'a> {
         let Some(in_index) = tokens.iter().position(is_in) else {
             return Err("write `% for instance in instances['GROUP']:`".to_owned());
         };
-        let is_operand = |token: &&Token| !matches!(token, Token::Punct("(" | ")" | ","));
-        let names: Vec<_> = tokens[..in_index].iter().filter(is_operand).collect();
+        let is_loop_variable = |token: &&Token| !matches!(token, Token::Punct("(" | ")" | ","));
+        let names: Vec<_> = tokens[..in_index].iter().filter(is_loop_variable).collect();
         let names: Option<Vec<_>> = names
             .iter()
             .map(|token| match token {
@@ -317,14 +317,14 @@ impl<'a> Translator<'a> {
         self.begin_block("for");
         let prefixed = |name: &String| format!("{VARIABLE_PREFIX}{name}");
         match (names.as_slice(), enumerated) {
-            ([number, name], Some(_)) => {
-                self.variables.push((number.clone(), ValueType::Other));
+            ([counter, name], Some(_)) => {
+                self.variables.push((counter.clone(), ValueType::Other));
                 self.variables.push((name.clone(), expr.kind.element()));
                 Ok(format!(
                     "{{% for {} in {} %}}{{% set {} = loop.index0 %}}",
                     prefixed(name),
                     expr.text,
-                    prefixed(number)
+                    prefixed(counter)
                 ))
             }
             (_, Some(_)) => {
@@ -348,9 +348,9 @@ impl<'a> Translator<'a> {
 
     /// Translates `${…}`. `inner` is the input after `${`.
     fn substitution(&mut self, inner: &'a str) -> Result<(), String> {
-        let (tokens, end, mut length) = lexer::tokenize(inner, &["|", "}"])?;
+        let (tokens, terminator, mut length) = lexer::tokenize(inner, &["|", "}"])?;
         let Expr { mut text, .. } = expression::parse(&tokens, &self.scope())?;
-        match end {
+        match terminator {
             Some("}") => {}
             // Filters follow the `|`. Only `trim` changes the output.
             Some(_) => {
@@ -371,8 +371,8 @@ impl<'a> Translator<'a> {
             }
             None => return Err("`${` has no } after it".to_owned()),
         }
-        let lines = "\n".repeat(inner[..length].matches('\n').count());
-        self.output.push_str(&format!("{{{{ {text}{lines} }}}}"));
+        let newlines = "\n".repeat(inner[..length].matches('\n').count());
+        self.output.push_str(&format!("{{{{ {text}{newlines} }}}}"));
         self.advance("${".len() + length);
         Ok(())
     }
@@ -390,9 +390,9 @@ impl<'a> Translator<'a> {
             match begin {
                 "<%text>" => self.emit_text(&inner[..length]),
                 _ => {
-                    let lines = "\n".repeat(inner[..length].matches('\n').count());
+                    let newlines = "\n".repeat(inner[..length].matches('\n').count());
                     self.output
-                        .push_str(&format!("{{%+ if true{lines} %}}{{% endif +%}}"));
+                        .push_str(&format!("{{%+ if true{newlines} %}}{{% endif +%}}"));
                 }
             }
             self.advance(begin.len() + length + end.len());
@@ -413,9 +413,9 @@ impl<'a> Translator<'a> {
                 self.output.push_str(&set);
             }
         }
-        let lines = "\n".repeat(inner[..length].matches('\n').count());
+        let newlines = "\n".repeat(inner[..length].matches('\n').count());
         self.output
-            .push_str(&format!("{{%+ if true{lines} %}}{{% endif +%}}"));
+            .push_str(&format!("{{%+ if true{newlines} %}}{{% endif +%}}"));
         self.advance("<%".len() + length + "%>".len());
         Ok(())
     }
