@@ -87,7 +87,7 @@ mod tests {
         };
         let failed = |revision, running| ApplyState::Failed {
             revision,
-            error: "no".into(),
+            error: "reload failed".into(),
             running,
         };
         assert_eq!(

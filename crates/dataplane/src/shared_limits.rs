@@ -180,7 +180,7 @@ mod tests {
         let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
         assert_eq!(
             sharing_nodes, 3,
-            "n3, n4 and this node, although it is drained"
+            "n3 and n4 count, and so does this node (n1) although it is drained"
         );
         let witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;

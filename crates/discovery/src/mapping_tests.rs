@@ -115,7 +115,7 @@ fn containers_are_selected_by_label_and_network() {
     let matching = DiscoveredServer {
         addresses: vec![network("a", 1), network("b", 2)],
         port: Some(80),
-        ..labelled("mine", 1, &[(BACKEND_LABEL, "app")])
+        ..labelled("matching", 1, &[(BACKEND_LABEL, "app")])
     };
     let other = labelled("other", 1, &[(BACKEND_LABEL, "shop")]);
     let source = |network: Option<&str>| {

@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn selects_lowest_priority_and_deduplicates_targets() {
         let records = [
-            record(2, 1, "later.test."),
+            record(2, 1, "backup.test."),
             record(1, 5, "b.test."),
             record(1, 7, "B.test."),
             record(1, 3, "a.test."),
