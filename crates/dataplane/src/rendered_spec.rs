@@ -1,4 +1,5 @@
-//! Validates a proposed spec and renders it as this node would run it.
+//! Validates a proposed spec and renders it as this node would run it. [`Renderer::read`] does the checks that need no
+//! HAProxy process. The resulting [`RenderedSpec`] can then be checked, tested and planned with HAProxy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,7 +50,8 @@ impl SpecOrigin {
 }
 
 impl Renderer {
-    /// Parses, validates and renders `text`. The current endpoints and overrides are included, but never invalidate it.
+    /// Parses, validates and renders the spec in `text`, combined with the fleet's current endpoints and overrides.
+    /// Discovered endpoints that conflict with the spec cause a warning instead of an error.
     pub fn read(&self, text: &str, origin: SpecOrigin) -> Result<RenderedSpec, Failure> {
         let loaded = self
             .fleet
@@ -113,11 +115,11 @@ impl Renderer {
         let without_endpoints = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
         let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
-        let merged_spec =
+        let spec_with_endpoints =
             has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
-        // Endpoints that prevent rendering are left out, with a warning.
+        // If the discovered endpoints prevent rendering, fall back to the configuration without them and warn.
         let (spec, rendered, without_endpoints, endpoints_warning) =
-            match merged_spec.filter(|spec| *spec != static_spec) {
+            match spec_with_endpoints.filter(|spec| *spec != static_spec) {
                 None => (static_spec, without_endpoints, None, None),
                 Some(spec) => match render(spec.clone()) {
                     Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
@@ -131,9 +133,9 @@ impl Renderer {
             };
         let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
-        let invalid =
+        let invalid_elb_instances =
             invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
-        warnings.extend(invalid.map(|item| Diagnostic::new("load_balancers", item.to_string())));
+        warnings.extend(invalid_elb_instances.map(|item| Diagnostic::new("load_balancers", item.to_string())));
         let warnings = warnings
             .into_iter()
             .map(|diagnostic| loaded.locate(diagnostic));
@@ -160,7 +162,7 @@ pub struct RenderedSpec {
     /// The spec, merged with discovered servers and services.
     pub spec: Spec,
     rendered: RenderedConfig,
-    /// The configuration without discovered endpoints, or `None` if it equals `rendered`.
+    /// The configuration without discovered endpoints. It is `None` if `rendered` contains none of them either.
     without_endpoints: Option<RenderedConfig>,
     /// The warnings found before HAProxy's check, such as a conflict with the discovered endpoints.
     warnings: Vec<Diagnostic>,
@@ -171,7 +173,7 @@ impl RenderedSpec {
         &self.rendered
     }
 
-    /// Rejects the spec if it changes a file that HAProxy evaluates instead of treating it as plain data.
+    /// Rejects a preview that changes a file which HAProxy evaluates instead of treating it as plain data.
     fn check_evaluated_files(&self, current: Option<&Spec>) -> Result<(), Failure> {
         let renderings = [&self.rendered].into_iter().chain(&self.without_endpoints);
         let files = renderings.flat_map(RenderedConfig::spec_files);
@@ -188,7 +190,8 @@ impl RenderedSpec {
         features.check(&self.loaded).map_err(Failure::InvalidSpec)
     }
 
-    /// Validates the configuration with HAProxy and returns all warnings, including errors that only endpoints cause.
+    /// Validates the configuration with HAProxy and returns all warnings. If the configuration is invalid only because
+    /// of the discovered endpoints, the errors are returned as a warning.
     pub async fn check(&self, inspector: &Inspector) -> Result<Vec<Diagnostic>, Failure> {
         let mut warnings = self.warnings.clone();
         let permission = self.permission;
@@ -277,7 +280,7 @@ impl RenderedSpec {
         }
     }
 
-    /// Returns all warnings if the result of HAProxy's check is cached.
+    /// Returns all warnings without running HAProxy, or `None` if the result of HAProxy's check is not cached.
     pub fn cached_warnings(&self, inspector: &Inspector) -> Option<Vec<Diagnostic>> {
         let cached = inspector.cached_warnings(&self.rendered)?;
         let warnings = self.warnings.iter().cloned();
@@ -315,11 +318,11 @@ impl RenderedSpec {
 /// Warns about the new and changed deny lists of `spec` that lock out all clients, a node or a trusted proxy.
 fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Diagnostic> {
     let guard = LockoutGuard::new(view, Some(spec));
-    let stored_lists = current.map(Spec::deny_lists).unwrap_or_default();
-    let warning = |name: &str| {
+    let current_lists = current.map(Spec::deny_lists).unwrap_or_default();
+    let warning_for_list = |name: &str| {
         let file = spec.files.get(name)?;
-        let stored = current.and_then(|current| current.files.get(name));
-        if stored_lists.contains(name) && stored == Some(file) {
+        let current_file = current.and_then(|current| current.files.get(name));
+        if current_lists.contains(name) && current_file == Some(file) {
             return None;
         }
         Some(Diagnostic::new(
@@ -327,7 +330,7 @@ fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Dia
             guard.warning(file.text()?)?,
         ))
     };
-    spec.deny_lists().into_iter().filter_map(warning).collect()
+    spec.deny_lists().into_iter().filter_map(warning_for_list).collect()
 }
 
 /// Builds the warning for discovered endpoints that conflict with the spec. The spec itself remains valid.

@@ -18,35 +18,33 @@ use crate::shared_limits::SharedLimits;
 /// Renders specs for this node. Clones share all caches.
 #[derive(Clone)]
 pub struct Renderer {
-    /// The documents that are combined with a spec.
     pub fleet: Fleet,
-    /// Read-only access to the local HAProxy.
     pub inspector: Inspector,
     /// The addresses of agents and of host names.
     pub resolver: HostResolver,
-    /// The address lists in files on this node.
+    /// The cached contents of the address lists (files of IP addresses and CIDRs) on this node.
     pub lists: ListsCache,
     /// This node's share of fleet-wide limits.
     pub shared_limits: SharedLimits,
     /// The fleet's certificates as files for HAProxy.
     pub certificates: CertificateFiles,
-    /// Whether wildcard binds use only the node's address, because other nodes run on this machine.
+    /// Whether other nodes run on this machine. If so, wildcard binds are narrowed to this node's address.
     pub shares_machine: bool,
-    /// Whether this node runs no HAProxy.
+    /// Whether this node is a witness: a member that counts towards the quorum but runs no HAProxy.
     pub is_witness: bool,
 }
 
 impl Renderer {
     /// Creates the renderer for a load balancer that is the only node on its machine.
     pub fn new(fleet: Fleet, inspector: Inspector, data_dir: &Path) -> Self {
-        let guard_fleet = fleet.clone();
-        let guard = move || {
-            let (view, latest) = (guard_fleet.view(), guard_fleet.specs.newest());
+        let fleet_for_guard = fleet.clone();
+        let lockout_guard = move || {
+            let (view, latest) = (fleet_for_guard.view(), fleet_for_guard.specs.newest());
             LockoutGuard::new(&view, latest.as_ref().map(|latest| &latest.spec))
         };
         Self {
             resolver: HostResolver::new(&fleet.cluster, inspector.clone()),
-            lists: ListsCache::new(data_dir, guard),
+            lists: ListsCache::new(data_dir, lockout_guard),
             shared_limits: SharedLimits::new(&fleet.cluster, fleet.overrides.clone()),
             certificates: CertificateFiles::new(
                 fleet.secrets.clone(),
@@ -59,8 +57,9 @@ impl Renderer {
         }
     }
 
-    /// Merges the servers and services of `endpoints` into the spec. Uses `addresses` to exclude those that point to an
-    /// agent's port.
+    /// Returns the spec of `loaded` with the discovered servers and services of `endpoints` added. Servers that point
+    /// at an
+    /// agent port, according to `addresses`, are left out.
     pub(crate) fn with_endpoints(
         &self,
         loaded: &LoadedSpec,
@@ -79,8 +78,8 @@ impl Renderer {
         spec
     }
 
-    /// Applies overrides, shared limits and address lists to `spec`, and renders it. `spec` is `loaded` after merging
-    /// the endpoints.
+    /// Applies overrides, shared limits and address lists to `spec`, and renders it. `spec` must be the result of
+    /// [`Self::with_endpoints`] for `loaded`.
     ///
     /// # Errors
     /// Returns the rendering errors with their locations in the text of `loaded`.

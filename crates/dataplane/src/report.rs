@@ -7,7 +7,8 @@ use hafleet_model::report::{ApplyState, CanaryState};
 /// The maximum length of an error in gossip.
 const MAX_REASON_BYTES: usize = 800;
 
-/// Returns `state` for gossip. The revision of a local configuration or candidate is hidden from other nodes.
+/// Returns `state` as it is gossiped. A local configuration or a rollout's candidate is applied under the placeholder
+/// `Revision::LOCAL`, which is not a revision of the fleet's spec and is therefore never reported.
 pub(crate) fn reported_apply_state(state: &ApplyState) -> ApplyState {
     let is_fleet_revision = |revision: &Revision| *revision != Revision::LOCAL;
     match state {
@@ -49,7 +50,8 @@ pub(crate) fn shorten(reason: &str) -> String {
     format!("{}…", &line[..end])
 }
 
-/// The running spec revision, endpoints revision, HAProxy PID and canary state of a node.
+/// What a node is running: `(spec revision, endpoints revision, HAProxy PID, canary state)`. Callers compare two
+/// values to detect that HAProxy's configuration or process has changed.
 pub type RunningState = (
     Option<Revision>,
     Option<Revision>,

@@ -62,8 +62,8 @@ impl HostResolver {
         self.refresh(names).await;
     }
 
-    /// Resolves `names`. A name that fails keeps its previous address, which after an agent restart is read from the
-    /// running HAProxy.
+    /// Resolves `names` and updates the cache. A name that fails to resolve keeps its previous address. After an agent
+    /// restart the cache is empty, so the previous address is read from the running HAProxy's server of that name.
     async fn refresh(&self, names: BTreeSet<String>) {
         if names.is_empty() {
             return;
@@ -73,13 +73,13 @@ impl HostResolver {
         let is_new_and_unresolved = |(name, addresses): &(String, Vec<IpAddr>)| {
             addresses.is_empty() && !cache.contains_key(name)
         };
-        let running = match results.iter().any(is_new_and_unresolved) {
+        let addresses_in_haproxy = match results.iter().any(is_new_and_unresolved) {
             true => self.running_addresses().await,
             false => BTreeMap::new(),
         };
         for (name, addresses) in results {
             let previous = cache.get(&name).copied().flatten();
-            let previous = previous.or_else(|| running.get(&name).copied());
+            let previous = previous.or_else(|| addresses_in_haproxy.get(&name).copied());
             // Keep the previous address while DNS still returns it, because all addresses of a name are equivalent.
             let retained =
                 previous.filter(|previous| addresses.is_empty() || addresses.contains(previous));
@@ -98,14 +98,14 @@ impl HostResolver {
             .inspector
             .raw_stats(RowKind::Server.mask(), false)
             .await;
-        let page = response
+        let statistics = response
             .ok()
             .flatten()
             .and_then(|response| Statistics::parse(&response.stat).ok());
-        let Some(page) = page else {
+        let Some(statistics) = statistics else {
             return BTreeMap::new();
         };
-        let rows = page.rows_of_kind(RowKind::Server);
+        let rows = statistics.rows_of_kind(RowKind::Server);
         let addresses = rows.filter_map(|row| {
             let address: SocketAddr = row.field("addr")?.parse().ok()?;
             Some((row.service().to_owned(), address.ip()))
@@ -146,7 +146,7 @@ impl ResolverLoop {
 }
 
 impl Reconcile for ResolverLoop {
-    // The released name of this loop.
+    // `places` is the released name of this loop, so it cannot change.
     const NAME: &'static str = "places";
 
     async fn reconcile(&mut self, _: Activation) -> Outcome {
@@ -190,6 +190,7 @@ mod tests {
                 .node_at(socket_address.parse().unwrap())
                 .map(ToString::to_string)
         };
+        // Each row is a socket address and the node whose agent is expected to listen there.
         for (socket_address, node) in [
             ("192.0.2.1:7000", Some("new")),
             ("192.0.2.99:7000", Some("new")),

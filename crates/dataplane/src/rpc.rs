@@ -1,4 +1,6 @@
-//! The RPC handlers for reloads and for a node's local configuration, which the API calls its "own configuration".
+//! The RPC handlers for reloads and for a node's *local configuration*, which the node runs instead of the fleet's
+//! spec.
+//! The API's released name for a local configuration is "own configuration".
 
 use std::time::Duration;
 
@@ -15,12 +17,12 @@ use crate::local_node::LocalNode;
 /// The time allowed for a reload, including the wait after the previous one. Clients wait for 30 s.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(24);
 
-/// Forces a reload of HAProxy, and approves any address lists that are held back.
+/// Forces a reload of HAProxy. This also accepts address lists that a safety check has held back for having shrunk.
 pub async fn reload(
     local: &LocalNode,
     request: Request<v1::ReloadNodeRequest>,
 ) -> RpcResult<v1::ReloadNodeResponse> {
-    // Only validates the ID, because requests for other nodes have already been forwarded.
+    // The ID needs no comparison with this node's, because requests for other nodes have already been forwarded.
     validate_node_id(&request.get_ref().node_id)?;
     let node = &local.fleet.node;
     audit_context(&request).set_subject(node.as_str());
@@ -32,8 +34,8 @@ pub async fn reload(
         .into());
     }
     local.renderer.lists.approve(request.get_ref().force_lists);
-    let reload = tokio::time::timeout(RELOAD_TIMEOUT, local.reloads.request_and_wait()).await;
-    let reload = reload.map_err(|_| {
+    let outcome = tokio::time::timeout(RELOAD_TIMEOUT, local.reloads.request_and_wait()).await;
+    let outcome = outcome.map_err(|_| {
         Failure::TimedOut(format!(
             "{node} did not reload HAProxy within {} s; run `hafleet node show {node}` for its state and the cause",
             RELOAD_TIMEOUT.as_secs()
@@ -41,7 +43,7 @@ pub async fn reload(
     })?;
     Ok(Response::new(v1::ReloadNodeResponse {
         node_id: node.to_string(),
-        reload: Some(reload.into()),
+        reload: Some(outcome.into()),
     }))
 }
 
@@ -105,8 +107,8 @@ fn referenced_files(local: &LocalNode, spec: &str) -> Vec<v1::OwnFile> {
     let files = files.map(|file| {
         let content = file.read(FileAudience::AllViewers);
         let content = content.and_then(|content| {
-            let after_file = remaining_bytes.checked_sub(content.len());
-            remaining_bytes = after_file.ok_or_else(|| {
+            let remaining_after_file = remaining_bytes.checked_sub(content.len());
+            remaining_bytes = remaining_after_file.ok_or_else(|| {
                 "the total size of this node's files exceeds the limit".to_owned()
             })?;
             Ok(content)

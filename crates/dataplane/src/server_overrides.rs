@@ -1,4 +1,4 @@
-//! Applies server state and weight overrides during rendering.
+//! Applies overrides during rendering. An override temporarily sets a server's state, such as drained, or its weight.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,8 @@ impl From<&Overrides> for ServerOverrides {
 }
 
 impl ServerOverrides {
-    /// Applies the weight overrides to `spec`, unless it has a template, which controls its own server lines.
+    /// Applies the weight overrides to `spec`. A spec with a template is left unchanged: the template writes the
+    /// servers.
     pub(crate) fn apply_weights(&self, spec: &mut Spec) {
         if spec.template.is_some() {
             return;
@@ -64,7 +65,8 @@ impl ServerOverrides {
         }
     }
 
-    /// Discards the manual state, set before the agent took over HAProxy, of each server that now has a state override.
+    /// Discards the *manual state* of each server that now has a state override. A manual state is one that an operator
+    /// set directly in HAProxy, before the agent took it over.
     pub(crate) fn release_manual_states(&self, manual_states: &ManualStates) {
         for (path, _) in self
             .by_server
@@ -75,7 +77,8 @@ impl ServerOverrides {
         }
     }
 
-    /// Applies the state overrides to `rendered`. Overrides of absent servers are kept, because they may return.
+    /// Applies the state overrides to `rendered`. Overrides of absent servers are kept, because those servers may
+    /// return.
     pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
         for (path, (state, _)) in &self.by_server {
             if let Some(state) = state {

@@ -1,4 +1,5 @@
-//! Divides fleet-wide limits among the load balancers. Each node computes its share from its own membership view.
+//! Divides fleet-wide connection limits of servers among the load balancers. For example, a limit of 100 gives each of
+//! four load balancers 25 connections. Each node computes its share from its own view of the membership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -90,9 +91,10 @@ fn count_and_remember(view: &View, overrides: &OverridesCache, last_count: &Atom
     current
 }
 
-/// Counts the load balancers in service, always including this one. Without a leader, returns `previous` or, if that is
-/// 0, the largest possible fleet size: an agent that has just started sees only itself and must not claim the whole
-/// limit.
+/// Counts the load balancers in service, always including this one.
+///
+/// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`previous` is 0),
+/// all members and unreached seeds count: an agent that has just started must not claim the whole limit.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let members = view
         .members
@@ -122,6 +124,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the live member `n<number>`, modified by `adjust`. The member `n1` is this node.
     fn member(number: u8, adjust: impl Fn(u8, &mut Member)) -> Member {
         let id = NodeId::new(format!("n{number}")).unwrap();
         let mut member = Member {
@@ -176,17 +179,17 @@ mod tests {
             count_in_service(&view(None, &others_dead), none_drained, 0),
             5
         );
-        let drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
-        let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), drained, 0);
+        let n1_and_n2_drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
+        let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), n1_and_n2_drained, 0);
         assert_eq!(
             sharing_nodes, 3,
             "n3 and n4 count, and so does this node (n1) although it is drained"
         );
-        let witness = |number, member: &mut Member| {
+        let n4_is_witness = |number, member: &mut Member| {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };
         assert_eq!(
-            count_in_service(&view(with_leader, &witness), none_drained, 0),
+            count_in_service(&view(with_leader, &n4_is_witness), none_drained, 0),
             3
         );
     }

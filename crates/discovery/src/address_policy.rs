@@ -1,4 +1,5 @@
-//! Restrictions on the addresses of discovered servers.
+//! Restrictions on the addresses of discovered servers. Some addresses, such as agent ports, are always forbidden.
+//! Loopback addresses are allowed only if the source sets `loopback: true`.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -13,12 +14,11 @@ use crate::response::SkippedItem;
 /// The address restrictions of one backend.
 pub(crate) struct AddressPolicy<'a> {
     agents: &'a AgentPorts,
-    /// The backend's current loopback servers. They are kept, because they may predate `loopback: true`.
+    /// The backend's current loopback servers. They stay allowed, because older releases did not require the setting.
     existing_loopback: BTreeSet<SocketAddr>,
 }
 
 impl<'a> AddressPolicy<'a> {
-    /// Creates the policy for a backend whose servers are `current`.
     pub(crate) fn new(agents: &'a AgentPorts, current: &[Endpoint]) -> Self {
         let socket_addrs = current.iter().map(Endpoint::socket_addr);
         let on_loopback = socket_addrs
@@ -62,7 +62,6 @@ impl<'a> AddressPolicy<'a> {
     }
 }
 
-/// Returns the message for a loopback server whose source does not allow loopback addresses.
 pub(crate) fn loopback_message(socket_addr: SocketAddr) -> String {
     format!(
         "{socket_addr} is a loopback address: use another address, or set `loopback: true` in the source"

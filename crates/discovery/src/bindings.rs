@@ -1,4 +1,5 @@
-//! Determines which queries a spec needs, and which backend uses each query.
+//! Determines which queries a spec needs, and which backend uses each query. Backends come from the spec or from
+//! [services](crate::services), which are defined in etcd. A service's *upstreams* are the servers that it lists there.
 
 use std::collections::BTreeSet;
 
@@ -52,10 +53,10 @@ pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSe
         .collect()
 }
 
-/// Returns the services that become backends in addition to those of the spec.
+/// Returns the services that become backends. Others are skipped, for example if the spec has a backend of that name.
 pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
     let skipped = skipped_services(spec, services);
-    let is_usable = |name: &str| skipped.iter().all(|item| item.service != name);
+    let is_usable = |name: &str| skipped.iter().all(|skipped_service| skipped_service.service != name);
     services
         .iter()
         .filter(|service| is_usable(&service.name))

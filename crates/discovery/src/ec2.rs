@@ -61,14 +61,14 @@ impl Ec2Source {
 impl Source for Ec2Source {
     async fn discover(&self, sender: &ResponseSender) {
         let mut schedule = PollSchedule::new(self.settings.interval);
-        let mut logged = BTreeSet::new();
+        let mut logged_warnings = BTreeSet::new();
         loop {
             let delay = match self.poll().await {
                 Ok(response) => {
-                    for warning in response.warnings.difference(&logged) {
+                    for warning in response.warnings.difference(&logged_warnings) {
                         tracing::warn!(source = self.name, "{warning}");
                     }
-                    logged.clone_from(&response.warnings);
+                    logged_warnings.clone_from(&response.warnings);
                     sender.send(Ok(response));
                     schedule.after_response()
                 }

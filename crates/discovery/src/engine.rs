@@ -17,6 +17,7 @@ use crate::source::{ResponseSender, Source, SourceSettings, SourceUpdate};
 use crate::states::SourceStates;
 use crate::status::{Status, status};
 
+/// Creates the [`Source`] that runs a query. The agent implements this trait, because it holds the credentials.
 pub trait SourceFactory: Send + Sync + 'static {
     /// Creates a source without starting it.
     ///
@@ -41,7 +42,6 @@ pub struct Engine {
     evaluation: Evaluation,
 }
 
-/// A handle to a source task.
 struct RunningSource {
     updates: watch::Receiver<Option<SourceUpdate>>,
     /// The [`SourceUpdate::count`] of the last recorded update.
@@ -94,7 +94,8 @@ impl Engine {
         self.publish(node.clone(), Ok(SourceResponse::default()));
     }
 
-    /// Approves the deferred removals of a backend or [`crate::evaluator::SERVICES`]. Returns whether there were any.
+    /// Approves the removals that the [guard](crate::guard) has deferred for `name`, which is a backend or
+    /// [`crate::evaluator::SERVICES`]. Returns whether any removals were deferred.
     pub fn approve(&mut self, name: &str) -> bool {
         let state = self.evaluation.backends.get(name);
         let is_deferred = matches!(state, Some(crate::evaluator::BackendState::Deferred(_)));
@@ -131,7 +132,6 @@ impl Engine {
         status(&self.spec, &self.fleet, &self.states, &self.evaluation)
     }
 
-    /// Records the updates that have arrived since the last call.
     fn record_updates(&mut self) {
         for (query, running) in &mut self.running {
             let update = running.updates.borrow_and_update().clone();

@@ -5,7 +5,7 @@ use hafleet_model::spec;
 
 use super::*;
 
-/// The shared record of all fake sources. They send nothing themselves; the test uses their senders.
+/// A record of the fake sources. They send nothing themselves, so a test sends responses through their senders.
 #[derive(Default)]
 struct Registry {
     running: Mutex<BTreeMap<String, ResponseSender>>,
@@ -87,14 +87,14 @@ fn running_names(registry: &Registry) -> Vec<String> {
 async fn shared_query_runs_once_and_stops_with_its_last_backend() {
     let registry = Arc::new(Registry::default());
     let mut engine = Engine::new("shop", Arc::new(FakeFactory(Arc::clone(&registry))));
-    let (first, second) = (
+    let (file_one, file_two) = (
         "file: {path: /one, port: 80}",
         "file: {path: /two, port: 80}",
     );
-    engine.set_spec(&spec(&[first, first, second]));
+    engine.set_spec(&spec(&[file_one, file_one, file_two]));
     engine.evaluate(&Endpoints::default());
     wait_until(|| running_names(&registry) == ["file /one", "file /two"]).await;
-    engine.set_spec(&spec(&[first]));
+    engine.set_spec(&spec(&[file_one]));
     engine.evaluate(&Endpoints::default());
     wait_until(|| running_names(&registry) == ["file /one"]).await;
     assert_eq!(registry.starts.lock().unwrap().len(), 2);

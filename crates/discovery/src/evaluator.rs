@@ -3,7 +3,7 @@
 //! The rules apply in this order:
 //!
 //! 1. A failed source is treated as if it had repeated its last response.
-//! 2. A backend keeps its servers until each of its sources has responded once, even if they came from other sources.
+//! 2. A backend is left unchanged until each of its sources has responded once, even if its sources were replaced.
 //! 3. New servers are accepted immediately, unless their [address is forbidden](crate::address_policy).
 //! 4. Removals must pass the [guard](crate::guard).
 
@@ -23,7 +23,8 @@ use crate::query::Query;
 use crate::response::SkippedItem;
 use crate::states::{SourceState, SourceStates};
 
-/// The pseudo-backend that represents all etcd services, so that their removals are guarded like those of servers.
+/// The name under which the list of [etcd services](crate::services) is treated like a backend, so that the removal of
+/// services is guarded like that of servers. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 
 /// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
@@ -66,7 +67,7 @@ pub(crate) struct Evaluator {
 #[derive(Debug)]
 struct BackendGuard {
     removals: RemovalGuard<String>,
-    /// The update count of each source at the last counted poll.
+    /// The update count of each source at the last poll. A higher count shows that the source has responded since.
     update_counts: BTreeMap<Query, u64>,
 }
 
@@ -113,7 +114,7 @@ impl Evaluator {
                 .or_default()
                 .push(binding);
         }
-        // A service that lists its upstreams has no source, but is still a backend.
+        // A service that lists its servers (upstreams) in etcd has no source, but is still a backend.
         for service in bindings::usable_services(spec, &services) {
             by_backend.entry(service.name.clone()).or_default();
         }
@@ -151,7 +152,8 @@ impl Evaluator {
                 DesiredServers::Ready(mut discovered) => {
                     mapping::keep_names(&mut discovered, stored);
                     let discovered = merge(discovered);
-                    // Guard an empty result against all stored servers, even in a new source's first response.
+                    // After the sources were replaced, `current` is empty and an empty response would bypass the guard.
+                    // Compare such a response with all stored servers instead.
                     let current = match discovered.is_empty() && current.is_empty() {
                         true => stored.to_vec(),
                         false => current,
@@ -160,11 +162,11 @@ impl Evaluator {
                         list.iter().map(|endpoint| endpoint.name.clone()).collect()
                     };
                     let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
-                    let (old, new) = (names(&current), names(&discovered));
+                    let (current_names, desired_names) = (names(&current), names(&discovered));
                     let guard = self.guard(name, spec);
-                    let decision = guard.check(states, &queries, &old, &new, now);
-                    let kept = evaluation.record_decision(name, decision);
-                    merge(discovered.into_iter().chain(filter_by_name(current, &kept)))
+                    let decision = guard.check(states, &queries, &current_names, &desired_names, now);
+                    let kept_names = evaluation.record_decision(name, decision);
+                    merge(discovered.into_iter().chain(filter_by_name(current, &kept_names)))
                 }
             };
             evaluation.record_loopback(spec, bindings, &servers, &agents);
@@ -186,7 +188,6 @@ impl Evaluator {
         evaluation
     }
 
-    /// Computes the etcd services and stores them in `evaluation`.
     fn evaluate_services(
         &mut self,
         spec: &Spec,
@@ -207,13 +208,13 @@ impl Evaluator {
         evaluation.certificates.clone_from(&response.certificates);
         evaluation.record_skipped(&query.to_string(), response.skipped.iter().cloned());
         let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
-        let (old, new) = (names(&previous.services), names(&response.services));
+        let (current_names, desired_names) = (names(&previous.services), names(&response.services));
         let decision = self
             .guard(SERVICES, spec)
-            .check(states, &[&query], &old, &new, now);
-        let kept = evaluation.record_decision(SERVICES, decision);
+            .check(states, &[&query], &current_names, &desired_names, now);
+        let kept_names = evaluation.record_decision(SERVICES, decision);
         let mut services = response.services.clone();
-        let is_kept = |service: &&Service| kept.contains(&service.name);
+        let is_kept = |service: &&Service| kept_names.contains(&service.name);
         services.extend(previous.services.iter().filter(is_kept).cloned());
         services.sort();
         let skipped = skipped_services(spec, &services)
@@ -245,13 +246,14 @@ impl Evaluator {
 }
 
 impl BackendGuard {
-    /// Runs the guard. The call counts as a poll only if every source has responded since the last poll.
+    /// Decides which names in `current` to keep although `desired` lacks them. The guard confirms removals by counting
+    /// polls. This call counts as a poll only if every source has responded since the last poll.
     fn check(
         &mut self,
         states: &SourceStates,
         queries: &[&Query],
-        old: &BTreeSet<String>,
-        new: &BTreeSet<String>,
+        current: &BTreeSet<String>,
+        desired: &BTreeSet<String>,
         now: Instant,
     ) -> crate::guard::GuardDecision<String> {
         let mut is_poll = true;
@@ -264,7 +266,7 @@ impl BackendGuard {
             is_poll &= self
                 .update_counts
                 .get(*query)
-                .is_none_or(|counted| count > *counted);
+                .is_none_or(|last_count| count > *last_count);
         }
         if is_poll {
             let counts = queries
@@ -272,11 +274,12 @@ impl BackendGuard {
                 .map(|query| ((*query).clone(), source_progress(states, query).0));
             self.update_counts = counts.collect();
         }
-        self.removals.check(old, new, is_poll, now)
+        self.removals.check(current, desired, is_poll, now)
     }
 }
 
-/// Returns a source's update count and whether its latest update was an error. For Docker, both span all nodes.
+/// Returns a source's update count and whether its latest update was an error. For Docker, the count is the sum over
+/// all nodes, and an error on any node counts.
 fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
     let progress = |state: &SourceState| (state.count, state.error.is_some());
     if *query == Query::Docker {
@@ -320,7 +323,7 @@ impl Evaluation {
         mapped.endpoints
     }
 
-    /// Records the loopback `servers` whose source does not set `loopback: true`. They predate that requirement.
+    /// Records the loopback `servers` whose source does not set `loopback: true`, which older releases did not require.
     fn record_loopback(
         &mut self,
         spec: &Spec,
@@ -364,7 +367,7 @@ fn filter_by_name(servers: Vec<Endpoint>, names: &BTreeSet<String>) -> Vec<Endpo
         .collect()
 }
 
-/// Returns the stored servers from the backend's current sources. Those of a removed source bypass the guard.
+/// Returns the stored servers whose source the backend still has. Other servers are removed without the guard.
 fn current_servers(
     stored: &[Endpoint],
     bindings: &[SourceBinding],
@@ -377,7 +380,8 @@ fn current_servers(
     stored.iter().filter(has_current_source).cloned().collect()
 }
 
-/// Returns the stored copies of the static servers of `backend`, which serve until new sources have responded.
+/// Returns the stored copies of the static servers of `backend`. When a spec replaces static servers with sources, the
+/// servers are copied into the endpoints, so that they stay in service until the sources have responded.
 fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint> {
     let is_copy = |endpoint: &&Endpoint| {
         let mut static_servers = backend.servers.iter();
@@ -399,13 +403,11 @@ fn is_from(endpoint: &Endpoint, query: &Query) -> bool {
     endpoint.source == query.to_string()
 }
 
-/// Returns whether services may have upstreams at loopback addresses.
 fn services_allow_loopback(spec: &Spec) -> bool {
     let services = spec.discovery.services.as_ref();
     services.is_some_and(|services| services.loopback)
 }
 
-/// Converts the upstreams that a service lists to servers.
 fn upstreams(service: &Service) -> MappedServers {
     let upstreams = service.upstreams.iter().map(|upstream| Endpoint {
         name: mapping::sanitize_name(&upstream.to_string()),
@@ -433,7 +435,7 @@ fn desired_servers(
     let mut waiting = Vec::new();
     for binding in bindings {
         let source_name = binding.query.to_string();
-        let mut map = |source_name: &str, state: &SourceState| {
+        let mut map_response = |source_name: &str, state: &SourceState| {
             let response = state.response()?;
             evaluation.record_skipped(source_name, response.skipped.iter().cloned());
             let mapped = mapping::endpoints(
@@ -450,23 +452,23 @@ fn desired_servers(
             ))
         };
         if binding.query == Query::Docker {
-            servers.extend(containers(states, current, map));
+            servers.extend(containers(states, current, map_response));
             continue;
         }
         let state = states.by_query.get(&binding.query);
-        let stored = || {
+        let stored_servers = || {
             current
                 .iter()
                 .filter(|endpoint| endpoint.source == source_name)
                 .cloned()
         };
-        match state.and_then(|state| map(&source_name, state)) {
+        match state.and_then(|state| map_response(&source_name, state)) {
             Some(mapped) => servers.extend(mapped),
-            // The source has only ever failed for this leader, so keep the servers that an earlier leader stored.
+            // This leader has only received errors from the source, so keep the servers that an earlier leader stored.
             None if state.is_some_and(|state| state.error.is_some())
-                && stored().next().is_some() =>
+                && stored_servers().next().is_some() =>
             {
-                servers.extend(stored());
+                servers.extend(stored_servers());
             }
             None => waiting.push(source_name),
         }
@@ -478,17 +480,17 @@ fn desired_servers(
     }
 }
 
-/// Returns the containers of all nodes. A node that has not reported to this leader keeps its stored ones.
+/// Returns the containers of all nodes. A node that has not reported to this leader keeps its stored containers.
 fn containers(
     states: &SourceStates,
     current: &[Endpoint],
-    mut map: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
+    mut map_response: impl FnMut(&str, &SourceState) -> Option<Vec<Endpoint>>,
 ) -> Vec<Endpoint> {
     let mut servers = Vec::new();
     let mut reported_sources = BTreeSet::new();
     for (node, state) in &states.containers {
         let source_name = format!("docker {node}");
-        if let Some(mapped) = map(&source_name, state) {
+        if let Some(mapped) = map_response(&source_name, state) {
             servers.extend(mapped);
             reported_sources.insert(source_name);
         }

@@ -184,7 +184,7 @@ fn static_servers_are_kept_until_replacing_sources_respond() {
     };
     let copies = vec![copy("s8"), copy("s9")];
     leader.document.backends = [("app".to_owned(), copies)].into();
-    let names = |leader: &mut Leader| {
+    let evaluate_names = |leader: &mut Leader| {
         let evaluation =
             leader
                 .evaluator
@@ -196,12 +196,12 @@ fn static_servers_are_kept_until_replacing_sources_respond() {
             .collect::<Vec<_>>()
     };
     // The copy of `s8` is dropped, because the spec does not list that server.
-    assert_eq!(names(&mut leader), ["s9"]);
+    assert_eq!(evaluate_names(&mut leader), ["s9"]);
     leader.spec = spec::load(SPEC).unwrap().spec;
-    assert_eq!(names(&mut leader), ["s9"]);
+    assert_eq!(evaluate_names(&mut leader), ["s9"]);
     leader.receive_file("/one", ok_response(&[1]));
     leader.receive_file("/two", ok_response(&[2]));
-    assert_eq!(names(&mut leader), ["s1", "s2"]);
+    assert_eq!(evaluate_names(&mut leader), ["s1", "s2"]);
 }
 
 #[test]
@@ -219,15 +219,15 @@ fn errors_never_remove_servers() {
 #[test]
 fn empty_response_applies_after_shrink_confirm_polls() {
     let two_poll_spec = SPEC.replace("frontends:", "discovery: {shrink_confirm: 2}\nfrontends:");
-    for (spec, polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
+    for (spec, required_polls) in [(SPEC, 3), (two_poll_spec.as_str(), 2)] {
         let mut leader = Leader::new(spec);
         leader.poll(&[1], &[]);
-        for _ in 1..polls {
+        for _ in 1..required_polls {
             let (servers, state) = leader.poll(&[], &[]);
-            assert!(servers == "s1" && is_deferred(&state), "{polls}: {state:?}");
+            assert!(servers == "s1" && is_deferred(&state), "{required_polls}: {state:?}");
         }
         let empty = (String::new(), BackendState::InSync);
-        assert_eq!(leader.poll(&[], &[]), empty, "{polls}");
+        assert_eq!(leader.poll(&[], &[]), empty, "{required_polls}");
     }
 }
 
@@ -326,9 +326,9 @@ fn services_become_backends_and_their_removal_is_guarded() {
             certificate: None,
         },
     };
-    let services = |services: Vec<Service>| {
+    let services_response = |services_response: Vec<Service>| {
         Ok(SourceResponse {
-            services,
+            services: services_response,
             ..SourceResponse::default()
         })
     };
@@ -337,7 +337,7 @@ fn services_become_backends_and_their_removal_is_guarded() {
         service("shop", Some("192.0.2.7:80")),
         service("app", None),
     ];
-    leader.receive(query.clone(), services(initial));
+    leader.receive(query.clone(), services_response(initial));
     leader.evaluate();
     let evaluation =
         leader
@@ -354,12 +354,12 @@ fn services_become_backends_and_their_removal_is_guarded() {
     // The first two empty responses are deferred, and the third takes effect.
     for _ in 0..2 {
         leader.now += Duration::from_secs(10);
-        leader.receive(query.clone(), services(Vec::new()));
+        leader.receive(query.clone(), services_response(Vec::new()));
         leader.evaluate();
         assert_eq!(leader.document.services.len(), 3);
     }
     leader.now += Duration::from_secs(10);
-    leader.receive(query, services(Vec::new()));
+    leader.receive(query, services_response(Vec::new()));
     leader.evaluate();
     assert!(leader.document.services.is_empty() && leader.document.for_backend("shop").is_empty());
 }
@@ -379,6 +379,7 @@ fn server_at(id: &str, socket_addr: &str) -> DiscoveredServer {
     }
 }
 
+/// Returns a response with a server for each pair of ID and socket address.
 fn response_at(addresses: &[(&str, &str)]) -> Result<SourceResponse, SourceError> {
     let servers = addresses
         .iter()
@@ -533,9 +534,9 @@ fn servers_that_share_a_name_are_never_renamed() {
         leader.evaluate().0
     };
     assert_eq!(poll(&[2]), "s9 web");
-    // A new server does not take over the plain name, even if it sorts first.
+    // A new server does not take over the name `web`, even though its address sorts first.
     assert_eq!(poll(&[1, 2]), "s9 web web-192.0.2.1:80");
-    // It also does not inherit the name later, which would give it the other server's drain state.
+    // Nor does it inherit the name `web` later, which would give it the removed server's drain state.
     assert_eq!(poll(&[1]), "s9 web-192.0.2.1:80");
     assert_eq!(poll(&[1, 3]), "s9 web-192.0.2.1:80 web-192.0.2.3:80");
 }

@@ -1,8 +1,9 @@
 //! Protection against sources that drop servers by mistake. This module does no I/O and reads no clock.
 //!
-//! Additions take effect immediately. Removals do too, unless so many happen in one interval that a fault is the
-//! likelier cause, or the item is flapping. Such removals are deferred until enough consecutive polls agree, or an
-//! operator approves them.
+//! A guard tracks a set of *items*: the servers of a backend, or the etcd services. Additions take effect immediately.
+//! Removals do too, unless so many happen in one interval that a faulty source is the likelier cause, or the item is
+//! *flapping* (it keeps disappearing and reappearing). Such removals are deferred until enough consecutive polls agree,
+//! or an operator approves them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -20,7 +21,6 @@ pub struct GuardLimits {
     pub max_shrink: u8,
     /// The number of consecutive polls that must agree on a deferred removal.
     pub required_polls: u32,
-    /// The time between polls.
     pub interval: Duration,
 }
 
@@ -30,13 +30,14 @@ impl GuardLimits {
         self.interval.saturating_mul(FLAP_WINDOW_INTERVALS)
     }
 
-    /// Returns the minimum time between counted polls: an interval less jitter. A burst of responses counts once.
+    /// Returns the minimum time between counted polls, so that a burst of responses counts as one poll. It is shorter
+    /// than
+    /// an interval to allow for jitter.
     fn min_poll_spacing(&self) -> Duration {
         self.interval.mul_f32(0.8)
     }
 }
 
-/// The result of a [`RemovalGuard::check`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuardDecision<K: Ord> {
     /// The items that are missing from the response but are kept for now.
@@ -49,7 +50,6 @@ pub struct GuardDecision<K: Ord> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeferredRemoval<K: Ord> {
     pub reason: DeferralReason,
-    /// The items that would be removed.
     pub items: BTreeSet<K>,
     /// The number of consecutive polls that have agreed so far.
     pub polls: u32,
@@ -72,12 +72,12 @@ pub enum DeferralReason {
     Flapping,
 }
 
-/// A guard that tracks the removals from one set, such as the servers of a backend.
+/// A guard that tracks the removals from one set of items.
 #[derive(Debug, Clone)]
 pub struct RemovalGuard<K: Ord> {
     limits: GuardLimits,
-    /// The start of the current interval, and every item that has been present since. Shrinkage is measured against
-    /// this set, so removals within an interval add up.
+    /// The start of the current interval, and every item that has been present since then. The percentage of removed
+    /// items is measured against this set, so several removals within an interval add up.
     baseline: Option<(Instant, BTreeSet<K>)>,
     /// For each kept item, the number of consecutive polls from which it was missing.
     absent_polls: BTreeMap<K, u32>,
@@ -168,9 +168,9 @@ impl<K: Ord + Clone> RemovalGuard<K> {
     fn update_history(&mut self, current: &BTreeSet<K>, desired: &BTreeSet<K>, now: Instant) {
         let window = self.limits.flap_window();
         self.removed_at
-            .retain(|_, at| now.duration_since(*at) < window);
+            .retain(|_, time| now.duration_since(*time) < window);
         for times in self.reappearances.values_mut() {
-            times.retain(|at| now.duration_since(*at) < window);
+            times.retain(|time| now.duration_since(*time) < window);
         }
         self.reappearances.retain(|_, times| !times.is_empty());
         for key in desired {
@@ -192,10 +192,10 @@ impl<K: Ord + Clone> RemovalGuard<K> {
 
     /// Counts a poll for each `missing` item, and drops the counts of all other items.
     fn count_poll(&mut self, missing: &BTreeSet<K>, is_poll: bool, now: Instant) {
-        let is_spaced = self
+        let is_interval_elapsed = self
             .last_poll
             .is_none_or(|last| now.duration_since(last) >= self.limits.min_poll_spacing());
-        let is_counted = is_poll && is_spaced;
+        let is_counted = is_poll && is_interval_elapsed;
         if is_counted {
             self.last_poll = Some(now);
         }

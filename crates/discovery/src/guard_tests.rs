@@ -12,12 +12,11 @@ fn limits() -> GuardLimits {
     }
 }
 
-/// Returns a set with one item per character.
+/// Returns a set with one item per character, so `"abc"` stands for three servers.
 fn set(keys: &str) -> BTreeSet<char> {
     keys.chars().collect()
 }
 
-/// A guard with its current items and a simulated clock.
 struct Fixture {
     guard: RemovalGuard<char>,
     current: BTreeSet<char>,
@@ -38,8 +37,8 @@ impl Fixture {
         let desired = set(desired);
         let decision = self.guard.check(&self.current, &desired, true, self.now);
         self.current = desired.union(&decision.kept).copied().collect();
-        let served = self.current.iter().collect();
-        (served, decision.deferred.map(|deferred| deferred.reason))
+        let items = self.current.iter().collect();
+        (items, decision.deferred.map(|deferred| deferred.reason))
     }
 
     /// Advances the clock by one interval and applies the response `desired`.
@@ -81,8 +80,8 @@ fn empty_response_applies_after_three_consecutive_polls() {
 fn large_removal_is_deferred_while_additions_apply() {
     let mut fixture = Fixture::new("abcd");
     for _ in 0..2 {
-        let (served, reason) = fixture.poll("ax");
-        assert_eq!(served, "abcdx");
+        let (items, reason) = fixture.poll("ax");
+        assert_eq!(items, "abcdx");
         assert!(
             matches!(reason, Some(DeferralReason::Shrink { removed: 3, .. })),
             "{reason:?}"
@@ -135,8 +134,8 @@ fn removals_within_an_interval_add_up() {
     fixture.poll("abcdef");
     assert_eq!(fixture.respond("abcd").0, "abcd");
     assert_eq!(fixture.respond("abc").0, "abc");
-    let (served, reason) = fixture.respond("ab");
-    assert_eq!(served, "abc");
+    let (items, reason) = fixture.respond("ab");
+    assert_eq!(items, "abc");
     assert_eq!(
         reason,
         Some(DeferralReason::Shrink {
@@ -204,7 +203,7 @@ fn removal_of_a_flapping_item_is_deferred() {
 }
 
 proptest! {
-    /// No reported item is ever missing, and a stable response eventually takes effect.
+    /// Every item of a response is kept, and a response that is repeated eventually takes effect.
     #[test]
     fn converges_to_a_stable_response(responses in prop::collection::vec("[a-f]{0,6}", 1..30), last in "[a-f]{0,6}") {
         let mut fixture = Fixture::new("abcdef");

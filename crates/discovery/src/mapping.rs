@@ -1,4 +1,4 @@
-//! Converts discovered servers to the endpoints of a backend.
+//! Converts discovered servers to the endpoints of a backend: selects each server's name, address, port and weight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -61,20 +61,20 @@ pub fn merge(endpoints: impl IntoIterator<Item = Endpoint>) -> Vec<Endpoint> {
     by_name.into_values().collect()
 }
 
-/// Names the servers in `discovered` so that no server in `stored` is renamed, because drains and weights refer to
-/// servers by name.
+/// Assigns names to the servers in `discovered` so that no server in `stored` is renamed, because drains and weights
+/// refer to servers by name.
 ///
-/// A new server gets its plain name only if no other server claims that name; otherwise its address and port are
-/// appended.
+/// A new server keeps the name that its source gave it, unless another server has the same name. In that case it gets a
+/// *qualified* name, which has its address and port appended.
 pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
     let stored: BTreeMap<SocketAddr, &str> = stored
         .iter()
         .map(|endpoint| (endpoint.socket_addr(), endpoint.name.as_str()))
         .collect();
     // Two sources may find the same server, so addresses are counted instead of entries.
-    let mut claimants: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
+    let mut addresses_by_name: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     for endpoint in &*discovered {
-        let socket_addrs = claimants.entry(endpoint.name.clone()).or_default();
+        let socket_addrs = addresses_by_name.entry(endpoint.name.clone()).or_default();
         socket_addrs.insert(endpoint.socket_addr());
     }
     for endpoint in discovered {
@@ -83,7 +83,7 @@ pub(crate) fn keep_names(discovered: &mut [Endpoint], stored: &[Endpoint]) {
             continue;
         }
         let qualified = qualified_name(endpoint);
-        let is_shared = claimants
+        let is_shared = addresses_by_name
             .get(&endpoint.name)
             .is_some_and(|socket_addrs| socket_addrs.len() > 1);
         if is_shared || stored_name == Some(&qualified) {
@@ -148,7 +148,7 @@ fn address(source: &Source, server: &DiscoveredServer) -> Result<IpAddr, String>
             .find(|address| address.kind == *kind)
             .map(|address| address.ip)
     };
-    let (address, missing) = match source {
+    let (address, description) = match source {
         Source::Ec2(ec2) => match ec2.address {
             Ec2Address::Private => (find_address(&AddressKind::Private), "private IPv4 address"),
             Ec2Address::Public => (find_address(&AddressKind::Public), "public IPv4 address"),
@@ -160,7 +160,7 @@ fn address(source: &Source, server: &DiscoveredServer) -> Result<IpAddr, String>
             "address",
         ),
     };
-    address.ok_or_else(|| format!("no {missing}"))
+    address.ok_or_else(|| format!("no {description}"))
 }
 
 fn container_address(docker: &DockerSource, server: &DiscoveredServer) -> Result<IpAddr, String> {

@@ -86,9 +86,9 @@ fn unusable_servers_are_skipped_with_a_reason() {
     ];
     let mapped = endpoints(&Source::Ec2(ec2()), "app", "ec2", &servers);
     assert_eq!(mapped.endpoints.len(), 1);
-    let fragments = ["number", "256", "no private", "out of service"];
-    for (reason, fragment) in skip_reasons(&mapped).into_iter().zip(fragments) {
-        assert!(reason.contains(fragment), "{reason}");
+    let expected_in_reasons = ["number", "256", "no private", "out of service"];
+    for (reason, expected) in skip_reasons(&mapped).into_iter().zip(expected_in_reasons) {
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 

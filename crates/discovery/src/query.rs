@@ -1,4 +1,5 @@
-//! The queries that a spec's sources reduce to. A query that several backends share runs only once.
+//! A *query* is the part of a source's settings that determines what is fetched. Backends with equal queries share one
+//! running source, even if they use different ports or weights.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +26,6 @@ pub enum Query {
     File(String),
 }
 
-/// A DNS lookup of one name and record type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DnsQuery {
     pub name: String,
@@ -34,7 +34,6 @@ pub struct DnsQuery {
     pub resolvers: BTreeSet<Resolver>,
 }
 
-/// A range of keys in an etcd cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct EtcdQuery {
     /// The client URLs of the cluster's members.

@@ -29,9 +29,7 @@ pub struct DiscoveredServer {
     pub id: String,
     /// The server's addresses, in the source's order.
     pub addresses: Vec<Address>,
-    /// The port, if the source provides one.
     pub port: Option<u16>,
-    /// The weight, if the source provides one.
     pub weight: Option<u16>,
     pub zone: Option<String>,
     pub readiness: Readiness,

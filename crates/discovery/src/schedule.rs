@@ -1,4 +1,4 @@
-//! Delays between polls: regular after a response, and growing after errors. Jitter keeps agents out of lockstep.
+//! Delays between polls: regular after a response, and growing after errors. Jitter spreads the agents' polls.
 
 use std::time::Duration;
 
@@ -10,7 +10,6 @@ const INITIAL_BACKOFF_DIVISOR: u32 = 16;
 /// The longest delay after throttling, in intervals.
 const MAX_THROTTLED_INTERVALS: u32 = 8;
 
-/// The polling and retry delays of one source.
 #[derive(Debug)]
 pub(crate) struct PollSchedule {
     interval: Duration,
@@ -39,7 +38,7 @@ impl PollSchedule {
         with_jitter(self.throttling.next_delay(), rand::random())
     }
 
-    /// Returns the delay after an error. It grows with each consecutive error, up to the interval. Half is jitter.
+    /// Returns the delay after an error: 50% to 100% of a backoff that doubles with each error, up to the interval.
     pub(crate) fn after_error(&mut self) -> Duration {
         with_jitter(self.backoff.next_delay(), rand::random())
     }
@@ -64,9 +63,9 @@ mod tests {
     fn backoff_grows_to_the_interval_and_resets_after_a_response() {
         let interval = Duration::from_secs(16);
         let mut schedule = PollSchedule::new(interval);
-        for (at_least, at_most) in [(500, 1000), (1000, 2000), (2000, 4000), (4000, 8000)] {
+        for (min_ms, max_ms) in [(500, 1000), (1000, 2000), (2000, 4000), (4000, 8000)] {
             let delay = schedule.after_error().as_millis();
-            assert!((at_least..=at_most).contains(&delay), "{delay}");
+            assert!((min_ms..=max_ms).contains(&delay), "{delay}");
         }
         for _ in 0..100 {
             assert!(schedule.after_error() <= interval);

@@ -16,8 +16,8 @@ use crate::response::{SourceError, SourceResponse};
 ///
 /// - It sends complete responses or errors, never a partial response. An error does not invalidate the previous
 ///   response.
-/// - It sends an update at startup, after every change, and at least once per 1.1 times [`SourceSettings::interval`],
-///   even if nothing changed. A throttled source may take longer.
+/// - It sends an update at startup, after every change, and once per [`SourceSettings::interval`] (up to 10% late) even
+///   if nothing changed. A throttled source may take longer.
 /// - It retries after an error, with exponential backoff and jitter.
 /// - It runs until it is stopped, and then exits promptly without leaking tasks or connections.
 #[async_trait]
@@ -57,7 +57,6 @@ impl Default for SourceSettings {
 pub struct SourceUpdate {
     /// The number of updates so far, including this one. It distinguishes consecutive equal responses.
     pub count: u64,
-    /// The time at which the source sent the update.
     pub at: Instant,
     pub result: Result<SourceResponse, SourceError>,
 }

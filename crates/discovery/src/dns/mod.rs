@@ -94,7 +94,7 @@ impl Source for DnsSource {
                     ttl.map_or(regular_delay, |ttl| regular_delay.min(ttl.max(MIN_TTL)))
                 }
                 Err(error) => {
-                    // Reload the system's resolver configuration, which may have changed.
+                    // Make the next poll reread the system's resolver configuration, which may have changed.
                     name_servers = None;
                     sender.send(Err(error));
                     schedule.after_error()
@@ -182,8 +182,8 @@ async fn resolve_target(
     Ok((BTreeSet::new(), ttls.into_iter().flatten().min()))
 }
 
-/// Adds a server for each of a target's addresses. If there is only one, the ID omits the address, so that the server
-/// keeps its name when the address changes.
+/// Adds a server for each address of an SRV target. If the target has a single address, the server's ID omits it, so
+/// that the server keeps its name when the address changes.
 fn add_target(response: &mut SourceResponse, srv_target: &SrvTarget, ips: &BTreeSet<IpAddr>) {
     let target = srv_target.target.to_utf8();
     let id = format!("{}:{}", target.trim_end_matches('.'), srv_target.port);

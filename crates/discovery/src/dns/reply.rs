@@ -30,7 +30,7 @@ pub(super) enum Reply {
 /// Interprets the reply of `server` to a query for `name` and `record_type`.
 ///
 /// # Errors
-/// Fails if the reply neither contains records or a CNAME, nor states that there are none.
+/// Fails unless the reply contains records, contains a CNAME, or states that the name has no records.
 pub(super) fn interpret(
     reply: Result<Message, NetError>,
     server: &str,
@@ -92,6 +92,7 @@ fn interpret_message(
     };
     let mut name = queried_name;
     let mut min_ttl = u32::MAX;
+    // Follow the CNAME chain within the reply until a name has records of the requested type.
     for _ in 0..=MAX_CNAME_CHAIN {
         let mut records = Vec::new();
         let mut alias = None;

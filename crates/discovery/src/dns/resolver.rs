@@ -59,10 +59,10 @@ impl NameServers {
                 .map(|Resolver(address)| name_server_config(*address))
                 .collect()
         };
-        let divisor = u32::try_from(configs.len())
+        let twice_server_count = u32::try_from(configs.len())
             .unwrap_or(u32::MAX)
             .saturating_mul(2);
-        let server_timeout = (time_limit / divisor.max(1)).min(MAX_SERVER_TIMEOUT);
+        let server_timeout = (time_limit / twice_server_count.max(1)).min(MAX_SERVER_TIMEOUT);
         let servers: Result<_, _> = configs
             .into_iter()
             .map(|server_config| name_server(server_config, server_timeout))
@@ -149,7 +149,6 @@ fn name_server_config(address: SocketAddr) -> NameServerConfig {
         connection.port = address.port();
         connection
     });
-    // `true` trusts the server's negative responses.
     NameServerConfig::new(address.ip(), true, connections.into())
 }
 

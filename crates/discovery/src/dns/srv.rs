@@ -23,28 +23,28 @@ pub(super) struct SrvTarget {
 /// and is ignored.
 pub(super) fn select_targets<'r>(records: impl Iterator<Item = &'r SRV> + Clone) -> Vec<SrvTarget> {
     let available = records.filter(|srv| !srv.target.is_root());
-    let lowest = available.clone().map(|srv| srv.priority).min();
+    let lowest_priority = available.clone().map(|srv| srv.priority).min();
     let mut weights = BTreeMap::new();
-    for srv in available.filter(|srv| Some(srv.priority) == lowest) {
+    for srv in available.filter(|srv| Some(srv.priority) == lowest_priority) {
         let mut target = srv.target.to_lowercase();
         target.set_fqdn(true);
         let weight = weights.entry((target, srv.port)).or_insert(0);
         *weight = srv.weight.max(*weight);
     }
-    let largest = weights.values().copied().max().unwrap_or(0);
+    let largest_weight = weights.values().copied().max().unwrap_or(0);
     weights
         .into_iter()
         .map(|((target, port), weight)| SrvTarget {
             target,
             port,
-            weight: (largest > 0).then(|| scale_weight(weight, largest)),
+            weight: (largest_weight > 0).then(|| scale_weight(weight, largest_weight)),
         })
         .collect()
 }
 
 fn scale_weight(weight: u16, largest: u16) -> u16 {
     let max = u32::from(Server::MAX_WEIGHT);
-    // Weights that all fit HAProxy's range are left unscaled.
+    // Raising `largest` to at least HAProxy's maximum leaves the weights unscaled if they all fit.
     let (weight, largest) = (u32::from(weight), u32::from(largest).max(max));
     let rounded = (weight * max + largest / 2) / largest;
     // The clamped value always fits.

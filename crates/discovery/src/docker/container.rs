@@ -11,7 +11,6 @@ use hafleet_model::spec::Server;
 use crate::mapping::{BACKEND_LABEL, NETWORK_LABEL};
 use crate::response::{Address, AddressKind, DiscoveredServer, Readiness, SkippedItem};
 
-/// The label that sets a container's TCP port.
 const PORT_LABEL: &str = "hafleet.port";
 
 /// The label that sets a container's weight, from 0 to 256.

@@ -45,7 +45,7 @@ fn labels_set_port_and_weight() {
 
 #[test]
 fn container_with_an_invalid_label_is_skipped() {
-    for (label, value, fragment) in [
+    for (label, value, expected_in_reason) in [
         ("hafleet.port", "0", "1 to 65535"),
         ("hafleet.port", "http", "\"http\""),
         ("hafleet.weight", "257", "0 to 256"),
@@ -56,7 +56,7 @@ fn container_with_an_invalid_label_is_skipped() {
         labels[label] = value.into();
         let skipped = container(&labels, &running()).unwrap().unwrap_err();
         assert_eq!(skipped.name, "web-1");
-        assert!(skipped.reason.contains(fragment), "{}", skipped.reason);
+        assert!(skipped.reason.contains(expected_in_reason), "{}", skipped.reason);
     }
 }
 

@@ -24,9 +24,7 @@ pub enum DockerEngine {
         address: String,
         /// The PEM file with the CA certificate. The system's CAs are also trusted.
         ca: PathBuf,
-        /// The PEM file with the client certificate.
         certificate: PathBuf,
-        /// The PEM file with the client's private key.
         key: PathBuf,
     },
 }
@@ -74,8 +72,8 @@ impl DockerEngine {
         negotiated.map_err(|error| self.source_error(&error))
     }
 
-    /// Checks that the TLS files are readable. The client would silently connect without a certificate, and the
-    /// engine's resulting error would not reveal the cause.
+    /// Checks that the TLS files are readable. Otherwise the client would silently connect without a certificate, and
+    /// the engine's resulting error would not reveal the cause.
     fn check_readable(&self, files: [&PathBuf; 3]) -> Result<(), SourceError> {
         for file in files {
             std::fs::File::open(file).map_err(|error| SourceError::Unconfigured {

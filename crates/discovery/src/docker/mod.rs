@@ -26,8 +26,8 @@ use crate::response::{SourceError, SourceResponse};
 use crate::schedule::PollSchedule;
 use crate::source::{ResponseSender, Source, SourceSettings};
 
-/// The minimum time between sessions. It prevents a busy loop if the event stream closes immediately, as it does behind
-/// a proxy that forbids events.
+/// The minimum time between connections to the engine. It prevents a busy loop if the event stream closes immediately,
+/// as it does behind a proxy that forbids events.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the event stream must be idle before the containers are listed.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(30);
@@ -68,8 +68,8 @@ impl DockerSource {
         Self { engine, settings }
     }
 
-    /// Connects and sends responses until an error occurs. Returns `None` if only the event stream closed, because the
-    /// next session will show whether the engine is still reachable.
+    /// Connects to the engine and sends responses until an error occurs, and returns that error. Returns `None` if only
+    /// the event stream closed, because the next connection will show whether the engine is still reachable.
     async fn run_session(
         &self,
         sender: &ResponseSender,
@@ -105,7 +105,7 @@ impl DockerSource {
         }
     }
 
-    /// Returns the request timeout, capped so that a slow engine still causes an update in each interval.
+    /// Returns the request timeout. It is at most one interval, so that every interval yields a response or an error.
     fn request_timeout(&self) -> Duration {
         self.settings.timeout.min(self.settings.interval)
     }
@@ -179,7 +179,7 @@ where
     }
 }
 
-/// Lists and inspects all containers with the backend label. Containers that are removed in between are omitted.
+/// Lists the containers with the backend label, then inspects each. A container that is removed meanwhile is omitted.
 async fn list_servers(docker: &Docker) -> Result<SourceResponse, Error> {
     let filters = HashMap::from([("label", vec![BACKEND_LABEL])]);
     let options = ListContainersOptionsBuilder::new()

@@ -1,4 +1,6 @@
-//! The connection to an etcd cluster, which all of its sources share. It fails over from one member to the next.
+//! The connection to an etcd cluster, which all sources that use the cluster share. A *member* is one etcd server. If
+//! the
+//! connected member fails, the connection moves to the next member.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -14,7 +16,7 @@ use super::settings::EtcdSettings;
 use super::version2::V2Client;
 use crate::response::SourceError;
 
-/// The endpoints of a cluster, and the connection to one member for as long as any source uses it.
+/// An etcd cluster's endpoints, and a connection to one member that stays open while any source uses it.
 #[derive(Debug)]
 pub(super) struct Cluster {
     endpoints: Vec<String>,
@@ -34,9 +36,7 @@ pub(super) struct Member {
     pub(super) url: String,
     /// The v3 gRPC client, which is cheap to clone.
     pub(super) client: Client,
-    /// The client for the v2 HTTP API.
     pub(super) v2_client: V2Client,
-    /// The time limit of one request.
     pub(super) request_timeout: Duration,
 }
 
@@ -134,7 +134,6 @@ impl Member {
             .unwrap_or_else(|_| Err(timeout_error(&self.url, self.request_timeout)))
     }
 
-    /// Converts `error` to a [`SourceError`] that names this member.
     pub(super) fn error(&self, error: &etcd_client::Error) -> SourceError {
         source_error(&self.url, error)
     }
@@ -161,7 +160,8 @@ pub(super) fn source_error(url: &str, error: &Error) -> SourceError {
         Error::InvalidUri(_) | Error::InvalidArgs(_) => {
             return SourceError::unconfigured(&what, error.to_string());
         }
-        // The client connects lazily, and reports failures as gRPC statuses, so this means invalid certificates.
+        // The client connects lazily and reports network failures as gRPC statuses. A transport error therefore means
+        // that the certificates are invalid.
         Error::TransportError(cause) => {
             return SourceError::unconfigured(&what, with_causes(cause));
         }

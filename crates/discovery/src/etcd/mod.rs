@@ -4,10 +4,10 @@
 //! ([`prefix_source`]). [`servers`] and [`crate::services`] parse the keys. Sources of the same cluster share one
 //! connection and fail over together ([`cluster`]).
 //!
-//! A closed watch is never resumed at its old revision, because the history may have been compacted, and a cluster that
-//! was restored from a backup reuses revision numbers. Rereading all keys handles both with one read.
+//! When a watch closes, the source rereads all keys instead of resuming at its old revision. That revision may have
+//! been compacted, and a cluster that was restored from a backup reuses revision numbers.
 //!
-//! If a prefix has no v3 keys, its v2 keys are used, provided that the members serve the v2 API ([`version2`]).
+//! If a prefix has no keys in etcd's v3 store, the keys in its legacy v2 store are used, if available ([`version2`]).
 
 mod cluster;
 mod keys;

@@ -1,4 +1,6 @@
 //! The etcd source, which reads the keys under a prefix and then watches them.
+//!
+//! etcd stores the keys of its v3 API and of its legacy v2 API separately. The v2 keys are used until a v3 key appears.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,7 +21,6 @@ use crate::source::{ResponseSender, Source, SourceSettings};
 /// within this time are batched.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A function that converts the keys under a prefix to a response.
 pub(super) type KeyParser = Box<dyn Fn(&str, &Keys) -> SourceResponse + Send + Sync>;
 
 pub(super) struct PrefixSource {
@@ -43,7 +44,7 @@ enum Event {
     KeyCount(Result<(usize, i64), SourceError>),
 }
 
-/// The sender, with the state that is needed to deduplicate and rate-limit responses.
+/// The response sender, with the state that is needed to skip repeated responses and to limit the rate of parsing.
 struct Publisher<'a> {
     sender: &'a ResponseSender,
     last_response: Option<SourceResponse>,
@@ -95,7 +96,7 @@ impl PrefixSource {
         }
     }
 
-    /// Reads all keys and watches them. Returns `Ok` if a compaction or a missed change requires a reread.
+    /// Reads all keys and watches them. Returns `Ok` if the caller must reread them, such as after a compaction.
     async fn read_and_watch(
         &self,
         member: &Member,
@@ -234,8 +235,9 @@ impl PrefixSource {
             .map_err(|error| member.error(&error))
     }
 
-    /// Counts the keys nearly one interval after `sent_at`. An idle watch may be broken, so a quorum read of the key
-    /// count checks that nothing was missed.
+    /// Waits until nearly one interval after `sent_at`, then returns the key count and the revision. A broken watch
+    /// looks
+    /// like an idle one, so the caller compares this quorum read with its own keys to detect missed changes.
     async fn count_after_interval(
         &self,
         member: &Member,
@@ -246,7 +248,7 @@ impl PrefixSource {
         member.with_timeout(read::count(member, &self.prefix)).await
     }
 
-    /// Parses `keys`, and sends the response if it has changed or `even_if_unchanged`. Returns whether it was sent.
+    /// Parses `keys` and sends the response, unless `repeat` suppresses an unchanged one. Returns whether it was sent.
     fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, even_if_unchanged: bool) -> bool {
         let start = Instant::now();
         let response = (self.parser)(&self.prefix, keys);
@@ -292,7 +294,9 @@ impl<'a> Publisher<'a> {
         }
     }
 
-    /// Returns the earliest time of the next parse. Parsing may use at most a tenth of the elapsed time.
+    /// Returns the earliest time of the next parse. Waiting nine times as long as the last parse took limits parsing to
+    /// a
+    /// tenth of the elapsed time.
     fn next_parse_at(&self) -> Instant {
         self.parsed_at + BATCH_INTERVAL.max(self.parse_duration * 9)
     }
@@ -303,8 +307,8 @@ fn apply_events(keys: &mut Keys, prefix: &str, response: &WatchResponse) -> bool
     let mut is_changed = false;
     let pairs = response.events().iter().filter_map(etcd_client::Event::kv);
     for pair in pairs.filter(|pair| pair.key().starts_with(prefix.as_bytes())) {
-        // An existing key has a version of at least 1 (etcd, `mvccpb.KeyValue`). The client's accessor for the event
-        // type is avoided, because it panics on unknown types.
+        // Version 0 marks a deletion, because existing keys start at version 1 (etcd, `mvccpb.KeyValue`). The client's
+        // accessor for the event type is avoided, because it panics on unknown types.
         let value = (pair.version() > 0).then(|| pair.value());
         keys.apply(pair.key(), value, pair.mod_revision());
         is_changed = true;
@@ -333,7 +337,8 @@ fn watch_closed_error(member: &Member) -> SourceError {
 /// The backoff after the first round in which every member failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
-/// The retry state. A round tries each member once, without delay and without reporting errors.
+/// The failover state. A *round* tries each member once, without delay. Only when all members have failed does the
+/// source report an error and back off.
 #[derive(Debug, Clone)]
 struct Retry {
     members: u32,
@@ -357,7 +362,7 @@ impl Retry {
         self.backoff.reset();
     }
 
-    /// Records a failure. Returns the backoff if it ends a round. `jitter` is between 0 and 1.
+    /// Records a member's failure. Returns the backoff if that was the round's last member. `jitter` is from 0 to 1.
     fn record_failure(&mut self, jitter: f64) -> Option<Duration> {
         self.failures += 1;
         if self.failures < self.members {

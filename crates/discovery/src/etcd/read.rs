@@ -70,21 +70,20 @@ async fn read_pages(
             values.insert(key, value);
         }
         check_key_limit(member, prefix, values.len())?;
-        let Some(last) = values.keys().next_back().filter(|_| has_more) else {
+        let Some(last_key) = values.keys().next_back().filter(|_| has_more) else {
             return Ok(Some(Keys::new(values, read_revision)));
         };
         // Appending a zero byte gives the smallest key after the last one.
-        let mut next = last.clone();
-        next.push(0);
-        if next <= start_key {
+        let mut next_start_key = last_key.clone();
+        next_start_key.push(0);
+        if next_start_key <= start_key {
             let reason = "a page ended before its start key".to_owned();
             return Err(malformed(member, reason));
         }
-        start_key = next;
+        start_key = next_start_key;
     }
 }
 
-/// Fails if `count` exceeds [`MAX_KEYS`].
 pub(super) fn check_key_limit(
     member: &Member,
     prefix: &str,
@@ -111,6 +110,7 @@ fn range(prefix: &str) -> GetOptions {
 pub(super) fn range_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
+        // The byte after `/` is `0`, so the range of `/a/` ends at `/a0`.
         *last += 1;
     }
     end

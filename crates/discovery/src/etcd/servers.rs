@@ -105,6 +105,7 @@ pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String>
     })
 }
 
+/// Truncates `text` for use in an error message.
 pub(crate) fn excerpt(text: &str) -> String {
     text.chars().take(80).collect()
 }

@@ -46,7 +46,7 @@ fn json_sets_all_server_fields() {
 
 #[test]
 fn invalid_values_are_skipped_with_a_reason() {
-    for (value, fragment) in [
+    for (value, expected_in_reason) in [
         ("", "not an IP address"),
         ("db.internal:80", "not an IP address"),
         ("192.0.2.7:0", "invalid port 0"),
@@ -58,26 +58,26 @@ fn invalid_values_are_skipped_with_a_reason() {
         (r#"{"address":"192.0.2.7","zone":"a b"}"#, "invalid zone"),
     ] {
         let reason = parse_value(value).unwrap_err();
-        assert!(reason.contains(fragment), "{value}: {reason}");
+        assert!(reason.contains(expected_in_reason), "{value}: {reason}");
     }
 }
 
 #[test]
 fn invalid_keys_do_not_affect_valid_keys() {
-    let good = (
+    let valid = (
         format!("{PREFIX}good").into_bytes(),
         b"192.0.2.7:80".to_vec(),
     );
-    let bad = (format!("{PREFIX}bad").into_bytes(), vec![0xff]);
-    let nested = (
+    let invalid_utf8 = (format!("{PREFIX}bad").into_bytes(), vec![0xff]);
+    let nested_key = (
         format!("{PREFIX}x/y").into_bytes(),
         b"192.0.2.8:80".to_vec(),
     );
-    let other = (
+    let outside_prefix = (
         b"/hafleet/prod/backends/webs/z".to_vec(),
         b"192.0.2.9:80".to_vec(),
     );
-    let response = parse_keys(PREFIX, &Keys::from_iter([good, bad, nested, other]));
+    let response = parse_keys(PREFIX, &Keys::from_iter([valid, invalid_utf8, nested_key, outside_prefix]));
     assert_eq!(response.servers.len(), 1);
     assert_eq!(response.servers[0].id, "good");
     assert_eq!(response.skipped.len(), 2);

@@ -46,7 +46,6 @@ impl EtcdSettings {
         self.load().map(|_| ())
     }
 
-    /// Reads the credential files.
     pub(super) fn load(&self) -> Result<EtcdCredentials, SourceError> {
         let user = require_pair(
             ("username", self.username.as_ref()),

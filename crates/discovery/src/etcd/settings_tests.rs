@@ -6,16 +6,16 @@ fn check_error(settings: &EtcdSettings) -> String {
 
 #[test]
 fn incomplete_pair_names_the_missing_setting() {
-    let user = EtcdSettings {
+    let without_password = EtcdSettings {
         username: Some("agent".into()),
         ..EtcdSettings::default()
     };
-    assert!(check_error(&user).contains("`password_file`"));
-    let key = EtcdSettings {
+    assert!(check_error(&without_password).contains("`password_file`"));
+    let without_certificate = EtcdSettings {
         key: Some("/nowhere/key.pem".into()),
         ..EtcdSettings::default()
     };
-    assert!(check_error(&key).contains("`certificate`"));
+    assert!(check_error(&without_certificate).contains("`certificate`"));
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn password_excludes_trailing_newline() {
 
 #[test]
 fn tls_requires_a_ca() {
-    let error = EtcdCredentials::default()
+    let result = EtcdCredentials::default()
         .connect_options("https://192.0.2.1:2379", Duration::from_secs(1));
-    assert!(error.unwrap_err().to_string().contains("`ca`"));
+    assert!(result.unwrap_err().to_string().contains("`ca`"));
 }

@@ -38,7 +38,6 @@ const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
-/// A v2 API client for one member.
 pub(super) struct V2Client {
     url: String,
     client: Client<HttpsConnector<HttpConnector>, Empty<Bytes>>,
@@ -53,6 +52,7 @@ struct V2Response {
     error_code: Option<u32>,
 }
 
+/// A key or a directory in the v2 key tree.
 #[derive(Debug, Deserialize)]
 struct Node {
     /// Absent for the root directory.
@@ -123,14 +123,15 @@ impl V2Client {
         Ok(Some(Keys::new(values, index)))
     }
 
-    /// Waits for a change under `prefix` after `index`.
+    /// Waits for a change under `prefix` after `index`, which is the v2 API's equivalent of a revision.
     pub(super) async fn changed(&self, prefix: &str, index: i64) -> Result<(), SourceError> {
         let query = format!("recursive=true&wait=true&waitIndex={}", index + 1);
         let Some(response) = self.get(prefix, &query).await? else {
             return Err(self.unreachable("the member closed the watch".to_owned()));
         };
         let status = response.status();
-        // The body arrives with the change. It is empty if the member timed out the watch.
+        // The body arrives with the change, and is empty if the member timed out the watch. A cleared index means that
+        // the change is too old to be reported, which the caller also handles by rereading the keys.
         match self.read_body(response).await? {
             Some(V2Response {
                 error_code: None | Some(EVENT_INDEX_CLEARED),

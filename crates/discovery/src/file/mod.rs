@@ -39,7 +39,7 @@ impl FileSource {
 
 #[async_trait]
 impl Source for FileSource {
-    /// Reads the file indefinitely. A read that a directory event triggered is reported only if its result differs.
+    /// Reads the file indefinitely. Polls always send their result; reads after a directory event only send changes.
     async fn discover(&self, sender: &ResponseSender) {
         let mut schedule = PollSchedule::new(self.settings.interval);
         let mut watch = DirectoryWatch::for_file(&self.path);

@@ -10,7 +10,6 @@ use serde::Deserialize;
 
 use crate::response::{Address, AddressKind, DiscoveredServer, Readiness};
 
-/// An error in the contents of a server list.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ListError {
     /// The JSON is invalid or has the wrong structure. The cause includes the line and column.
@@ -18,7 +17,6 @@ pub(super) enum ListError {
         "{0}; expected an array of objects with `address` and optional `name`, `port`, `weight` and `zone`"
     )]
     Json(#[from] serde_json::Error),
-    /// Two servers have the same ID.
     #[error("duplicate server {0:?}: give each server a unique `name`")]
     Duplicate(String),
     #[error("{0} servers exceed the limit of {MAX_ENDPOINTS}")]

@@ -42,7 +42,7 @@ fn every_truncation_is_an_error() {
 
 #[test]
 fn errors_describe_the_problem() {
-    for (content, fragment) in [
+    for (content, expected_in_error) in [
         ("[\n{\"address\":\"a.test\"}]", "line 2"),
         (r#"[{"address":"192.0.2.7","prot":80}]"#, "`prot`"),
         (r#"[{"address":"192.0.2.7","port":0}]"#, "nonzero"),
@@ -55,6 +55,6 @@ fn errors_describe_the_problem() {
         ),
     ] {
         let error = error(content);
-        assert!(error.contains(fragment), "{error}");
+        assert!(error.contains(expected_in_error), "{error}");
     }
 }

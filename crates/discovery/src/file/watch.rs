@@ -34,6 +34,7 @@ pub struct DirectoryWatch {
     has_logged_failure: bool,
 }
 
+/// The state through which the watcher's thread wakes the waiting task.
 #[derive(Debug, Default)]
 struct Signals {
     changed: Notify,
@@ -100,11 +101,11 @@ fn directory_id(directory: &Path) -> Option<DirectoryId> {
 }
 
 fn watch(directory: &Path, signals: &Arc<Signals>) -> notify::Result<RecommendedWatcher> {
-    let (signals, watched) = (Arc::clone(signals), directory.to_owned());
+    let (signals, watched_directory) = (Arc::clone(signals), directory.to_owned());
     let mut watcher = notify::recommended_watcher(move |event: notify::Result<Event>| {
         match &event {
             Ok(event) if !is_change(event.kind) => return,
-            Ok(event) if event.kind.is_remove() && event.paths.contains(&watched) => {
+            Ok(event) if event.kind.is_remove() && event.paths.contains(&watched_directory) => {
                 signals.is_lost.store(true, Ordering::SeqCst);
             }
             Ok(_) => {}

@@ -1,4 +1,4 @@
-//! Groups etcd keys by service.
+//! Groups etcd keys of the form `<prefix><section>/<name>/<field>` by service. The parent module lists the keys.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use crate::etcd::Keys;
 use crate::etcd::servers::excerpt;
 use crate::response::SkippedItem;
 
-/// The kind of a service. The order of the variants decides which service wins a name conflict.
+/// The part of the key tree that holds a service. If two services have the same name, the earlier variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Section {
     /// An HTTP service, which is selected by host and path.
@@ -16,7 +16,6 @@ pub(super) enum Section {
 }
 
 impl Section {
-    /// Returns the key segment that follows the prefix.
     pub(super) fn key_segment(self) -> &'static str {
         match self {
             Self::Http => "services",

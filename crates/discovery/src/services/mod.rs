@@ -1,12 +1,13 @@
-//! Parses services from etcd keys, in the layout that confd users have.
+//! Parses *services*, which are backends with a route or port that are defined in etcd, as for confd's HAProxy
+//! templates.
 //!
 //! Under a prefix such as `/haproxy-prod/`, the keys are:
 //!
 //! - `services/<name>/domain`, `url_beg`, `port`, `cert`, `balance`: an HTTP service. `port` and at least one of
 //!   `domain` and `url_beg` are required. If both are set, a request must match both.
 //! - `tcp-services/<name>/external_port`, `internal_port`, `balance`: a TCP service.
-//! - `upstreams/<any name>` of either kind: a server, as an address or `address:port`. If a service has no upstreams,
-//!   its name is resolved in DNS.
+//! - `upstreams/<any name>` under either kind of service: a server, as an address or `address:port`. If a service has
+//!   no upstreams, its name is resolved in DNS.
 //!
 //! An invalid service is skipped and reported with all of its errors. It does not affect other services.
 
@@ -65,7 +66,7 @@ pub fn parse_keys(
     response
 }
 
-/// Maps the names, ports and routes (domain and path) of earlier services to their owners, for error messages.
+/// The names, ports and routes that earlier services use, each with the text that identifies the service in errors.
 #[derive(Debug, Default)]
 struct Claims {
     names: BTreeMap<String, &'static str>,

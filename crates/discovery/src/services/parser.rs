@@ -78,14 +78,14 @@ impl<'a> ServiceParser<'a> {
     fn service(
         &mut self,
         port_key: &str,
-        balance: fn(&str) -> Result<String, String>,
+        parse_balance: fn(&str) -> Result<String, String>,
         kind: ServiceKind,
     ) -> Service {
         let port = self.port(port_key);
         Service {
             name: self.raw.name.to_owned(),
             port,
-            balance: self.optional_value("balance", balance),
+            balance: self.optional_value("balance", parse_balance),
             upstreams: self.upstreams(port),
             kind,
         }
@@ -112,11 +112,11 @@ impl<'a> ServiceParser<'a> {
         let cert = self.raw.field("cert")?;
         match resolve_certificate(self.raw.name, cert, certificates) {
             Ok(ServiceCertificate { name, pem, warning }) => {
-                let text = name.to_string();
+                let certificate_name = name.to_string();
                 self.certificate = pem.map(|pem| (name, pem));
                 self.warnings
                     .extend(warning.map(|reason| ("cert".to_owned(), reason)));
-                Some(text)
+                Some(certificate_name)
             }
             Err(reason) => {
                 self.errors.push(format!("`cert`: {reason}"));
@@ -165,7 +165,7 @@ struct ServiceCertificate {
     name: CertificateName,
     /// The PEM bundle, if the key contains a valid one.
     pem: Option<Confidential>,
-    /// The reason why the bundle in etcd is invalid, if the previous certificate stays in use.
+    /// The reason why the bundle in etcd is invalid. It is set if the previous certificate stays in use instead.
     warning: Option<String>,
 }
 

@@ -150,7 +150,8 @@ fn certificates_are_validated() {
         ]
         .map(|(key, value)| (format!("{PREFIX}services/{name}/{key}"), value))
     };
-    // A valid bundle, an invalid one, an invalid one whose predecessor is in the store, and an unknown name.
+    // `a:b` has a valid bundle, and `broken` an invalid one. `stored` also has an invalid bundle, but its previous
+    // certificate is in the store. `other` names an unknown certificate.
     let keys = ["a:b", "broken", "stored", "other"]
         .into_iter()
         .zip([good.as_str(), &bad, &bad, "unknown.pem"])

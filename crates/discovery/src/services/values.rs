@@ -35,7 +35,6 @@ pub(super) fn name(text: &str) -> Result<(), String> {
     ))
 }
 
-/// Parses a nonzero TCP port.
 pub(super) fn port(text: &str) -> Result<u16, String> {
     let port = text.parse().ok().filter(|port| *port > 0);
     port.ok_or_else(|| format!("invalid port {:?}: use 1 to 65535", excerpt(text)))
@@ -72,10 +71,10 @@ pub(super) fn path(text: &str) -> Result<String, String> {
 /// make HAProxy reject the whole configuration.
 pub(super) fn http_balance(text: &str) -> Result<String, String> {
     let tokens: Vec<_> = text.split_ascii_whitespace().collect();
-    let is_number = |token: &str| {
+    let is_positive_number = |token: &str| {
         (1..=4).contains(&token.len()) && token.parse().is_ok_and(|number: u16| number > 0)
     };
-    let is_token = |token: &str| {
+    let is_name = |token: &str| {
         (1..=64).contains(&token.len())
             && token
                 .chars()
@@ -85,12 +84,12 @@ pub(super) fn http_balance(text: &str) -> Result<String, String> {
         let name = token
             .strip_prefix("hdr(")
             .and_then(|rest| rest.strip_suffix(')'));
-        name.is_some_and(is_token)
+        name.is_some_and(is_name)
     };
     let is_valid = match tokens.as_slice() {
         ["uri"] => true,
-        ["uri", "depth" | "len", number] => is_number(number),
-        ["url_param", parameter] => is_token(parameter),
+        ["uri", "depth" | "len", number] => is_positive_number(number),
+        ["url_param", parameter] => is_name(parameter),
         [token] => PLAIN_ALGORITHMS.contains(token) || is_header(token),
         _ => false,
     };
@@ -104,7 +103,6 @@ pub(super) fn http_balance(text: &str) -> Result<String, String> {
     ))
 }
 
-/// Parses a load-balancing algorithm for TCP.
 pub(super) fn tcp_balance(text: &str) -> Result<String, String> {
     if PLAIN_ALGORITHMS.contains(&text) {
         return Ok(text.to_owned());
