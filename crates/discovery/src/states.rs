@@ -1,4 +1,4 @@
-//! The latest response and error of each source.
+//! The latest response and error of each discovery source, such as a DNS name or an etcd prefix.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +10,11 @@ use crate::query::Query;
 use crate::response::{DiscoveredServer, SourceError, SourceResponse};
 use crate::source::SourceUpdate;
 
-/// The recorded state of every source.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SourceStates {
-    /// The sources that the leader runs.
+    /// The sources that the leader runs, which are all kinds except Docker.
     pub(crate) by_query: BTreeMap<Query, SourceState>,
-    /// The Docker results that each node has published.
+    /// The Docker source of each node. Every node queries its local Docker engine and publishes the result.
     pub(crate) containers: BTreeMap<NodeId, SourceState>,
 }
 
@@ -25,21 +24,19 @@ pub(crate) struct SourceState {
     pub(crate) count: u64,
     /// The latest response and its time. Later errors do not clear it.
     pub(crate) response: Option<(Instant, SourceResponse)>,
-    /// The time of the first of the current consecutive errors, and the latest error.
+    /// The time since which the source has been failing, and its latest error. A response clears this field.
     pub(crate) error: Option<(Instant, SourceError)>,
     /// The most recent difference between consecutive responses.
     pub(crate) change: Option<Change>,
 }
 
-/// A summary of the difference between two responses.
+/// The number of servers and services that differ between two responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
     pub at: Instant,
-    /// The number of new servers and services.
     pub added: usize,
-    /// The number of removed servers and services.
     pub removed: usize,
-    /// The number of servers and services whose attributes changed.
+    /// The number of entries that are in both responses, but with different attributes.
     pub modified: usize,
 }
 
@@ -90,7 +87,7 @@ enum Item<'a> {
     Service(&'a Service),
 }
 
-/// Indexes the items of a response by whether they are services, and by name.
+/// Indexes the items of a response by name.
 fn items(response: &SourceResponse) -> BTreeMap<(bool, &str), Item<'_>> {
     let servers = response.servers.iter();
     let servers = servers.map(|server| ((false, server.id.as_str()), Item::Server(server)));

@@ -16,11 +16,11 @@ use crate::states::{Change, SourceState, SourceStates};
 pub struct Status {
     /// The sources, ordered by query.
     pub sources: Vec<SourceStatus>,
-    /// The backends, sorted by name. The entry [`SERVICES`] represents all etcd services.
+    /// The backends, sorted by name. One pseudo-backend, [`SERVICES`], represents all services defined in etcd.
     pub backends: Vec<BackendStatus>,
     /// Servers that were rejected because of their address.
     pub rejected: BTreeSet<SkippedItem>,
-    /// Existing loopback servers that are kept although their source does not allow loopback addresses.
+    /// Loopback servers that were already in use and are kept, although their source does not allow loopback addresses.
     pub on_loopback: BTreeSet<SkippedItem>,
 }
 
@@ -65,8 +65,8 @@ pub(crate) fn status(
             .or_default()
             .insert(binding.backend.clone());
     }
-    let services = Query::for_services(spec);
-    if let Some(query) = &services {
+    let services_query = Query::for_services(spec);
+    if let Some(query) = &services_query {
         backends_by_query
             .entry(query)
             .or_default()
@@ -75,6 +75,7 @@ pub(crate) fn status(
     let empty_state = SourceState::default();
     let mut sources = Vec::new();
     for (query, backends) in backends_by_query {
+        // Each node runs its own Docker source, so each node gets its own entry.
         if *query == Query::Docker {
             let per_node = states.containers.iter().map(|(node, state)| {
                 source_status(

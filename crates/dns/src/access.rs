@@ -8,23 +8,23 @@ use crate::fence::Ownership;
 use crate::provider::{Change, ProviderError, ZoneLookup};
 use crate::record::{RecordSet, RecordType};
 
-/// Checks that this node can read the zone of `record` and may write to it.
+/// Checks that this node can read the zone of `published` and may write to it.
 ///
-/// No provider has a dry run, so this requests the deletion of an ownership record with a value that never exists. The
-/// provider authorises the request before it rejects the change.
+/// No provider has a dry run, so this function tries to delete an ownership record (see `fence`) with a value that
+/// never exists. Providers check permissions before content, so a `Rejected` error proves that this node may write.
 ///
 /// # Errors
 /// Fails if the zone cannot be read, or if the write fails for any reason other than its content.
 pub async fn check_access(
     zones: &dyn ZoneLookup,
-    record: &PublishedName,
+    published: &PublishedName,
 ) -> Result<(), ProviderError> {
-    let provider = zones.open(&record.provider, &record.zone).await?;
+    let provider = zones.open(&published.provider, &published.zone).await?;
     provider.records_at(&BTreeSet::new()).await?;
-    let name = Ownership::record_name(&record.name);
+    let name = Ownership::record_name(&published.name);
     let value = "\"hafleet permission check\"".to_owned();
-    let absent = RecordSet::simple(&name, RecordType::Txt, 60, [value]);
-    match provider.change(&[Change::Delete(absent)]).await {
+    let nonexistent_record = RecordSet::simple(&name, RecordType::Txt, 60, [value]);
+    match provider.change(&[Change::Delete(nonexistent_record)]).await {
         Ok(_) | Err(ProviderError::Rejected { .. }) => Ok(()),
         Err(error) => Err(error),
     }

@@ -15,13 +15,13 @@ const INITIAL_SPACING: Duration = Duration::from_millis(250);
 
 const MAX_SPACING: Duration = Duration::from_secs(2);
 
-/// The time after the last throttling error at which requests are no longer spaced out.
+/// How long the minimum time between requests stays in force after the last throttling error.
 const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// A token bucket for requests. Clones share the bucket.
 ///
-/// Other clients use the same account, so throttling can occur within this budget. Requests are then spaced out;
-/// otherwise a write that immediately follows its read would be throttled on every retry.
+/// Other clients share the account, so the provider may throttle even within this budget. The budget then enforces a
+/// minimum time between requests; otherwise a write that directly follows its read would be throttled on every retry.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Mutex<State>>);
 
@@ -156,12 +156,12 @@ mod tests {
     async fn throttling_spaces_out_requests_temporarily() {
         let budget = Budget::new(5);
         budget.acquire().await;
-        for spacing in [250, 500, 1000, 2000, 2000] {
+        for spacing_millis in [250, 500, 1000, 2000, 2000] {
             budget.record_throttling();
             let started = Instant::now();
             budget.acquire().await;
             budget.acquire().await;
-            assert_eq!(started.elapsed().as_millis(), 2 * spacing);
+            assert_eq!(started.elapsed().as_millis(), 2 * spacing_millis);
         }
         tokio::time::advance(RECOVERY_TIME).await;
         let started = Instant::now();

@@ -16,13 +16,12 @@ pub struct NameCapacity {
     pub max_values: usize,
 }
 
-/// The scope of one limit: whether the addresses are IPv4, and the label of the set that nodes share (`None` if each
-/// node has its own set).
+/// The scope of one limit. Each address family is counted separately, and so is each record set that nodes share.
 type Bucket = (bool, Option<&'static str>);
 
 /// Removes the nodes that exceed `capacity` from `selection` and returns them.
 ///
-/// Nodes in `previous` have priority over new nodes, and drained nodes have the lowest priority.
+/// The nodes in `previous`, which are already in DNS, have priority over new nodes. Drained nodes come last.
 pub fn enforce_capacity(
     published: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -30,7 +29,7 @@ pub fn enforce_capacity(
     selection: &mut NodeSelection,
     capacity: NameCapacity,
 ) -> Vec<NodeId> {
-    let (old, new): (Vec<_>, Vec<_>) = selection
+    let (already_published, new): (Vec<_>, Vec<_>) = selection
         .published
         .iter()
         .cloned()
@@ -41,7 +40,7 @@ pub fn enforce_capacity(
     };
     let mut used: BTreeMap<Bucket, usize> = BTreeMap::new();
     let mut excluded = Vec::new();
-    for id in old.into_iter().chain(new).chain(draining) {
+    for id in already_published.into_iter().chain(new).chain(draining) {
         let required = required_capacity(published, nodes, &id);
         let limit = |bucket: &Bucket| match bucket.1 {
             Some(_) => capacity.max_values,
@@ -63,7 +62,7 @@ pub fn enforce_capacity(
     excluded
 }
 
-/// Returns how much of each bucket a node uses.
+/// Returns how much of each bucket a node uses: one unit per address in a shared set, or one unit for its own set.
 fn required_capacity(
     published: &PublishedName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
@@ -76,8 +75,8 @@ fn required_capacity(
         Routing::Multivalue | Routing::Weighted => None,
     };
     let node_addresses = nodes.get(id).map(|node| &node.addresses);
-    let kinds = published.addresses.iter();
-    let addresses: BTreeSet<_> = kinds
+    let address_kinds = published.addresses.iter();
+    let addresses: BTreeSet<_> = address_kinds
         .filter_map(|kind| node_addresses?.get(kind))
         .copied()
         .collect();

@@ -1,5 +1,5 @@
-//! Computes the provider health checks that published names need, so that DNS fails over even if all agents are down.
-//! Performs no I/O.
+//! Computes the health checks that the DNS provider should run against the nodes, so that DNS fails over even if all
+//! agents are down. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,7 +30,6 @@ pub enum CheckSubject {
     Primaries,
 }
 
-/// The desired configuration of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DesiredCheck {
     pub key: CheckKey,
@@ -40,7 +39,7 @@ pub struct DesiredCheck {
 /// The endpoint or child checks that determine the result of a health check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckTarget {
-    /// A port on a node.
+    /// Probes a port on one node.
     Port {
         address: IpAddr,
         port: u16,
@@ -50,7 +49,7 @@ pub enum CheckTarget {
         /// The number of consecutive failures after which the node is unhealthy.
         fall: u16,
     },
-    /// A calculated check that passes while any of these checks passes.
+    /// Passes while any of these child checks passes (a "calculated" check in Route 53).
     AnyOf(Vec<CheckKey>),
 }
 
@@ -78,12 +77,12 @@ impl HttpCheck {
     }
 }
 
-/// The result of one pass over a zone's health checks.
+/// The result of creating and updating a zone's health checks once.
 #[derive(Debug, Clone, Default)]
 pub struct CheckSyncResult {
     /// The IDs of the desired checks that exist.
     pub ids: BTreeMap<CheckKey, String>,
-    /// The reason why other desired checks are missing.
+    /// The error that prevented the creation of the remaining desired checks.
     pub error: Option<ProviderError>,
     /// The delay until the rate limit allows more checks to be created, or `None` if no check is waiting for it.
     pub retry_after: Option<Duration>,
@@ -110,8 +109,8 @@ pub fn is_checkable(address: IpAddr) -> bool {
 
 /// Returns the first published address of `node` that a health check can reach.
 fn check_address(published: &PublishedName, node: &NodeObservation) -> Option<IpAddr> {
-    let mut kinds = published.addresses.iter();
-    kinds.find_map(|kind| {
+    let mut address_kinds = published.addresses.iter();
+    address_kinds.find_map(|kind| {
         let address = node.addresses.get(kind)?;
         is_checkable(*address).then_some(*address)
     })
@@ -149,8 +148,8 @@ pub fn desired_checks(
         subject,
     };
     let address = |id: &NodeId| check_address(published, nodes.get(id)?);
-    let members = selection.published.union(&selection.draining);
-    let mut checks: Vec<_> = members
+    let selected_nodes = selection.published.union(&selection.draining);
+    let mut checks: Vec<_> = selected_nodes
         .filter_map(|id| {
             Some(DesiredCheck {
                 key: key(CheckSubject::Node(id.clone())),

@@ -13,7 +13,7 @@ use crate::service::{NodeObservation, NodeSelection};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealthCheckIds {
     pub by_node: BTreeMap<NodeId, String>,
-    /// The calculated check for failover routing, which passes while any primary node is healthy.
+    /// For failover routing, the check that passes while any primary node is healthy.
     pub primaries: Option<String>,
 }
 
@@ -21,7 +21,8 @@ pub struct HealthCheckIds {
 /// `SetIdentifier`).
 const MAX_IDENTIFIER_LEN: usize = 128;
 
-/// Returns the identifier for one of a name's several record sets. Sets without the fleet's prefix are never modified.
+/// Returns the set identifier, which distinguishes record sets with the same name and type. It starts with the fleet's
+/// prefix, and hafleet never modifies sets whose identifiers lack that prefix.
 ///
 /// An identifier that would be too long is truncated and ends with a digest of `suffix`.
 pub fn record_set_identifier(fleet: &FleetName, suffix: &str) -> String {
@@ -58,7 +59,7 @@ pub fn desired_records(
         ttl: u32::try_from(published.ttl.duration().as_secs()).unwrap_or(u32::MAX),
     };
     let address_sets = builder.address_sets();
-    let types: BTreeSet<_> = address_sets
+    let address_types: BTreeSet<_> = address_sets
         .iter()
         .map(|set| set.key.record_type.clone())
         .collect();
@@ -69,7 +70,7 @@ pub fn desired_records(
             let sets = if address_sets.is_empty() {
                 Vec::new()
             } else {
-                builder.alias_sets(&alias.name, alias.alias_type, &types)
+                builder.alias_sets(&alias.name, alias.alias_type, &address_types)
             };
             (normalize_name(&alias.name), sets)
         })
@@ -153,7 +154,7 @@ impl RecordSetBuilder<'_> {
         nodes: &BTreeSet<NodeId>,
         policy: impl Fn(&NodeId) -> RoutingPolicy,
     ) -> Vec<RecordSet> {
-        let set = |id: &NodeId| {
+        let set_for_node = |id: &NodeId| {
             let check = self.checks.by_node.get(id).cloned();
             let identifier = Some(id.as_str());
             self.address_set(
@@ -164,22 +165,22 @@ impl RecordSetBuilder<'_> {
                 check,
             )
         };
-        nodes.iter().filter_map(set).collect()
+        nodes.iter().filter_map(set_for_node).collect()
     }
 
     /// Builds one record set from the addresses of `nodes`, or returns `None` if they have no address of `record_type`.
     fn address_set<'n>(
         &self,
         record_type: &RecordType,
-        identifier: Option<&str>,
+        identifier_suffix: Option<&str>,
         nodes: impl Iterator<Item = &'n NodeId>,
         policy: RoutingPolicy,
         health_check: Option<String>,
     ) -> Option<RecordSet> {
         let matches_type = |address: &IpAddr| address.is_ipv4() == (*record_type == RecordType::A);
         let addresses = nodes.filter_map(|id| self.nodes.get(id)).flat_map(|node| {
-            let kinds = self.published.addresses.iter();
-            kinds.filter_map(|kind| node.addresses.get(kind)).copied()
+            let address_kinds = self.published.addresses.iter();
+            address_kinds.filter_map(|kind| node.addresses.get(kind)).copied()
         });
         let values: BTreeSet<_> = addresses
             // `moving` is the spec's name for VIPs.
@@ -188,7 +189,7 @@ impl RecordSetBuilder<'_> {
             .map(|address| address.to_string())
             .collect();
         let key = RecordKey::new(&self.published.name, record_type.clone());
-        let key = match identifier {
+        let key = match identifier_suffix {
             Some(suffix) => key.with_identifier(self::record_set_identifier(self.fleet, suffix)),
             None => key,
         };
@@ -214,7 +215,7 @@ impl RecordSetBuilder<'_> {
         &self,
         name: &str,
         alias_type: DnsAliasType,
-        types: &BTreeSet<RecordType>,
+        address_types: &BTreeSet<RecordType>,
     ) -> Vec<RecordSet> {
         let target = normalize_name(&self.published.name);
         match alias_type {
@@ -227,7 +228,7 @@ impl RecordSetBuilder<'_> {
                 )]
             }
             DnsAliasType::Alias => {
-                let set = |record_type: &RecordType| RecordSet {
+                let alias_set = |record_type: &RecordType| RecordSet {
                     key: RecordKey::new(name, record_type.clone()),
                     data: RecordData::Alias {
                         zone: self.published.zone.clone(),
@@ -236,7 +237,7 @@ impl RecordSetBuilder<'_> {
                     policy: RoutingPolicy::Simple,
                     health_check: None,
                 };
-                types.iter().map(set).collect()
+                address_types.iter().map(alias_set).collect()
             }
         }
     }

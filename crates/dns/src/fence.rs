@@ -1,4 +1,5 @@
-//! Fencing for DNS writes: each published name has a TXT ownership record, which every write replaces.
+//! Fencing stops a replaced leader from overwriting its successor's records. Each published name has a TXT *ownership
+//! record* that identifies the last writer, and every write replaces that record.
 //!
 //! A batch deletes the ownership record exactly as it was last read and creates its successor. Batches are atomic, so
 //! only one of two writers that read the same record can succeed. A random nonce ensures that a successor never equals
@@ -11,7 +12,6 @@ use hafleet_model::{FleetName, NodeId, Term};
 
 use crate::record::{RecordData, RecordSet, RecordType};
 
-/// The prefix of the value of every ownership record.
 const HERITAGE: &str = "heritage=hafleet";
 
 /// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves them.
@@ -23,7 +23,7 @@ pub struct Ownership {
     pub fleet: FleetName,
     /// The term of the last writer.
     pub term: Term,
-    /// The last writer.
+    /// The leader that made the last write.
     pub leader: NodeId,
     /// A counter that each write increments.
     pub sequence: u64,
@@ -34,7 +34,6 @@ pub struct Ownership {
     pub ca_fingerprint: Option<String>,
 }
 
-/// A TXT value that is not a valid ownership record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{found:?} is not a hafleet ownership record")]
 pub struct OwnershipError {
@@ -100,7 +99,7 @@ impl fmt::Display for Ownership {
             "{HERITAGE},fleet={fleet},term={},leader={leader},sequence={sequence},nonce={nonce:016x}",
             term.0
         )?;
-        // This field comes last, because older agents ignore trailing fields.
+        // The CA fingerprint, whose key is `authority`, comes last because older agents ignore trailing fields.
         match ca_fingerprint {
             Some(fingerprint) => write!(f, ",authority={fingerprint}"),
             None => Ok(()),
@@ -156,17 +155,17 @@ mod tests {
 
     #[test]
     fn ca_fingerprint_is_optional() {
-        let old = ownership().to_string();
+        let without_fingerprint = ownership().to_string();
         let with_fingerprint = Ownership {
             ca_fingerprint: Some("0a1b".to_owned()),
             ..ownership()
         };
         assert_eq!(
             with_fingerprint.to_string(),
-            format!("{old},authority=0a1b")
+            format!("{without_fingerprint},authority=0a1b")
         );
         assert_eq!(with_fingerprint.to_string().parse(), Ok(with_fingerprint));
-        assert_eq!(old.parse(), Ok(ownership()));
+        assert_eq!(without_fingerprint.parse(), Ok(ownership()));
     }
 
     #[test]

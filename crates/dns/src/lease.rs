@@ -1,5 +1,5 @@
-//! Decides which leader may write a name, from its ownership record and the time since that record last changed.
-//! Performs no I/O.
+//! Decides which leader may write a DNS name. The leader that last wrote the name's ownership record holds a *lease* on
+//! the name, which expires when that record has not changed for `lease_ttl`. Performs no I/O.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub enum Lease {
     Free,
     /// The claimant may take over from the last writer.
     Acquirable,
-    /// The claimant may take over if there is no write for this much longer.
+    /// The claimant has no quorum, and may take over only if the holder writes nothing for this much longer.
     Wait(Duration),
     /// Another leader made the last write in the same term. Only a higher term breaks the tie.
     Tied { leader: NodeId },
@@ -62,11 +62,11 @@ pub fn renewal_interval(lease_ttl: Duration) -> Duration {
 
 /// Evaluates whether `claimant` may write a name with the given `ownership`.
 ///
-/// `unchanged` is how long the claimant has observed the same ownership record, on its own monotonic clock.
+/// `unchanged_for` is how long the claimant has observed the same ownership record, on its own monotonic clock.
 pub fn evaluate_lease(
     claimant: &Claimant,
     ownership: Option<&Ownership>,
-    unchanged: Duration,
+    unchanged_for: Duration,
     lease_ttl: Duration,
 ) -> Lease {
     let Some(ownership) = ownership else {
@@ -80,8 +80,8 @@ pub fn evaluate_lease(
     if ownership.leader == claimant.node && ownership.term == claimant.term {
         return Lease::Held;
     }
-    let is_expired = unchanged >= lease_ttl;
-    let wait = Lease::Wait(lease_ttl.saturating_sub(unchanged));
+    let is_expired = unchanged_for >= lease_ttl;
+    let wait = Lease::Wait(lease_ttl.saturating_sub(unchanged_for));
     if ownership.term > claimant.term {
         return Lease::Superseded {
             term: ownership.term,
@@ -166,8 +166,8 @@ mod tests {
     fn no_takeover_from_higher_or_equal_term() {
         for has_quorum in [true, false] {
             let claimant = claimant(3, has_quorum);
-            let later = lease_after(&claimant, &written_by("shop", "b", 4), 9_999);
-            assert!(matches!(later, Lease::Superseded { term: Term(4), .. }));
+            let against_higher_term = lease_after(&claimant, &written_by("shop", "b", 4), 9_999);
+            assert!(matches!(against_higher_term, Lease::Superseded { term: Term(4), .. }));
             assert!(matches!(
                 lease_after(&claimant, &written_by("shop", "b", 3), 9_999),
                 Lease::Tied { .. }

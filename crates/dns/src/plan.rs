@@ -1,4 +1,6 @@
 //! Computes batches of changes from a zone's current and desired records. Performs no I/O.
+//!
+//! The *fence* is the pair of changes that replaces a name's ownership record (see [`crate::fence`]).
 
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,28 +37,24 @@ pub struct AllowedAddresses {
 /// The reason why a name cannot be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    /// The name has records but no ownership record.
     #[error(
         "{name} has records that hafleet does not own ({found}); run `hafleet dns adopt {name}` to \
          take them over, or delete them"
     )]
     Unowned { name: String, found: String },
-    /// The TXT set at the name of the ownership record cannot be parsed.
     #[error("{name} has a TXT record that is not a valid ownership record ({found}); delete it")]
     InvalidOwnership { name: String, found: String },
-    /// The name has sets with a foreign identifier or an unsupported routing policy.
+    /// The name has sets whose identifier lacks the fleet's prefix, or whose routing policy is unsupported.
     #[error(
         "{name} has record sets that hafleet does not own ({found}) and will not modify; delete \
          them, or use another name"
     )]
     ForeignSets { name: String, found: String },
-    /// The name has records that cannot coexist with a CNAME.
     #[error(
         "{name} cannot be a CNAME because it has other records ({found}); delete them, use `type: \
          alias` (Route 53), or use another name"
     )]
     CnameConflict { name: String, found: String },
-    /// The name's changes exceed the provider's batch limits.
     #[error(
         "{name} needs more changes than the provider allows in one batch; publish fewer nodes, or \
          split them across several names"
@@ -115,14 +113,14 @@ pub fn delegation<'a>(name: &str, records: &'a [RecordSet]) -> Option<&'a str> {
         })
         .collect();
     ancestors.sort_by_key(|ns_name| ns_name.len());
-    // The shortest is the zone's apex.
+    // The shortest name with NS records is the zone's apex, so the second shortest is the delegated subzone.
     ancestors.get(1).copied()
 }
 
 /// Returns the names whose ownership records satisfy `is_own`.
 pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -> BTreeSet<String> {
     let is_txt = |set: &&RecordSet| set.key.record_type == RecordType::Txt;
-    let name = |set: &RecordSet| {
+    let owned_name = |set: &RecordSet| {
         let name = set.key.name.strip_prefix("_hafleet.")?;
         let is_ours = Ownership::from_record(set).is_ok_and(|ownership| is_own(&ownership));
         let wildcard = name
@@ -130,7 +128,7 @@ pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -
             .map(|rest| format!("*.{rest}"));
         is_ours.then(|| wildcard.unwrap_or_else(|| name.to_owned()))
     };
-    records.iter().filter(is_txt).filter_map(name).collect()
+    records.iter().filter(is_txt).filter_map(owned_name).collect()
 }
 
 /// Returns the ownership with the highest term among all records that satisfy `is_own`.
@@ -236,16 +234,16 @@ pub fn removal_changes(
         let sets = current.sets.iter();
         let sets =
             sets.filter(|set| set.key.record_type == record_type && is_managed_by(set, fleet));
-        let candidates: Vec<_> = sets
+        let sets_with_remaining: Vec<_> = sets
             .filter_map(|set| Some((set, remaining_addresses(set, allowed)?)))
             .collect();
         let receives_traffic = |(set, values): &(&RecordSet, BTreeSet<String>)| {
             set.policy != RoutingPolicy::Weighted(0) && !values.is_empty()
         };
-        if !candidates.iter().any(receives_traffic) {
+        if !sets_with_remaining.iter().any(receives_traffic) {
             continue;
         }
-        for (set, remaining) in candidates {
+        for (set, remaining) in sets_with_remaining {
             let RecordData::Values { ttl, values } = &set.data else {
                 continue;
             };
@@ -326,8 +324,8 @@ pub fn release_changes(
     })
 }
 
-/// Packs names into as few batches as the limits allow, keeping the changes of each name together. Also returns the
-/// names that are too large for any batch.
+/// Packs names into as few batches as the limits allow, keeping the changes of each name together. Returns the batches,
+/// and the names that are too large for any batch.
 pub fn pack_batches<T: Borrow<NameChanges>>(
     names: Vec<T>,
     max_changes: usize,
@@ -335,24 +333,24 @@ pub fn pack_batches<T: Borrow<NameChanges>>(
 ) -> (Vec<Vec<T>>, Vec<T>) {
     let (mut batches, mut too_large): (Vec<Vec<T>>, Vec<T>) = Default::default();
     // The totals of the last batch. They start at the maximum, so that the first name opens a batch.
-    let (mut changes, mut characters) = (usize::MAX, usize::MAX);
+    let (mut batch_records, mut batch_characters) = (usize::MAX, usize::MAX);
     for name in names {
-        let (name_changes, name_characters) = batch_cost(&name.borrow().changes);
-        if name_changes > max_changes || name_characters > max_characters {
+        let (name_records, name_characters) = batch_cost(&name.borrow().changes);
+        if name_records > max_changes || name_characters > max_characters {
             too_large.push(name);
             continue;
         }
-        let fits = changes.saturating_add(name_changes) <= max_changes
-            && characters.saturating_add(name_characters) <= max_characters;
+        let fits = batch_records.saturating_add(name_records) <= max_changes
+            && batch_characters.saturating_add(name_characters) <= max_characters;
         match batches.last_mut().filter(|_| fits) {
             Some(batch) => {
                 batch.push(name);
-                changes += name_changes;
-                characters += name_characters;
+                batch_records += name_records;
+                batch_characters += name_characters;
             }
             None => {
                 batches.push(vec![name]);
-                (changes, characters) = (name_changes, name_characters);
+                (batch_records, batch_characters) = (name_records, name_characters);
             }
         }
     }

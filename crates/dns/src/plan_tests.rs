@@ -76,7 +76,7 @@ fn matching_records_need_no_change() {
 
 #[test]
 fn foreign_records_are_never_modified() {
-    let txt = RecordSet::simple(
+    let invalid_ownership = RecordSet::simple(
         "_hafleet.www.test",
         RecordType::Txt,
         60,
@@ -87,9 +87,9 @@ fn foreign_records_are_never_modified() {
         ..a_record("192.0.2.1")
     };
     let ownership_record = ownership(1).record("www.test");
-    for (sets, expected) in [
+    for (sets, expected_in_error) in [
         (vec![a_record("192.0.2.1")], "adopt www.test"),
-        (vec![txt], "not a valid ownership record"),
+        (vec![invalid_ownership], "not a valid ownership record"),
         (
             vec![ownership_record.clone(), multivalue_set("theirs")],
             "www.test A theirs",
@@ -107,7 +107,7 @@ fn foreign_records_are_never_modified() {
             &fleet(),
         )
         .unwrap_err();
-        assert!(error.to_string().contains(expected), "{error}");
+        assert!(error.to_string().contains(expected_in_error), "{error}");
     }
 }
 
@@ -147,8 +147,8 @@ fn release_deletes_all_records_and_owned_names_are_found() {
     );
 }
 
-fn changes_of_size(index: usize, records: usize) -> NameChanges {
-    let values = (0..records).map(|value| format!("192.0.2.{value}"));
+fn changes_of_size(index: usize, record_count: usize) -> NameChanges {
+    let values = (0..record_count).map(|value| format!("192.0.2.{value}"));
     NameChanges {
         name: format!("n{index}.test"),
         changes: vec![Change::Upsert(RecordSet::simple(

@@ -52,7 +52,7 @@ pub struct ZoneExcerpt {
 
 /// A failed request to a DNS provider.
 ///
-/// In each variant, `what` names the zone or call, and `reason` describes the failure.
+/// In each variant, `what` names the zone or the API call, and `reason` describes the failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProviderError {
     /// The batch conflicts with the current records or contains an invalid record. Nothing was changed.
@@ -89,16 +89,16 @@ impl ProviderError {
 
 /// A client that reads and modifies one DNS zone.
 ///
-/// The fence depends on two guarantees: a batch is atomic, and [`Change::Delete`] succeeds only if the set matches
-/// exactly.
+/// [Fencing](crate::fence) depends on two guarantees: a batch is atomic, and [`Change::Delete`] succeeds only if the
+/// set matches exactly.
 #[async_trait]
 pub trait Provider: Send + Sync + 'static {
-    /// Returns the provider's canonical ID of the zone, however the spec names it. Alias records use this ID for their
-    /// target's zone.
+    /// Returns the provider's canonical ID of the zone, whether the spec gives the zone's name or its ID. Alias records
+    /// use this ID for their target's zone.
     fn zone(&self) -> &str;
 
-    /// Returns the identity that authorises changes, such as a TSIG key name. Providers of the same zone can have
-    /// different identities.
+    /// Returns the identity that authorises changes, such as a TSIG key name, or an empty string if all clients of the
+    /// zone share one identity.
     fn identity(&self) -> &str {
         ""
     }

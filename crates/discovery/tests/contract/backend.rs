@@ -1,4 +1,4 @@
-//! Runs a source's servers through an [`Engine`] to check the address restrictions.
+//! Passes discovered servers through an [`Engine`], to check that no server may point at the port of an agent.
 
 use std::sync::Arc;
 
@@ -28,18 +28,18 @@ impl SourceFactory for FixedSource {
     }
 }
 
-/// Asserts that a backend with `source` gets the only server in `servers`, until an agent listens at its address.
-pub(crate) async fn assert_agent_port_is_rejected(source: &str, servers: Vec<DiscoveredServer>) {
+/// Asserts that a backend accepts the single server in `servers`, and rejects it once an agent listens at its address.
+pub(crate) async fn assert_agent_port_is_rejected(source_yaml: &str, servers: Vec<DiscoveredServer>) {
     let response = SourceResponse {
         servers,
         ..SourceResponse::default()
     };
     let mut engine = Engine::new("shop", Arc::new(FixedSource(response.clone())));
     let spec = format!(
-        "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends: [{{name: web, sources: [{{{source}}}]}}]"
+        "version: 1\ndiscovery: {{etcd: {{endpoints: ['http://192.0.2.1:2379']}}}}\nbackends: [{{name: web, sources: [{{{source_yaml}}}]}}]"
     );
     engine.set_spec(&load(&spec).unwrap().spec);
-    // The engine runs no Docker source, so the response must also be published.
+    // The engine does not run Docker sources; nodes publish their results. Publish the response to cover that kind too.
     engine.publish("lb1".parse().unwrap(), Ok(response));
     let initial = loop {
         let endpoints = engine.evaluate(&Endpoints::default()).endpoints.clone();

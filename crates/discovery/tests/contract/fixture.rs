@@ -16,14 +16,14 @@ pub(crate) const SETTINGS: SourceSettings = SourceSettings {
     timeout: Duration::from_secs(5),
 };
 
-/// A provider of numbered servers, such as a name server or a Docker engine. Each test owns its fixture, which shuts
-/// down when dropped.
+/// A system that a source queries, such as a name server or a Docker engine. Tests identify its servers by number. Each
+/// test owns its fixture, which shuts down when dropped.
 #[async_trait(?Send)]
 pub(crate) trait Fixture: Sized {
     /// The provider's name, for messages.
     const NAME: &'static str;
 
-    /// The source's YAML in a spec. It must result in servers that have a port.
+    /// The YAML that configures this kind of source in a spec. The resulting servers must have a port.
     const SOURCE_YAML: &'static str;
 
     /// The number of servers in tests of large responses.
@@ -32,7 +32,6 @@ pub(crate) trait Fixture: Sized {
     /// Starts a provider without servers, or returns the reason why this machine cannot run it.
     async fn start() -> Result<Self, String>;
 
-    /// Creates a source that queries this provider.
     fn source(&self, settings: SourceSettings) -> Box<dyn Source>;
 
     async fn add(&mut self, number: u8);

@@ -144,29 +144,29 @@ async fn restores_a_lost_watch<F: Fixture>(mut fixture: F) {
     for number in 2..=3 {
         fixture.interrupt().await;
         fixture.add(number).await;
-        let all: Vec<_> = (1..=number).collect();
-        watcher.wait_for_servers::<F>(&all).await;
+        let all_numbers: Vec<_> = (1..=number).collect();
+        watcher.wait_for_servers::<F>(&all_numbers).await;
     }
     watcher.stop().await;
 }
 
 async fn never_sends_a_partial_response<F: Fixture>(mut fixture: F) {
-    let all: Vec<_> = (1..=F::LARGE_SERVER_COUNT).collect();
-    for number in &all {
+    let all_numbers: Vec<_> = (1..=F::LARGE_SERVER_COUNT).collect();
+    for number in &all_numbers {
         fixture.add(*number).await;
     }
     let mut watcher = SourceWatcher::for_fixture(&fixture);
-    watcher.wait_for_servers::<F>(&all).await;
+    watcher.wait_for_servers::<F>(&all_numbers).await;
     for _ in 0..3 {
         fixture.start_outage().await;
         watcher.wait_for_error().await;
         fixture.recover().await;
-        watcher.wait_for_servers::<F>(&all).await;
+        watcher.wait_for_servers::<F>(&all_numbers).await;
         fixture.interrupt().await;
     }
     for update in &watcher.history {
         assert!(
-            update.result.is_err() || has_servers::<F>(update, &all),
+            update.result.is_err() || has_servers::<F>(update, &all_numbers),
             "{update:?}"
         );
     }
@@ -179,7 +179,7 @@ async fn sends_an_update_every_interval<F: Fixture>(mut fixture: F) {
     for _ in 0..6 {
         watcher.next().await;
     }
-    // Allow for the duration of a query on a busy machine.
+    // Allow for 10% of jitter, and for the duration of a query on a busy machine.
     let slack = SETTINGS.interval;
     for pair in watcher.history.windows(2) {
         let gap = pair[1].at - pair[0].at;

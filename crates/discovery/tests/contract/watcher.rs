@@ -10,7 +10,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fixture::{Fixture, SETTINGS, WAIT_TIMEOUT, wait_until};
 
-/// A running source and the updates received from it so far.
 pub(crate) struct SourceWatcher {
     updates: watch::Receiver<Option<SourceUpdate>>,
     stop: CancellationToken,
@@ -20,7 +19,6 @@ pub(crate) struct SourceWatcher {
 }
 
 impl SourceWatcher {
-    /// Starts the source of `fixture` with the default test settings.
     pub(crate) fn for_fixture<F: Fixture>(fixture: &F) -> Self {
         Self::spawn(fixture.source(SETTINGS))
     }
@@ -102,7 +100,7 @@ impl SourceWatcher {
     async fn assert_stopped(self) {
         let joined = timeout(SETTINGS.interval * 2, self.task).await;
         joined.expect("the source should stop promptly").unwrap();
-        // The fixture's own tasks may start and exit in the meantime.
+        // Poll instead of checking once, because the fixture's own short-lived tasks are counted too.
         wait_until("the source's tasks to exit", async || {
             alive_tasks() <= self.tasks_before
         })

@@ -20,8 +20,8 @@ async fn reports_additions_changes_and_removals() {
     let update = watcher
         .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:81"])
         .await;
-    let b = update.result.unwrap().servers.pop().unwrap();
-    assert_eq!((b.weight, b.zone.as_deref()), (Some(5), Some("z")));
+    let server_b = update.result.unwrap().servers.pop().unwrap();
+    assert_eq!((server_b.weight, server_b.zone.as_deref()), (Some(5), Some("z")));
     fixture.change("a", "192.0.2.3:80").await;
     watcher
         .wait_for_servers(&["a=192.0.2.3:80", "b=192.0.2.2:81"])
@@ -34,7 +34,7 @@ async fn reports_additions_changes_and_removals() {
 }
 
 #[tokio::test]
-async fn empty_prefix_is_an_empty_response() {
+async fn prefix_without_keys_gives_an_empty_response() {
     let fixture = EtcdFixture::start().await;
     // This key shares its start with `PREFIX`, but is not under it.
     fixture
@@ -78,7 +78,7 @@ async fn rewriting_the_same_value_sends_no_update() {
     let update = watcher
         .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:80"])
         .await;
-    // Only the periodic repeats and the addition of `b` may cause updates.
+    // Only the addition of `b` and the periodic repeats may cause updates. Jitter shortens an interval by up to 10%.
     let intervals = (update.at - first.at).div_duration_f64(SETTINGS.interval.mul_f64(0.9));
     let max_updates = 1.0 + intervals;
     assert!(
@@ -135,13 +135,13 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
         .await;
     eprintln!("5,000 servers after {:?}", start.elapsed());
     assert_eq!(update.result.unwrap().servers.len(), 5_000);
-    let before = watcher.last().count;
+    let count_before = watcher.last().count;
     fixture.delete_prefix(PREFIX).await;
     let start = std::time::Instant::now();
     let update = watcher.wait_for_servers(&[]).await;
     eprintln!("all servers removed after {:?}", start.elapsed());
-    // The deletion is one update, never partial. Periodic repeats add at most one per 400 ms.
-    assert!(update.count - before <= 2 + (start.elapsed().as_millis() / 400) as u64);
+    // The deletion must cause a single update. The periodic repeats add one, plus at most one per 400 ms.
+    assert!(update.count - count_before <= 2 + (start.elapsed().as_millis() / 400) as u64);
     watcher.stop().await;
 }
 
@@ -165,7 +165,7 @@ async fn large_prefix_is_read_in_pages() {
 }
 
 #[tokio::test]
-async fn changes_are_reported_promptly() {
+async fn each_of_fifty_consecutive_changes_is_reported() {
     let fixture = EtcdFixture::start().await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.wait_for_servers(&[]).await;

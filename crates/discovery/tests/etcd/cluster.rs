@@ -42,6 +42,7 @@ async fn loss_of_quorum_is_an_error() {
     fixture.add("a", "192.0.2.1:80").await;
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
+    // Killing two successive leaders leaves one of the three members.
     fixture.kill_leader().await;
     fixture.kill_leader().await;
     watcher.wait_for_error().await;

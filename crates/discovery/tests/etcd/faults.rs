@@ -1,4 +1,4 @@
-//! Tests of etcd outages, restarts, compaction and hangs.
+//! Tests of etcd outages, restarts, hangs and compaction, which discards the history that a watch needs to catch up.
 
 use hafleet_discovery::etcd::Etcd;
 use hafleet_discovery::query::EtcdQuery;

@@ -34,7 +34,6 @@ pub(crate) struct EtcdFixture {
     members: Vec<Member>,
     ca_file: Option<PathBuf>,
     is_auth_enabled: bool,
-    /// Whether members serve the v2 API.
     is_v2_enabled: bool,
 }
 
@@ -212,7 +211,6 @@ impl EtcdFixture {
         self.members.iter().for_each(|member| member.signal("STOP"));
     }
 
-    /// Resumes all suspended members.
     pub(crate) fn thaw(&self) {
         self.members.iter().for_each(|member| member.signal("CONT"));
     }
@@ -307,11 +305,11 @@ impl EtcdFixture {
 
     /// Counts the established client connections in the kernel's TCP table (`proc_pid_net(5)`).
     fn connections(&self) -> usize {
-        let is_member = |text: &str| {
+        let is_member = |hex_address: &str| {
             self.members.iter().any(|member| match member.address {
                 IpAddr::V4(v4) => {
                     let address = u32::from_ne_bytes(v4.octets());
-                    text == format!("{address:08X}:{CLIENT_PORT:04X}")
+                    hex_address == format!("{address:08X}:{CLIENT_PORT:04X}")
                 }
                 IpAddr::V6(_) => false,
             })

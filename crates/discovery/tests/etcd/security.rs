@@ -22,13 +22,13 @@ async fn requires_a_password_and_read_permission() {
         SourceWatcher::spawn(Etcd::new(settings).servers(&fixture.query(prefix), SETTINGS))
     };
     let anonymous = EtcdSettings::default();
-    for mut other in [
+    for mut denied_watcher in [
         watch_with(anonymous, PREFIX),
         watch_with(fixture.settings(), "/hafleet/other/"),
     ] {
-        let error = other.wait_for_error().await;
+        let error = denied_watcher.wait_for_error().await;
         assert!(matches!(error, SourceError::Denied { .. }), "{error}");
-        other.stop().await;
+        denied_watcher.stop().await;
     }
     watcher.stop().await;
 }
@@ -85,7 +85,7 @@ async fn requires_a_client_certificate_and_a_trusted_ca() {
     let mut wrong_ca = watch_with(other_cluster.settings());
     let error = wrong_ca.wait_for_error().await;
     assert!(error.to_string().contains("certificate"), "{error}");
-    for other in [anonymous, without_ca, wrong_ca, watcher] {
-        other.stop().await;
+    for running in [anonymous, without_ca, wrong_ca, watcher] {
+        running.stop().await;
     }
 }

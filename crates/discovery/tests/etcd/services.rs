@@ -1,4 +1,4 @@
-//! Tests of services in the confd key layout.
+//! Tests of services: backends with a route or port that are defined by etcd keys, as for confd's HAProxy templates.
 
 use std::sync::Arc;
 
@@ -54,6 +54,7 @@ async fn services_are_updated_as_their_keys_change() {
         .put("/haproxy-test/tcp-services/db/internal_port", "2")
         .await;
     let response = wait_for_names(&mut watcher, &["db"]).await;
+    // `shop` is skipped until it has a port.
     assert_eq!(response.skipped[0].name, "/haproxy-test/services/shop");
     fixture.put("/haproxy-test/services/shop/port", "80").await;
     fixture

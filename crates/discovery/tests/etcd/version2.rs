@@ -1,4 +1,4 @@
-//! Tests of keys that were written with the v2 API.
+//! Tests of keys that were written with etcd's legacy v2 API, which stores them separately from v3 keys.
 
 use hafleet_discovery::SourceError;
 

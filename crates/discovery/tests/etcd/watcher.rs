@@ -78,7 +78,7 @@ impl SourceWatcher {
             .await
     }
 
-    /// Waits for an update whose count exceeds `count`.
+    /// Waits for a later update than the one with the sequence number `count`.
     pub(crate) async fn next_after(&mut self, count: u64) -> SourceUpdate {
         let update = self
             .updates

@@ -35,7 +35,7 @@ pub(super) struct CheckReconciler {
     /// The IDs of the existing checks, or `None` while they are unknown.
     ids: Option<BTreeMap<CheckKey, String>>,
     synced_at: Option<Instant>,
-    /// Whether unused checks may exist.
+    /// Whether unused checks may exist and have to be deleted (pruned).
     needs_pruning: bool,
     running: Option<CheckTask>,
     backoff: Backoff,
@@ -49,6 +49,7 @@ struct CheckTask {
 }
 
 enum TaskOutcome {
+    /// The checks that the task was given, and the result of creating or updating them.
     Synced(Vec<DesiredCheck>, CheckSyncResult),
     Pruned,
 }
@@ -79,7 +80,6 @@ impl CheckReconciler {
         self.ids.as_ref()
     }
 
-    /// Returns the reason why checks are missing.
     pub(super) fn error(&self) -> Option<&str> {
         self.error.as_deref()
     }
@@ -135,8 +135,8 @@ impl CheckReconciler {
             .retry_after
             .or((!is_complete).then_some(INITIAL_BACKOFF));
         if let Some(delay) = delay {
-            let at = Instant::now() + delay;
-            self.not_before = Some(self.not_before.map_or(at, |earlier| earlier.max(at)));
+            let retry_at = Instant::now() + delay;
+            self.not_before = Some(self.not_before.map_or(retry_at, |earlier| earlier.max(retry_at)));
         }
     }
 
@@ -152,8 +152,8 @@ impl CheckReconciler {
         self.not_before = Some(Instant::now() + self.backoff.next_delay());
     }
 
-    /// Schedules pruning if the records use health checks from an earlier leader's spec. Call this before writing,
-    /// because the write removes the references to those checks.
+    /// Schedules pruning if the records use health checks although the spec no longer has any, which means that an
+    /// earlier leader created them. Call this before writing, because the write removes the references to those checks.
     pub(super) fn detect_inherited_checks(&mut self, decisions: &Decisions) {
         let has_no_checks = decisions.checks.is_empty() && self.ids.is_none();
         if has_no_checks && any_uses_checks(&decisions.names) {
@@ -171,7 +171,7 @@ impl CheckReconciler {
     ) {
         let desired = &decisions.checks;
         if let Some(ids) = &mut self.ids {
-            // Obsolete checks are deleted later, after the records that use them.
+            // Only forget the IDs of obsolete checks here. Pruning deletes the checks once no record uses them.
             let previous_count = ids.len();
             ids.retain(|key, _| desired.iter().any(|check| check.key == *key));
             self.needs_pruning |= ids.len() < previous_count;
@@ -217,16 +217,16 @@ impl CheckReconciler {
 }
 
 /// Returns whether any record that this leader may write uses a health check.
-fn any_uses_checks(names: &[Decision]) -> bool {
-    names.iter().any(|decision| {
+fn any_uses_checks(decisions: &[Decision]) -> bool {
+    decisions.iter().any(|decision| {
         let mut sets = decision.current.sets.iter();
         decision.lease.may_write() && sets.any(|set| set.health_check.is_some())
     })
 }
 
 /// Returns whether this leader controls all names and no change is pending.
-fn are_settled(names: &[Decision]) -> bool {
-    names.iter().all(|decision| {
+fn are_settled(decisions: &[Decision]) -> bool {
+    decisions.iter().all(|decision| {
         matches!(decision.lease, Lease::Held | Lease::Free) && decision.action == Action::Skip
     })
 }

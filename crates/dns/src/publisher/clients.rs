@@ -1,4 +1,5 @@
-//! The clients of one zone. Names in the same zone can specify different TSIG keys, and each key needs its own client.
+//! The clients of one zone. Names in the same zone can specify different TSIG keys (the shared secrets that sign RFC
+//! 2136 updates), and each key needs its own client.
 
 use std::sync::Arc;
 
@@ -17,12 +18,13 @@ pub(super) struct ZoneClients {
     reader: Arc<dyn Provider>,
 }
 
-/// A client with a distinct identity.
+/// The client for one [identity](Provider::identity), such as a TSIG key.
 pub(super) struct ZoneClient {
     pub(super) provider: Arc<dyn Provider>,
     /// The spec zones that use this client's key.
     spec_zones: Vec<SpecZone>,
-    /// The backoff after a denial. It is only used if the zone has other clients.
+    /// The backoff after the provider denied this client access. A zone with one client uses the zone's backoff
+    /// instead.
     pub(super) retry: RetryState,
 }
 
@@ -35,10 +37,10 @@ impl ZoneClient {
         }
     }
 
-    /// Returns the error message if the client is backing off at `now`.
+    /// Returns the provider's "access denied" message if the client is still backing off at `now`.
     pub(super) fn denial(&self, now: Instant) -> Option<String> {
-        let (at, error) = self.retry.last_failure()?;
-        (now < at).then(|| error.to_string())
+        let (retry_at, error) = self.retry.last_failure()?;
+        (now < retry_at).then(|| error.to_string())
     }
 }
 
@@ -127,10 +129,10 @@ impl ZoneClients {
             Err(error @ ProviderError::Denied { .. }) => error,
             other => return other,
         };
-        let others = self.iter().map(|client| &client.provider);
-        let others = others.filter(|provider| !Arc::ptr_eq(provider, &self.reader));
-        let others: Vec<_> = others.cloned().collect();
-        for provider in others {
+        let providers = self.iter().map(|client| &client.provider);
+        let fallbacks = providers.filter(|provider| !Arc::ptr_eq(provider, &self.reader));
+        let fallbacks: Vec<_> = fallbacks.cloned().collect();
+        for provider in fallbacks {
             if let Ok(records) = provider.records().await {
                 self.reader = provider;
                 return Ok(records);

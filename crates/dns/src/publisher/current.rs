@@ -14,13 +14,13 @@ pub(super) fn published_nodes(
     fleet: &FleetName,
     nodes: &BTreeMap<NodeId, NodeObservation>,
 ) -> BTreeSet<NodeId> {
-    let serving = sets
+    let serving_sets = sets
         .iter()
         .filter(|set| set.policy != RoutingPolicy::Weighted(0))
         .collect::<Vec<_>>();
     let is_published = |id: &NodeId, node: &NodeObservation| {
         let node_identifier = Some(record_set_identifier(fleet, id.as_str()));
-        serving.iter().any(|set| {
+        serving_sets.iter().any(|set| {
             let has_address = |values: &BTreeSet<String>| {
                 let mut addresses = node.addresses.values();
                 addresses.any(|address| values.contains(&address.to_string()))
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use crate::record::RecordType;
 
-    fn nodes(ids: &[(&str, u8)]) -> BTreeMap<NodeId, NodeObservation> {
+    fn nodes(ids_and_last_octets: &[(&str, u8)]) -> BTreeMap<NodeId, NodeObservation> {
         let node = |last_octet: u8| NodeObservation {
             addresses: [(NodeAddress::Public, [192, 0, 2, last_octet].into())].into(),
             weight: 1,
@@ -75,7 +75,7 @@ mod tests {
             is_drained: false,
             probe: None,
         };
-        let nodes = ids.iter();
+        let nodes = ids_and_last_octets.iter();
         nodes
             .map(|(id, last_octet)| (NodeId::new(*id).unwrap(), node(*last_octet)))
             .collect()

@@ -1,4 +1,6 @@
 //! Decides what to do with each name in a zone. Performs no I/O and takes the time as an input.
+//!
+//! To *release* a name is to delete its records and its ownership record. *Drift* is a change made outside hafleet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,6 +28,7 @@ use crate::service::{NodeObservation, NodeSelection, select_nodes};
 
 pub(super) struct DecisionContext<'a> {
     pub(super) input: &'a PublicationInput,
+    /// The spec's names in this zone.
     pub(super) spec_names: &'a [PublishedName],
     /// Whether every zone in the spec has been looked up. Until then no name is released, because `spec_names` may be
     /// incomplete.
@@ -78,7 +81,6 @@ pub(super) enum Action {
 }
 
 impl Decision {
-    /// Returns the record changes of a write. Other actions have none.
     pub(super) fn changes(&self) -> &[Change] {
         match &self.action {
             Action::Write { changes, .. } => changes,
@@ -95,7 +97,7 @@ impl Decision {
         matches!(self.action, Action::Write { is_removal, .. } if is_removal)
     }
 
-    /// Returns the name's record sets after the action, or `None` if the action leaves undesired sets unchanged.
+    /// Returns the name's record sets after the action, or `None` if they differ from `desired` and are left unchanged.
     pub(super) fn resulting_sets(&self) -> Option<Vec<RecordSet>> {
         if self.action == Action::Release {
             return Some(Vec::new());
@@ -141,15 +143,16 @@ impl DecisionContext<'_> {
         } = self.input;
         let fleet = &claimant.fleet;
         let current = plan::current_records(&published.name, self.records);
-        let mut previous = published_nodes(&current.sets, fleet, nodes);
-        if previous.is_empty()
+        let mut previous_nodes = published_nodes(&current.sets, fleet, nodes);
+        // If the records were deleted externally, fall back to the nodes that this leader last wrote.
+        if previous_nodes.is_empty()
             && let Some(sets) = self.name_state(&published.name).written_sets()
         {
-            previous = published_nodes(sets, fleet, nodes);
+            previous_nodes = published_nodes(sets, fleet, nodes);
         }
-        let mut selection = select_nodes(nodes, &previous, published.min_published);
+        let mut selection = select_nodes(nodes, &previous_nodes, published.min_published);
         let excluded =
-            capacity::enforce_capacity(published, nodes, &previous, &mut selection, self.capacity);
+            capacity::enforce_capacity(published, nodes, &previous_nodes, &mut selection, self.capacity);
         let checks = self.usable_checks(published, &current);
         let wait_reason = self.missing_primary_check(published, &selection, &checks);
         let main_name = crate::record::normalize_name(&published.name);
@@ -170,7 +173,7 @@ impl DecisionContext<'_> {
                 }
             }
             let is_main = name == main_name;
-            // An alias has to wait only while its target does not exist.
+            // An alias has to wait only while its target, the main name, has no records.
             let wait_reason = wait_reason
                 .clone()
                 .filter(|_| is_main || current.sets.is_empty());
@@ -306,7 +309,7 @@ impl DecisionContext<'_> {
                 });
                 Vec::new()
             }
-            // The lease on a name that the fleet owns is still renewed.
+            // Continue without changes, so that the lease is still renewed if the fleet owns the name.
             Err(error) => {
                 held_back.push(error.to_string());
                 Vec::new()
@@ -336,14 +339,14 @@ impl DecisionContext<'_> {
                 .repeated_repairs(self.now)
                 .map(describe_repeated_drift),
         );
-        let is_due = match lease {
+        let is_write_due = match lease {
             Lease::Held => !changes.is_empty() || self.is_renewal_due(state),
             Lease::Acquirable => true,
             _ => !changes.is_empty(),
         };
-        // Rejected record changes were filtered out above, so this only suspends writes of the ownership record alone.
+        // After the provider rejects a write of the ownership record alone, such as a renewal, those writes pause.
         let is_suspended = changes.is_empty() && state.are_ownership_writes_suspended(self.now);
-        let action = match may_write && is_due && !is_suspended {
+        let action = match may_write && is_write_due && !is_suspended {
             true => Action::Write {
                 changes,
                 is_removal,
@@ -372,10 +375,10 @@ impl DecisionContext<'_> {
         current: &CurrentRecords,
     ) -> (Vec<Change>, bool) {
         let only_removals = changes.iter().collect::<BTreeSet<_>>() == removals.iter().collect();
-        let target = plan::apply_changes(current.sets.clone(), &removals);
+        let after_removals = plan::apply_changes(current.sets.clone(), &removals);
         let removals_first =
             (changes.is_empty() || only_removals || state.needs_separate_removals(self.now))
-                && state.rejection(&target, self.now).is_none();
+                && state.rejection(&after_removals, self.now).is_none();
         match removals_first && !removals.is_empty() {
             true => (removals, true),
             false => (changes, false),
@@ -428,8 +431,8 @@ impl DecisionContext<'_> {
         }
     }
 
-    /// Returns the spec's drift policy if `changes` would only revert an external modification. With `report`, the
-    /// drift remains until the desired records change.
+    /// Returns the spec's drift policy if `changes` would only revert an external modification. With the policy
+    /// `report`, the modification remains until the desired records change.
     fn drift(
         &self,
         state: &NameState,
@@ -484,7 +487,6 @@ impl DecisionContext<'_> {
     }
 }
 
-/// Returns the addresses of `nodes`, formatted as record values.
 fn node_addresses(
     nodes: &BTreeSet<NodeId>,
     observations: &BTreeMap<NodeId, NodeObservation>,

@@ -6,11 +6,11 @@ use hafleet_model::spec::Drift;
 use crate::lease::Lease;
 
 pub(super) fn describe_drift(drift: Drift) -> String {
-    let response = match drift {
+    let reaction = match drift {
         Drift::Report => "not reverting them, because `drift` is `report`",
         Drift::Repair => "reverting them",
     };
-    format!("records were modified externally; {response}")
+    format!("records were modified externally; {reaction}")
 }
 
 /// Describes a name that is hidden by the NS records of `subzone`.
@@ -20,9 +20,9 @@ pub(super) fn describe_delegation(subzone: &str) -> String {
     )
 }
 
-pub(super) fn describe_repeated_drift(times: usize) -> String {
+pub(super) fn describe_repeated_drift(repair_count: usize) -> String {
     format!(
-        "records are repeatedly modified externally (reverted {times} times within an hour); check \
+        "records are repeatedly modified externally (reverted {repair_count} times within an hour); check \
          for another program that manages them, such as Terraform or external-dns"
     )
 }

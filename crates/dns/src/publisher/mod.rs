@@ -50,7 +50,7 @@ pub struct PublicationInput {
     pub tls_ports: BTreeSet<u16>,
 }
 
-/// A zone as specified in the spec. Several of these can refer to the same provider zone.
+/// A zone as the spec refers to it. Different references, such as a name and an ID, can resolve to the same zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpecZone {
     pub(super) provider: DnsProvider,
@@ -74,6 +74,7 @@ pub struct Publisher {
     zones: Arc<dyn ZoneLookup>,
     budget: Budget,
     spec_zones: Vec<ZoneEntry>,
+    /// The reconciler of each zone, keyed by the provider's zone ID.
     reconcilers: BTreeMap<String, ZoneReconciler>,
     rng: StdRng,
 }
@@ -132,7 +133,7 @@ impl Publisher {
         self.report(input, &spec_names)
     }
 
-    /// Opens any new zones of the spec, and returns the spec's names grouped by zone ID.
+    /// Looks up the spec's new zones and drops unused ones. Returns the spec's names, grouped by zone ID.
     async fn prepare(&mut self, input: &PublicationInput) -> BTreeMap<String, Vec<PublishedName>> {
         let records = &input.publication.records;
         self.budget.set_rate(input.publication.requests_per_second);
@@ -182,6 +183,7 @@ impl Publisher {
         spec_names
     }
 
+    /// Looks up the zone at `index` in `spec_zones` and creates its reconciler, unless the zone is already open.
     async fn open_zone(&mut self, index: usize) {
         let Some(entry) = self.spec_zones.get_mut(index) else {
             return;
@@ -202,6 +204,7 @@ impl Publisher {
             .zones
             .open(&entry.spec_zone.provider, &entry.spec_zone.zone);
         match lookup.await {
+            // The ID is unchanged, so the existing reconciler still applies.
             Ok(provider) if entry.zone_id.as_deref() == Some(provider.zone()) => {}
             Ok(provider) => {
                 let zone = provider.zone().to_owned();

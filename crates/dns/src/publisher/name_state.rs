@@ -18,7 +18,8 @@ const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 /// This many repairs within `REPAIR_WINDOW` indicate that another program manages the same records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
 
-/// Which changes to a name may share a batch with other names. Each rejected batch escalates the isolation.
+/// Which changes to a name may share a batch with other names. One invalid change fails a whole batch, so each
+/// rejection isolates the batch's names further.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
     #[default]
@@ -51,15 +52,15 @@ struct Rejection {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameState {
-    /// The ownership that was last read or written.
+    /// The ownership record that this leader last read or wrote.
     observed: Option<Ownership>,
-    /// The time at which `observed` was first known.
+    /// The time at which this leader first saw the current value of `observed`.
     observed_since: Option<Instant>,
     /// The start of the last request that confirmed `observed`.
     confirmed_at: Option<Instant>,
     /// The ownership from this leader's last applied write, and the time at which it was sent.
     last_write: Option<(Ownership, Instant)>,
-    /// Writes with an unknown outcome, each of which replaces the ownership `base` with `next`.
+    /// Writes that were sent but whose outcome is unknown. Each replaces the expected ownership record with the next.
     unconfirmed_writes: Vec<UnconfirmedWrite>,
     /// The record sets after this leader's last write.
     written_sets: Option<Vec<RecordSet>>,
@@ -69,7 +70,7 @@ pub(super) struct NameState {
     /// The earliest time to retry a rejected write that changed only the ownership record.
     suspended_until: Option<Instant>,
     pub(super) isolation: Isolation,
-    /// This leader's last record change, with its ID while propagation is being polled.
+    /// This leader's last change to the records. The ID is `Some` only while the change's propagation is being polled.
     change: Option<(Option<ChangeId>, LastChange)>,
 }
 
@@ -89,18 +90,18 @@ impl NameState {
         change: None,
     };
 
-    /// Records the `ownership` returned by a read that started at `started` and has just finished. Returns whether the
-    /// read shows that one of this leader's unconfirmed writes was applied.
+    /// Records the `ownership` returned by a read that has just finished. Returns whether the read shows that one of
+    /// this leader's unconfirmed writes was applied.
     pub(super) fn observe_and_confirm_write(
         &mut self,
         ownership: Option<&Ownership>,
-        started: Instant,
+        read_started_at: Instant,
     ) -> bool {
         if self.observed.as_ref() != ownership || self.observed_since.is_none() {
             self.observed = ownership.cloned();
             self.observed_since = Some(Instant::now());
         }
-        self.confirmed_at = Some(started);
+        self.confirmed_at = Some(read_started_at);
         let applied = self
             .unconfirmed_writes
             .iter()
@@ -110,7 +111,7 @@ impl NameState {
         self.unconfirmed_writes
             .retain(|write| write.base.as_ref() == ownership);
         if let Some(next) = &applied {
-            self.last_write = Some((next.clone(), started));
+            self.last_write = Some((next.clone(), read_started_at));
         }
         applied.is_some()
     }
@@ -151,7 +152,7 @@ impl NameState {
             .retain(|at| now.saturating_duration_since(*at) < REPAIR_WINDOW);
     }
 
-    /// Returns the number of repairs in the last hour, if it is high enough to report.
+    /// Returns how often external modifications were reverted in the last hour, if that is often enough to report.
     pub(super) fn repeated_repairs(&self, now: Instant) -> Option<usize> {
         let repairs = self.repairs.iter();
         let recent = repairs.filter(|at| now.saturating_duration_since(**at) < REPAIR_WINDOW);

@@ -1,4 +1,5 @@
-//! The operator commands `hafleet dns plan`, `dns adopt` and `dns release`.
+//! The operator commands `hafleet dns plan` (preview the changes), `dns adopt` (take over a name that already has
+//! records) and `dns release` (delete a name's records and give up its ownership).
 
 use std::collections::BTreeSet;
 
@@ -16,10 +17,8 @@ use crate::record::normalize_name;
 /// A failure to adopt or release a name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OperationError {
-    /// The name is not in the spec, or its zone was not found.
     #[error("{name} is not a DNS name in the spec, or its zone was not found")]
     NoSuchName { name: String },
-    /// The name has records that hafleet must not modify.
     #[error(transparent)]
     Conflict(#[from] PlanError),
     /// Another leader or fleet holds the name.
@@ -173,19 +172,20 @@ impl ZoneReconciler {
                     .to_owned(),
             });
         }
-        let next = self.next_ownership(None, &input.claimant);
+        let new_ownership = self.next_ownership(None, &input.claimant);
         let adopted = CurrentRecords {
-            ownership: Some(next.clone()),
+            ownership: Some(new_ownership.clone()),
             ..current.clone()
         };
-        // The diffs are computed only for their errors: an invalid ownership record, or foreign record sets.
+        // Compute the diffs only for their errors: the first detects an invalid ownership record, the second foreign
+        // sets.
         if current.ownership_record.is_some() {
             plan::diff_records(name, &current, &[], &input.claimant.fleet)?;
         }
         plan::diff_records(name, &adopted, &[], &input.claimant.fleet)?;
         // Invalidate the cached records, so that the next round reads the zone.
         self.records = None;
-        let batch = plan::with_fence(name, &current, Vec::new(), &next).changes;
+        let batch = plan::with_fence(name, &current, Vec::new(), &new_ownership).changes;
         let spec_names = spec_names
             .iter()
             .filter(|spec_name| has_name(spec_name, name));
@@ -214,7 +214,7 @@ impl ZoneReconciler {
         {
             let current = plan::current_records(&name, &records);
             let holder = current.ownership.as_ref();
-            let unchanged = self
+            let unchanged_for = self
                 .names
                 .get(&name)
                 .map(NameState::unchanged_for)
@@ -222,7 +222,7 @@ impl ZoneReconciler {
             let lease = evaluate_lease(
                 &input.claimant,
                 holder,
-                unchanged,
+                unchanged_for,
                 input.publication.lease_ttl.duration(),
             );
             if let Some(holder) = holder.filter(|_| !lease.may_write()) {

@@ -1,4 +1,5 @@
-//! Verification reads of a zone. Status reports their results rather than the leader's own writes.
+//! A *read-back* reads the fleet's names from the provider again, after a write or while a member is unreachable.
+//! Status output shows the result of that read, rather than what the leader believes it wrote.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -28,32 +29,34 @@ pub(super) struct LastRead {
 }
 
 impl ZoneReconciler {
-    /// Returns when the fleet's names have to be read again, if that is before the next periodic read of the whole zone.
+    /// Returns the time of the next read-back, or `None` if the periodic read of the whole zone is sufficient.
     pub(super) fn read_back_due(&self, input: &PublicationInput) -> Option<Instant> {
-        let last = self.last_read.as_ref()?;
-        // Writes that are still pending go first.
-        if last.is_outdated {
+        let last_read = self.last_read.as_ref()?;
+        // After a write, read back immediately, unless further writes are pending: those are more urgent.
+        if last_read.is_outdated {
             return Some(if self.is_unfinished {
-                last.at + DEGRADED_INTERVAL
+                last_read.at + DEGRADED_INTERVAL
             } else {
-                last.at
+                last_read.at
             });
         }
-        // The first read waits too, so that it does not delay the removal of the unreachable member.
-        let since = self.degraded_since?.max(last.at);
-        // The reads of all zones together use at most half of the request budget.
+        // A member is unreachable. Wait a full interval even at first, so that the read does not delay removing that
+        // member.
+        let since = self.degraded_since?.max(last_read.at);
+        // Wait twice as long as the rate limit requires, so that read-backs of all zones use at most half of the
+        // budget.
         let records = input.publication.records.iter();
         let zones: BTreeSet<_> = records.map(|record| &record.zone).collect();
         let requests = self.zone_pages().min(self.name_pages()) * zones.len();
         let requests = u32::try_from(requests).unwrap_or(u32::MAX);
-        let budget = u32::from(input.publication.requests_per_second.max(1));
-        Some(since + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / budget))
+        let requests_per_second = u32::from(input.publication.requests_per_second.max(1));
+        Some(since + DEGRADED_INTERVAL.max(Duration::from_secs(2) * requests / requests_per_second))
     }
 
     /// Reads the fleet's names, or the whole zone if that takes fewer requests.
     pub(super) async fn read_back(&mut self) -> Result<(), ProviderError> {
-        let is_small = self.zone_pages() <= self.name_pages();
-        let Some(mut records) = self.records.clone().filter(|_| !is_small) else {
+        let is_full_read_cheaper = self.zone_pages() <= self.name_pages();
+        let Some(mut records) = self.records.clone().filter(|_| !is_full_read_cheaper) else {
             return self.read().await;
         };
         let names = self.names.keys();
@@ -75,7 +78,7 @@ impl ZoneReconciler {
         self.records.as_ref().map_or(0, Vec::len) / PAGE_SIZE + 1
     }
 
-    /// Returns the number of requests that a read of each name and of its ownership record takes.
+    /// Returns the cost of reading only the fleet's names: each name, its ownership record, and the zone apex.
     fn name_pages(&self) -> usize {
         self.names.len() * 2 + 1
     }

@@ -41,7 +41,7 @@ pub(super) struct ZoneReconciler {
     /// The start of the last full read.
     read_at: Option<Instant>,
     pub(super) last_read: Option<LastRead>,
-    /// The time since which some member has been unreachable.
+    /// The time since which at least one member has been unreachable, or `None` if all members are reachable.
     pub(super) degraded_since: Option<Instant>,
     /// The remaining time of another leader's lease on any of the fleet's names, in any zone, while this leader has no quorum.
     pub(super) rival_lease: Option<Duration>,
@@ -115,6 +115,7 @@ impl ZoneReconciler {
         {
             self.back_off(&error);
         }
+        // Clear the previous result first, because `decide` would report it as a lease on every acquirable name.
         self.rival_lease = None;
         self.decide(input, spec_names, all_zones_open);
         let leases = self
@@ -183,6 +184,7 @@ impl ZoneReconciler {
             self.read().await?;
         }
         self.decide(input, spec_names, all_zones_open);
+        // The cached ownership record of another writer may be stale, so read the zone before replacing that record.
         if !is_read_due && self.depends_on_other_writer() {
             self.read().await?;
             self.decide(input, spec_names, all_zones_open);
@@ -201,7 +203,7 @@ impl ZoneReconciler {
             // Decide again, so that the status is current and changes that waited for removals can follow.
             self.decide(input, spec_names, all_zones_open);
         }
-        // Verify after writing, because writes are more urgent.
+        // Read back after writing, because writes are more urgent.
         if self
             .read_back_due(input)
             .is_some_and(|at| at <= Instant::now())
@@ -244,6 +246,8 @@ impl ZoneReconciler {
         self.records = Some(records);
     }
 
+    /// Recomputes `decisions` from the cached records and updates `names` to match. Does nothing without cached
+    /// records.
     pub(super) fn decide(
         &mut self,
         input: &PublicationInput,
@@ -318,13 +322,13 @@ impl ZoneReconciler {
         });
         let read_at = self.read_at?;
         let mut expiries = expiries.peekable();
-        // Read more often while waiting for a lease, because its expiry is measured from when the last write was first
-        // observed.
+        // Read more often while waiting for a lease, because the wait starts only when a read shows the holder's last
+        // write.
         let interval = match expiries.peek() {
             Some(_) => FULL_READ_INTERVAL.min(lease_ttl / 4),
             None => FULL_READ_INTERVAL,
         };
-        // Ignore expiries before the last read, which did not confirm them.
+        // Ignore expiries before the last read: that read has already checked them, so reading again would not help.
         let expiries = expiries.filter(|at| *at > read_at);
         expiries.chain([read_at + interval]).min()
     }
@@ -349,13 +353,13 @@ impl ZoneReconciler {
             return now + MIN_ROUND_DELAY;
         }
         let renewal = renewal_interval(input.publication.lease_ttl.duration());
-        let held = self
+        let held_names = self
             .decisions
             .names
             .iter()
             .filter(|decision| decision.lease == Lease::Held)
             .filter_map(|decision| self.names.get(&decision.name));
-        let write_times = held
+        let write_times = held_names
             .filter(|state| !state.are_ownership_writes_suspended(now))
             .filter_map(NameState::last_write_at);
         let renewals = write_times.map(|written_at| written_at + renewal);
@@ -370,8 +374,8 @@ impl ZoneReconciler {
     }
 }
 
-/// The delay before the first status poll. Route 53 usually needs up to a minute (Amazon Route 53 API Reference,
-/// `ChangeResourceRecordSets`).
+/// The delay before the first status poll. Route 53 usually propagates a change within a minute (Amazon Route 53 API
+/// Reference, `ChangeResourceRecordSets`).
 const INITIAL_POLL_DELAY: Duration = Duration::from_secs(2);
 
 const MAX_POLL_DELAY: Duration = Duration::from_secs(16);
@@ -428,7 +432,7 @@ impl PendingChanges {
                     state.record_status(&pending.id, status);
                 }
                 if status == ChangeStatus::InSync {
-                    // Marks the change for removal below.
+                    // Reaching `MAX_POLLS` makes the `retain` call below drop the change.
                     pending.polls = MAX_POLLS;
                 }
             }

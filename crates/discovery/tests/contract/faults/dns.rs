@@ -114,20 +114,20 @@ async fn slow_name_server_is_an_error_only_after_the_timeout() {
 #[tokio::test]
 async fn dropped_queries_are_retried_and_never_cause_an_empty_response() {
     let mut fixture = fixture().await;
-    let all: Vec<_> = (1..=5).collect();
-    for number in &all {
+    let all_numbers: Vec<_> = (1..=5).collect();
+    for number in &all_numbers {
         fixture.add(*number).await;
     }
     fixture.set_mode(ServerMode::Dropping(30));
     let mut watcher = SourceWatcher::for_fixture(&fixture);
     for _ in 0..3 {
-        watcher.wait_for_servers::<DnsFixture>(&all).await;
+        watcher.wait_for_servers::<DnsFixture>(&all_numbers).await;
     }
     fixture.set_mode(ServerMode::Dropping(100));
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
     for update in &watcher.history {
-        assert!(update.result.is_err() || has_servers::<DnsFixture>(update, &all));
+        assert!(update.result.is_err() || has_servers::<DnsFixture>(update, &all_numbers));
     }
     watcher.stop().await;
 }
@@ -164,9 +164,9 @@ async fn fails_over_to_the_next_name_server() {
             ServerMode::Slow(EXCESSIVE_DELAY),
         ] {
             failing.set_mode(mode);
-            let before = watcher.next().await.count;
+            let count_before = watcher.next().await.count;
             // Wait for a poll that started after the mode changed.
-            watcher.wait_for(|update| update.count > before + 1).await;
+            watcher.wait_for(|update| update.count > count_before + 1).await;
         }
     }
     for update in &watcher.history {

@@ -24,7 +24,7 @@ fn watch_records(
     record: DnsRecord,
     settings: SourceSettings,
 ) -> SourceWatcher {
-    // The name is treated as fully qualified even without a trailing dot.
+    // Omit the trailing dot of `NAME`, because the source must treat the name as fully qualified anyway.
     SourceWatcher::spawn(Box::new(fixture.source_for("app.test", record, settings)))
 }
 
@@ -157,6 +157,7 @@ async fn srv_targets_are_resolved_to_servers() {
             )
         })
         .collect();
+    // Server ID, address and weight. SRV weight 0 becomes 1, and only the best (lowest) priority is used.
     let expected = [
         ("one.test:80", "192.0.2.1", 10),
         ("two.test:80:192.0.2.2", "192.0.2.2", 1),

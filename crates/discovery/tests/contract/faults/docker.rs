@@ -91,7 +91,7 @@ async fn reports_each_network_and_skips_host_networking() {
         return;
     };
     fixture.add(1).await;
-    // This connects the container to the network `more`.
+    // `change` connects the container to a second network, named `more`.
     fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
     fixture.run("hosts", &labels, &["--network=host"], "test");
@@ -120,13 +120,13 @@ async fn lost_containers_are_removed_only_after_the_engine_restarts() {
     fixture.start_outage().await;
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Unreachable { .. }), "{error}");
-    let before = watcher.next().await.count;
+    let last_count_during_outage = watcher.next().await.count;
     fixture.recover().await;
     watcher.wait_for_servers::<DockerFixture>(&[]).await;
     let before_restart = watcher
         .history
         .iter()
-        .filter(|update| update.count <= before);
+        .filter(|update| update.count <= last_count_during_outage);
     assert!(
         before_restart
             .filter(|update| update.result.is_ok())
@@ -165,7 +165,7 @@ fn server_count(update: &SourceUpdate) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_or_insecure_endpoint_is_an_error() {
     let temp_dir = TempDir::new().unwrap();
-    for (engine, fragment) in [
+    for (engine, expected_in_error) in [
         (DockerEngine::Socket(temp_dir.path().join("none")), "none"),
         (
             DockerEngine::Loopback("192.0.2.1:2375".parse().unwrap()),
@@ -175,7 +175,7 @@ async fn missing_or_insecure_endpoint_is_an_error() {
         let source = DockerSource::new(engine, SETTINGS);
         let mut watcher = SourceWatcher::spawn(Box::new(source));
         let error = watcher.wait_for_error().await.to_string();
-        assert!(error.contains(fragment), "{error}");
+        assert!(error.contains(expected_in_error), "{error}");
         watcher.stop().await;
     }
 }

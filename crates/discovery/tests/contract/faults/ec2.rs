@@ -228,7 +228,7 @@ async fn standby_instances_are_out_of_service() {
 async fn server_error_is_distinguished_from_unreachable() {
     let cloud = MockAws::start();
     let web = cloud.add_security_group("web");
-    // Six instances need a second page.
+    // With a page size of five, six instances need a second page, which `FailingPage` makes fail.
     for _ in 0..6 {
         cloud.launch_instance(&web, &[]);
     }
@@ -272,7 +272,7 @@ async fn throttled_sources_wait_at_least_an_interval() {
     let elapsed = start.elapsed();
     assert!(elapsed >= 2 * interval.mul_f64(0.9), "{elapsed:?}");
     let calls = cloud.proxy().actions().len() as u128;
-    // Each source has polled three times, and the faster one possibly once more.
+    // Each of the two sources polls at startup and then once per interval, less up to 10% jitter. Allow one extra poll.
     let max_calls = 2 * (2 + elapsed.as_millis() / interval.mul_f64(0.9).as_millis());
     assert!((6..=max_calls).contains(&calls), "{calls} in {elapsed:?}");
     first.stop().await;

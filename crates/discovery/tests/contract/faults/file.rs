@@ -13,9 +13,9 @@ use crate::fixture::{Fixture, SETTINGS};
 use crate::fixtures::FileFixture;
 use crate::watcher::{SourceWatcher, has_servers};
 
-async fn fixture(servers: u8) -> FileFixture {
+async fn fixture(server_count: u8) -> FileFixture {
     let mut fixture = FileFixture::start().await.unwrap();
-    for number in 1..=servers {
+    for number in 1..=server_count {
         fixture.add(number).await;
     }
     fixture
@@ -46,8 +46,8 @@ async fn invalid_file_is_an_error_until_it_is_replaced() {
 async fn partial_write_never_causes_a_partial_response() {
     let mut fixture = fixture(30).await;
     let mut watcher = watch_events(&fixture);
-    let all: Vec<_> = (1..=30).collect();
-    watcher.wait_for_servers::<FileFixture>(&all).await;
+    let all_numbers: Vec<_> = (1..=30).collect();
+    watcher.wait_for_servers::<FileFixture>(&all_numbers).await;
     for _ in 0..20 {
         let content = fixture.content();
         let (head, tail) = content.split_at(content.len() / 2);
@@ -58,10 +58,10 @@ async fn partial_write_never_causes_a_partial_response() {
         file.write_all(tail.as_bytes()).unwrap();
     }
     fixture.remove(30).await;
-    watcher.wait_for_servers::<FileFixture>(&all[..29]).await;
+    watcher.wait_for_servers::<FileFixture>(&all_numbers[..29]).await;
     for update in &watcher.history {
-        let is_complete = has_servers::<FileFixture>(update, &all)
-            || has_servers::<FileFixture>(update, &all[..29]);
+        let is_complete = has_servers::<FileFixture>(update, &all_numbers)
+            || has_servers::<FileFixture>(update, &all_numbers[..29]);
         assert!(update.result.is_err() || is_complete, "{update:?}");
     }
     watcher.stop().await;
@@ -103,7 +103,7 @@ async fn oversized_special_and_relative_files_are_errors() {
     let pipe = fixture.directory().join("pipe");
     let status = std::process::Command::new("mkfifo").arg(&pipe).status();
     assert!(status.unwrap().success());
-    for (path, fragment) in [
+    for (path, expected_in_error) in [
         (large, "larger"),
         (pipe, "regular"),
         (fixture.directory(), "regular"),
@@ -112,7 +112,7 @@ async fn oversized_special_and_relative_files_are_errors() {
         let source = FileSource::new(path, SETTINGS);
         let mut watcher = SourceWatcher::spawn(Box::new(source));
         let error = watcher.wait_for_error().await.to_string();
-        assert!(error.contains(fragment), "{error}");
+        assert!(error.contains(expected_in_error), "{error}");
         watcher.stop().await;
     }
 }
