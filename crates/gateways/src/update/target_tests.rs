@@ -8,7 +8,7 @@ fn replaced_file_is_pending_until_marked_loaded() {
     let path = dir.path().join("haproxy.cfg");
     let target = Target::lock(&path).unwrap();
     assert_eq!(target.text().unwrap(), None);
-    assert!(target.is_loaded(), "there is nothing to load");
+    assert!(target.is_loaded(), "a missing file needs no reload");
     target.replace(target.stage("one\n").unwrap()).unwrap();
     assert_eq!(target.text().unwrap().as_deref(), Some("one\n"));
     assert!(!target.is_loaded());
@@ -16,7 +16,7 @@ fn replaced_file_is_pending_until_marked_loaded() {
     let target = Target::lock(&path).unwrap();
     assert!(
         !target.is_loaded(),
-        "the marker survives until the next update"
+        "the reload is still pending when the next update locks the file"
     );
     target.mark_loaded().unwrap();
     assert!(target.is_loaded());

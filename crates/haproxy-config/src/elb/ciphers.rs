@@ -153,7 +153,7 @@ mod tests {
             ("Server-Defined-Cipher-Order", "true"),
             ("a b", "true"),
         ];
-        let custom = balancer_with_policy("own", &custom);
+        let custom = balancer_with_policy("custom", &custom);
         assert_eq!(
             tls_settings(&[&custom]),
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))

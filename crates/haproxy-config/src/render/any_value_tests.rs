@@ -32,7 +32,7 @@ fn invalid_value_is_reported_with_its_path() {
     for path in expected {
         assert!(
             paths.iter().any(|reported| reported == path),
-            "{path} in {paths:?}"
+            "no error at {path}; the errors are at {paths:?}"
         );
     }
 }
