@@ -1,4 +1,4 @@
-//! The fleet certificates that are installed on a node, and their paths.
+//! The paths on a node of the fleet certificates, which the fleet stores and replicates to every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

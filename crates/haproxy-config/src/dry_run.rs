@@ -1,8 +1,8 @@
 //! Rewrites a configuration so that HAProxy can report how it routes requests, without using the network.
 //!
 //! HAProxy itself evaluates all the rules, and only their environment changes: it listens on inherited sockets, servers
-//! are unreachable, and counters are removed. Each rule records its line number before it is evaluated, and the log
-//! line reports the last number.
+//! are unreachable, and counters are removed. Before each rule, an added line stores that rule's line number in a
+//! variable. The request log prints the last number stored, which identifies the rule that decided the request.
 
 mod lines;
 mod proxy;
@@ -95,7 +95,7 @@ pub struct DryRun {
     pub binds: Vec<DryRunBind>,
     /// The line of each frontend's `default_backend`.
     default_backend_lines: BTreeMap<String, usize>,
-    /// The proxy name and line of each difference.
+    /// Where the dry run can differ from production: the proxy name, the 1-based line and the kind of difference.
     differences: Vec<(String, usize, DryRunDifference)>,
 }
 
@@ -111,7 +111,7 @@ impl DryRun {
     /// Rewrites the complete configuration `text`. `certificate` is the quoted path of the certificate that all TLS
     /// binds serve.
     pub fn new(text: &str, certificate: &str) -> Self {
-        // Treat VIPs as ordinary listeners, whichever node holds them.
+        // Remove `transparent`, which marks VIP binds, so that they count as ordinary listeners on every node.
         let listeners = listeners_by_line(&text.replace(" transparent", ""));
         let source_lines: Vec<_> = text.lines().collect();
         let mut lines = Lines::default();
@@ -142,8 +142,8 @@ impl DryRun {
                 "global" => {
                     lines.copy(section.line, header);
                     lines.copy_matching(&section, |words| {
-                        let word = words.iter().find(|word| **word != "no");
-                        !word.is_some_and(|word| PROCESS_KEYWORDS.contains(word))
+                        let keyword = words.iter().find(|keyword| **keyword != "no");
+                        !keyword.is_some_and(|keyword| PROCESS_KEYWORDS.contains(keyword))
                     });
                 }
                 // The lines before the first section, which have no header.
@@ -164,12 +164,12 @@ impl DryRun {
     /// # Errors
     /// Fails if no frontend listens there, or if several do.
     pub fn socket_for(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
-        let has_port = |bind: &&(usize, &DryRunBind)| {
+        let listens_on_port = |bind: &&(usize, &DryRunBind)| {
             let mut listeners = bind.1.listeners.iter();
             listeners.any(|listener| listener.port == port)
         };
         let candidates: Vec<_> = self.binds.iter().enumerate().collect();
-        let candidates: Vec<_> = candidates.iter().filter(has_port).collect();
+        let candidates: Vec<_> = candidates.iter().filter(listens_on_port).collect();
         let find_by_address = |address: Option<IpAddr>| {
             let is_match =
                 |listener: &Listener| (listener.port, listener.address) == (port, address);
@@ -205,7 +205,7 @@ impl DryRun {
         self.default_backend_lines.get(frontend).copied()
     }
 
-    /// Returns the differences from production in the sections of `proxies`, with their 1-based lines.
+    /// Returns the 1-based line and kind of each difference from production in `proxies`, a frontend and its backend.
     pub fn differences<'a>(
         &'a self,
         proxies: [&'a str; 2],
@@ -216,7 +216,7 @@ impl DryRun {
     }
 }
 
-/// Returns a copy of `map` with all route percentages set to 0, for a dry run.
+/// Returns a copy of `map` in which each route's percentage of requests (key `share:INDEX`) is 0, for a dry run.
 pub fn without_percentages(map: &RenderedMap) -> RenderedMap {
     let entries = map.entries.iter().map(|(key, value)| {
         let value = match key.starts_with("share:") {

@@ -13,7 +13,7 @@ use crate::text::{Bind, split};
 /// The bind options that name a file or directory (Configuration Manual, section 5.1).
 const FILE_OPTIONS: [&str; 4] = ["crt", "crt-list", "ca-file", "crl-file"];
 
-/// The binds that HAProxy must start without: the reason for each, by 0-based line and address.
+/// The binds that HAProxy must start without. Maps a 0-based line number to each failing address on it and the reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnavailableBinds(BTreeMap<usize, BTreeMap<String, String>>);
 
@@ -33,9 +33,9 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that depend on a missing file. `missing` returns the missing path, which is its
-    /// argument or a file listed in it.
-    pub fn add_missing_files(&mut self, text: &str, missing: impl Fn(&Path) -> Option<PathBuf>) {
+    /// Records the binds in `text` that depend on a missing file. `find_missing` gets each path on a bind, and returns
+    /// that path if it is missing, or else a missing file that it lists, as a crt-list does.
+    pub fn add_missing_files(&mut self, text: &str, find_missing: impl Fn(&Path) -> Option<PathBuf>) {
         for (index, line) in text.lines().enumerate() {
             let bind_addresses = addresses(line);
             let words = if bind_addresses.is_empty() {
@@ -47,7 +47,7 @@ impl UnavailableBinds {
                 .windows(2)
                 .filter(|pair| FILE_OPTIONS.contains(&pair[0].as_str()));
             let mut paths = file_options.map(|pair| Path::new(&pair[1]));
-            if let Some(path) = paths.find_map(&missing) {
+            if let Some(path) = paths.find_map(&find_missing) {
                 let reason = format!("{} does not exist", path.display());
                 for address in bind_addresses {
                     self.record(index, address, &reason);
@@ -56,7 +56,8 @@ impl UnavailableBinds {
         }
     }
 
-    /// Records the binds in `text` that HAProxy's `output` reports for the file `config`. Returns whether any is new.
+    /// Records the binds that the alerts in HAProxy's `output` blame, where `text` is the content of the file `config`.
+    /// Returns whether any bind was newly recorded.
     pub fn add_from_alerts(&mut self, text: &str, config: &Path, output: &str) -> bool {
         let lines: Vec<_> = text.lines().collect();
         let mut has_new = false;
@@ -91,10 +92,10 @@ impl UnavailableBinds {
         for (index, line) in text.lines().enumerate() {
             match self.0.get(&index) {
                 None => result.push_str(line),
-                Some(missing) => {
+                Some(unavailable) => {
                     let bind_addresses = addresses(line).into_iter();
                     let kept: Vec<_> = bind_addresses
-                        .filter(|address| !missing.contains_key(*address))
+                        .filter(|address| !unavailable.contains_key(*address))
                         .collect();
                     match kept.is_empty() {
                         true => result.push_str("    # bind omitted: currently unavailable"),
@@ -124,36 +125,36 @@ fn with_addresses(line: &str, replacements: &[&str]) -> String {
     line.replacen(&addresses(line).join(","), &replacements.join(","), 1)
 }
 
-/// Returns the line numbers and addresses that an alert refers to.
+/// Returns the 0-based line and the address of each bind that an alert refers to.
 ///
-/// With `[FILE:12]`, these are all addresses on that line, or only the one that the alert also gives in brackets.
-/// Before 2.6, alerts have no line number, and every bind that overlaps the bracketed address matches.
+/// An alert with `[FILE:12]` refers to all addresses on line 12, unless it also gives one `[ADDRESS:PORT]`. Before
+/// HAProxy 2.6, alerts have no line number, so every bind that overlaps `[ADDRESS:PORT]` matches.
 fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, String)> {
     let file_prefix = format!("[{}:", config.display());
-    let number = message.split_once(&file_prefix).and_then(|(_, rest)| {
-        let (number, _) = rest.split_once(']')?;
-        number.parse::<usize>().ok()?.checked_sub(1)
+    let alert_line = message.split_once(&file_prefix).and_then(|(_, rest)| {
+        let (alert_line, _) = rest.split_once(']')?;
+        alert_line.parse::<usize>().ok()?.checked_sub(1)
     });
-    let socket = message
+    let alert_socket = message
         .rsplit_once('[')
         .and_then(|(_, rest)| rest.split_once(']')?.0.parse::<SocketAddr>().ok());
     let overlaps = |line: &str, address: &str| {
         let listeners = listeners_in_line(&with_addresses(line, &[address]));
-        socket.is_some_and(|socket| listeners.iter().any(|listener| listener.overlaps(socket)))
+        alert_socket.is_some_and(|alert_socket| listeners.iter().any(|listener| listener.overlaps(alert_socket)))
     };
     let numbered = lines.iter().enumerate();
-    let candidates = numbered.filter(|(index, _)| number.is_none_or(|number| number == *index));
+    let candidates = numbered.filter(|(index, _)| alert_line.is_none_or(|alert_line| alert_line == *index));
     candidates
         .flat_map(|(index, line)| {
-            let written = addresses(line);
-            let exact: Vec<_> = written
+            let line_addresses = addresses(line);
+            let overlapping: Vec<_> = line_addresses
                 .iter()
                 .filter(|address| overlaps(line, address))
                 .copied()
                 .collect();
-            let chosen = match (exact.is_empty(), number) {
-                (true, Some(_)) => written,
-                _ => exact,
+            let chosen = match (overlapping.is_empty(), alert_line) {
+                (true, Some(_)) => line_addresses,
+                _ => overlapping,
             };
             chosen
                 .into_iter()

@@ -1,4 +1,4 @@
-//! Tests of locking and replacing the configuration file, and of its pending-reload marker.
+//! Tests of locking and replacing `haproxy.cfg`, and of the marker file that exists until HAProxy has loaded it.
 
 use super::*;
 

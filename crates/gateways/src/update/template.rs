@@ -62,13 +62,13 @@ impl Template {
         }
     }
 
-    /// Returns whether this is the built-in template and can use none of the instances.
+    /// Returns whether this is the built-in template and no instance has the private IPv4 address that it requires.
     pub(super) fn would_have_no_servers(&self, inventory: &Inventory) -> bool {
         let mut instances = inventory.instances.iter();
         self.text == BUILT_IN && instances.all(|instance| instance.private_ip.is_none())
     }
 
-    /// Renders the configuration deterministically. The template is in Mako, or in the Jinja syntax of spec templates.
+    /// Renders the configuration deterministically. A Mako template is first translated to Jinja, the native syntax.
     pub(super) fn render(
         &self,
         inventory: &Inventory,
@@ -93,9 +93,9 @@ impl Template {
             certificates: None,
         };
         template.expand(sandbox).map_err(|error| {
-            let line = error.line.map(|line| format!(":{line}"));
-            let line = line.unwrap_or_default();
-            UpdateError::invalid(format_args!("{}{line}: {error}", self.name))
+            let line_suffix = error.line.map(|line_suffix| format!(":{line_suffix}"));
+            let line_suffix = line_suffix.unwrap_or_default();
+            UpdateError::invalid(format_args!("{}{line_suffix}: {error}", self.name))
         })
     }
 }

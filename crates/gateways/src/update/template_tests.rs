@@ -1,4 +1,4 @@
-//! Tests of native, Mako, built-in and documented templates, with all instances in the group `web`.
+//! Tests of Jinja, Mako, built-in and documented templates. All test instances are in the security group `web`.
 
 use hafleet_aws::SecurityGroup;
 
@@ -117,10 +117,10 @@ ${HOME} X_Y
     assert_eq!(render(template, instances()).unwrap(), expected);
     let with_bom_and_crlf = format!("\u{feff}{}", template.replace('\n', "\r\n"));
     assert_eq!(render(&with_bom_and_crlf, instances()).unwrap(), expected);
-    // The engine's errors refer to the original line numbers.
-    let missing = format!("{template}\n${{instances['web'][0].tags['none']}}");
-    let line = missing.lines().count();
-    let error = render(&missing, instances()).unwrap_err().to_string();
+    // Mako is translated to Jinja, but errors must still give the line number in the Mako source.
+    let with_missing_tag = format!("{template}\n${{instances['web'][0].tags['none']}}");
+    let line = with_missing_tag.lines().count();
+    let error = render(&with_missing_tag, instances()).unwrap_err().to_string();
     assert!(error.contains(&format!("x.j2:{line}:")), "{error}");
 }
 
@@ -152,9 +152,9 @@ fn tags_cannot_inject_lines() {
 fn built_in_template_has_one_server_per_address() {
     let mut without_address = instance(3, &[]);
     without_address.private_ip = None;
-    let instances = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
+    let partly_addressed = inventory(vec![instance(1, &[]), instance(2, &[]), without_address]);
     let text = Template::built_in()
-        .render(&instances, &Sandbox::none(), |_| {})
+        .render(&partly_addressed, &Sandbox::none(), |_| {})
         .unwrap();
     let servers: Vec<_> = text
         .lines()

@@ -33,14 +33,14 @@ impl Lines {
     ) {
         for (number, line) in &section.lines {
             let words = plain_words(line);
-            let is_condition = words.first().is_some_and(|word| word.starts_with('.'));
-            if is_condition || filter(&words) {
+            let is_conditional_directive = words.first().is_some_and(|word| word.starts_with('.'));
+            if is_conditional_directive || filter(&words) {
                 self.copy(*number, line);
             }
         }
     }
 
-    /// Copies only the conditional directives of `section`, because a block may extend beyond the section.
+    /// Copies only directives such as `.if` and `.endif`, because their counterparts may be in another section.
     pub(super) fn copy_conditionals(&mut self, section: &Section<'_>) {
         self.copy_matching(section, |_| false);
     }

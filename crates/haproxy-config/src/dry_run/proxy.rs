@@ -1,4 +1,7 @@
 //! Rewrites `defaults`, `frontend`, `backend` and `listen` sections for a dry run.
+//!
+//! Three HAProxy variables hold line numbers of the original: `hafleet_chosen_by` for the last `use_backend` rule
+//! evaluated, `hafleet_ruled_by` for the last other rule, and `hafleet_refused_by` for a connection's rejection.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +10,7 @@ use super::{DryRun, DryRunBind, DryRunDifference, SOCKET_VAR_PREFIX};
 use crate::render::{Listener, is_blocklist_line};
 use crate::text::{Section, plain_words};
 
-/// The log format: client port, termination state, frontend, backend, server, and the lines of the last `use_backend`
-/// rule and the last other rule that were evaluated.
+/// The log format: client port, termination state, frontend, backend, server, and two of the variables above.
 const LOG_FORMAT: &str = r#"    log-format "%cp %ts %f %b %s %[var(txn.hafleet_chosen_by)] %[var(txn.hafleet_ruled_by)]""#;
 
 /// The keywords for server connections, connection limits and logging. A dry run drops them.
@@ -70,7 +72,7 @@ impl DryRun {
     ) {
         let is_frontend = ["frontend", "listen"].contains(&section.kind());
         if is_frontend {
-            // A connection that is rejected before it has a stream is not logged, so the rejection is deferred to here.
+            // HAProxy does not log connection-level rejections, so those rules only set a variable and these reject.
             lines.add("    tcp-request content set-var(txn.hafleet_ruled_by) var(sess.hafleet_refused_by)");
             lines
                 .add("    tcp-request content reject if { var(sess.hafleet_refused_by) -m found }");
@@ -107,7 +109,7 @@ impl DryRun {
                         );
                     }
                 }
-                // Such a rule would see the upstream proxy's address, which a dry run does not have.
+                // This rule would test the address of the proxy that sends the PROXY header, and a dry run has none.
                 ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
                 _ => self.rewrite_line(lines, (*number, line), &words, section, &mut state),
             }
@@ -249,7 +251,7 @@ impl DryRun {
     }
 }
 
-/// Returns a condition that never matches, but stores the line `number` in `variable`.
+/// Returns a condition that never matches, but whose evaluation stores the line `number` in `variable`.
 fn line_marker(variable: &str, number: usize) -> String {
     format!("if {{ int({number}),set-var(txn.{variable}) -m found }} {{ always_false }}")
 }

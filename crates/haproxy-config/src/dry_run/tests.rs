@@ -71,8 +71,8 @@ backend app
 "#;
     assert_eq!(run.text, expected);
     // The expected line numbers refer to the input `text`.
-    let line = expected.lines().position(|line| line.contains("deny if"));
-    assert_eq!(run.lines[line.unwrap()], 17);
+    let deny_line_index = expected.lines().position(|deny_line_index| deny_line_index.contains("deny if"));
+    assert_eq!(run.lines[deny_line_index.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
     let differences: Vec<_> = run.differences(["web", "app"]).collect();
     let expected = [
@@ -88,14 +88,14 @@ fn conditional_section_is_closed_inside_its_block() {
     let text = run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
     // `timeout tarpit` is the last line that a dry run appends to each section.
-    let ends = text.match_indices("timeout tarpit").map(|(at, _)| at);
-    let ends: Vec<_> = ends.collect();
-    let (else_, last) = (text.find(".else").unwrap(), text.rfind(".endif").unwrap());
+    let section_ends = text.match_indices("timeout tarpit").map(|(offset, _)| offset);
+    let section_ends: Vec<_> = section_ends.collect();
+    let (else_offset, last_endif_offset) = (text.find(".else").unwrap(), text.rfind(".endif").unwrap());
     assert!(
-        ends[0] < else_ && ends[1] < last && ends.len() == 2,
+        section_ends[0] < else_offset && section_ends[1] < last_endif_offset && section_ends.len() == 2,
         "{text}"
     );
-    assert!(text.find(" .endif").unwrap() < ends[1], "{text}");
+    assert!(text.find(" .endif").unwrap() < section_ends[1], "{text}");
 }
 
 #[test]

@@ -31,7 +31,7 @@ const LEGACY_CIPHERS: [&str; 6] = [
     "AES256-SHA",
 ];
 
-/// OpenSSL rejects TLS 1.0 and 1.1 at any higher security level.
+/// Appended to a cipher string to allow TLS 1.0 and 1.1, which OpenSSL rejects at any higher security level.
 const LEGACY_SECURITY_LEVEL: &str = "@SECLEVEL=0";
 
 type BalancerListener<'s> = (&'s LoadBalancer, &'s Listener);
@@ -67,22 +67,22 @@ fn listener_tls_settings((balancer, listener): BalancerListener<'_>) -> (TlsVers
     )
 }
 
-/// Returns the minimum TLS version and the ciphers of `policy`. AWS has one attribute per cipher, under its OpenSSL
-/// name. An empty list means OpenSSL's defaults.
+/// Returns the minimum TLS version and the ciphers of `policy`; no ciphers means OpenSSL's defaults. A policy refers to
+/// a predefined policy, or else has one attribute per protocol and per cipher (under its OpenSSL name).
 pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
     let predefined = Some(policy.name.as_str()).filter(|name| SECURITY_POLICIES.contains(name));
-    let reference = policy.attribute(Policy::REFERENCE).or(predefined);
+    let predefined_name = policy.attribute(Policy::REFERENCE).or(predefined);
     let all_ciphers = || [TLS_1_2_2017_CIPHERS.as_slice(), LEGACY_CIPHERS.as_slice()].concat();
-    match reference {
+    match predefined_name {
         Some("ELBSecurityPolicy-TLS-1-1-2017-01") => (TlsVersion::V1_1, all_ciphers()),
-        // An unknown policy name gets the strictest settings.
+        // `SECURITY_POLICIES[0]` is the TLS 1.2 policy, the strictest. Unknown policy names get the same settings.
         Some(name) if name == SECURITY_POLICIES[0] || !SECURITY_POLICIES.contains(&name) => {
             (TlsVersion::V1_2, TLS_1_2_2017_CIPHERS.to_vec())
         }
         Some(_) => (TlsVersion::V1_0, all_ciphers()),
         None => {
             let is_enabled = |name| policy.attribute(name) == Some("true");
-            let oldest = match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {
+            let min_version_enabled = match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {
                 (true, _) => TlsVersion::V1_0,
                 (false, true) => TlsVersion::V1_1,
                 (false, false) => TlsVersion::V1_2,
@@ -90,17 +90,17 @@ pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
             let enabled = policy.attributes.iter();
             let enabled = enabled.filter(|attribute| attribute.value == "true");
             let enabled = enabled.map(|attribute| attribute.name.as_str());
-            (oldest, enabled.filter(|name| is_cipher(name)).collect())
+            (min_version_enabled, enabled.filter(|name| is_cipher(name)).collect())
         }
     }
 }
 
 fn is_cipher(name: &str) -> bool {
-    let is_other = ["Protocol-", "Server-"]
+    let is_non_cipher_attribute = ["Protocol-", "Server-"]
         .iter()
         .any(|prefix| name.starts_with(prefix));
-    let allowed = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    !is_other && !name.is_empty() && !name.starts_with('-') && name.chars().all(allowed)
+    let is_cipher_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
+    !is_non_cipher_attribute && !name.is_empty() && !name.starts_with('-') && name.chars().all(is_cipher_char)
 }
 
 #[cfg(test)]
@@ -128,24 +128,24 @@ mod tests {
     }
 
     fn tls_settings(balancers: &[&LoadBalancer]) -> (TlsVersion, Option<String>) {
-        let listeners = balancers.iter().map(|item| (*item, &item.listeners[0]));
+        let listeners = balancers.iter().map(|balancer| (*balancer, &balancer.listeners[0]));
         (min_version(listeners.clone()), ciphers(listeners))
     }
 
     #[test]
     fn policies_choose_versions_and_ciphers() {
-        let reference = "Reference-Security-Policy";
+        let reference_attribute = "Reference-Security-Policy";
         let strict =
-            balancer_with_policy("mine", &[(reference, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
+            balancer_with_policy("mine", &[(reference_attribute, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
         let (version, cipher_string) = tls_settings(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
         assert_eq!(cipher_string.unwrap(), TLS_1_2_2017_CIPHERS.join(":"));
-        let old = balancer_with_policy("ELBSecurityPolicy-2016-08", &[]);
-        let (version, cipher_string) = tls_settings(&[&old]);
+        let legacy = balancer_with_policy("ELBSecurityPolicy-2016-08", &[]);
+        let (version, cipher_string) = tls_settings(&[&legacy]);
         assert_eq!(version, TlsVersion::V1_0);
         assert!(cipher_string.unwrap().ends_with("AES256-SHA:@SECLEVEL=0"));
         // Listeners that share a port get the intersection of their policies.
-        assert_eq!(tls_settings(&[&old, &strict]).0, TlsVersion::V1_2);
+        assert_eq!(tls_settings(&[&legacy, &strict]).0, TlsVersion::V1_2);
         let custom = [
             ("Protocol-TLSv1.2", "true"),
             ("AES128-SHA256", "true"),
@@ -159,22 +159,22 @@ mod tests {
             (TlsVersion::V1_2, Some("AES128-SHA256".into()))
         );
         assert_eq!(
-            tls_settings(&[&old, &custom]).1.as_deref(),
+            tls_settings(&[&legacy, &custom]).1.as_deref(),
             Some("AES128-SHA256")
         );
         assert_eq!(tls_settings(&[&balancer_with_policy("none", &[])]).1, None);
         // Without a policy, or with an unknown policy in a stored spec, legacy versions and ciphers are disabled.
-        let mut bare = balancer_with_policy("none", &[]);
-        bare.policies.clear();
-        for secure in [
-            bare,
+        let mut without_policy = balancer_with_policy("none", &[]);
+        without_policy.policies.clear();
+        for balancer in [
+            without_policy,
             balancer_with_policy(
                 "mine",
-                &[(reference, "ELBSecurityPolicy-TLS13-1-2-2021-06")],
+                &[(reference_attribute, "ELBSecurityPolicy-TLS13-1-2-2021-06")],
             ),
         ] {
             assert_eq!(
-                tls_settings(&[&secure]),
+                tls_settings(&[&balancer]),
                 (TlsVersion::V1_2, Some(TLS_1_2_2017_CIPHERS.join(":")))
             );
         }

@@ -120,27 +120,27 @@ impl ListenerPosition {
         (balancer, &balancer.listeners[self.listener_index])
     }
 
-    /// Returns why this listener cannot share its port with `others`. ELB clients receive this text: do not reword it.
+    /// Returns why this listener cannot share a port with `others`. Do not reword the text, which ELB clients receive.
     fn port_conflict(self, spec: &Spec, others: &[Self]) -> Option<String> {
         let (balancer, listener) = self.resolve(spec);
-        let (first, first_listener) = others.first()?.resolve(spec);
+        let (first_balancer, first_listener) = others.first()?.resolve(spec);
         let port = listener.port;
-        if first.name == balancer.name {
+        if first_balancer.name == balancer.name {
             return Some(format!("port {port} has a listener already"));
         }
         let can_share = listener.protocol.is_http() && first_listener.protocol == listener.protocol;
         if !can_share {
             return Some(format!(
                 "port {port} is taken by load balancer {}, for {}: only load balancers that read requests, all with TLS or all without, can share a port; take another one",
-                first.name,
+                first_balancer.name,
                 first_listener.protocol.as_str()
             ));
         }
-        let has_name = !balancer.hosts.is_empty() || balancer.dns_name(spec).is_some();
-        (!has_name).then(|| {
+        let has_host_name = !balancer.hosts.is_empty() || balancer.dns_name(spec).is_some();
+        (!has_host_name).then(|| {
             format!(
                 "port {port} is taken by load balancer {}, and nothing tells whose a request would be: give this one `hosts`, publish a wildcard such as *.lb.example.com in dns.records, or take another port",
-                first.name
+                first_balancer.name
             )
         })
     }
@@ -189,8 +189,8 @@ fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend 
             }));
         }
     }
-    let idle = listeners().map(|(balancer, _)| balancer.attributes.idle_timeout);
-    let idle = idle.max().map(seconds);
+    let idle_timeout = listeners().map(|(balancer, _)| balancer.attributes.idle_timeout);
+    let idle_timeout = idle_timeout.max().map(seconds);
     let mut raw = match mode {
         Mode::Http => vec![
             "option forwardfor".to_owned(),
@@ -202,8 +202,8 @@ fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend 
         ],
         Mode::Tcp => Vec::new(),
     };
-    let mut logs = listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
-    if logs.any(|log| log.enabled) {
+    let mut access_logs = listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
+    if access_logs.any(|log| log.enabled) {
         raw.extend(log_format::directives(mode == Mode::Http));
     }
     Frontend {
@@ -215,8 +215,8 @@ fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend 
             http3: false,
         }],
         timeouts: Timeouts {
-            client: idle,
-            http_keep_alive: idle.filter(|_| mode == Mode::Http),
+            client: idle_timeout,
+            http_keep_alive: idle_timeout.filter(|_| mode == Mode::Http),
             ..Timeouts::default()
         },
         routes,
@@ -244,7 +244,7 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
         policy.policy_type == Policy::PROXY_PROTOCOL
             && policy.attribute("ProxyProtocol") != Some("false")
     });
-    let server = |name: &str, address: &str| Server {
+    let static_server = |name: &str, address: &str| Server {
         name: name.to_owned(),
         address: address.to_owned(),
         port: listener.instance_port,
@@ -258,26 +258,27 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
     };
     // EC2 instances are resolved by discovery sources. Other instances become static servers.
     let mut servers = Vec::new();
-    let mut ids = Vec::new();
+    let mut ec2_ids = Vec::new();
     for instance in &balancer.instances {
         match Instance::parse(instance) {
-            Some(Instance::Ec2(id)) => ids.push(id.to_owned()),
-            Some(Instance::Address(address)) => servers.push(Arc::new(server(instance, address))),
+            Some(Instance::Ec2(id)) => ec2_ids.push(id.to_owned()),
+            Some(Instance::Address(address)) => servers.push(Arc::new(static_server(instance, address))),
             Some(Instance::Named(name)) => {
                 let mut existing = spec.backends.iter().flat_map(|backend| &backend.servers);
                 let existing = existing.find(|existing| existing.name == name);
-                servers.extend(existing.map(|existing| Arc::new(server(name, &existing.address))));
+                servers.extend(existing.map(|existing| Arc::new(static_server(name, &existing.address))));
             }
             None => {}
         }
     }
-    let ec2 = |source: Ec2Source| {
+    let ec2_sources = |source: Ec2Source| {
         let source = Ec2Source {
             port: Some(listener.instance_port),
             ..source
         };
-        // If two sources find the same instance, the first wins, so the zero-weight source comes first.
-        let without_weight = (!balancer.except_subnets.is_empty()).then(|| {
+        // Instances in `except_subnets` get weight 0. That source is listed first, because the first to find an
+        // instance wins.
+        let excluded_subnets_source = (!balancer.except_subnets.is_empty()).then(|| {
             let subnets = ("subnet-id".to_owned(), balancer.except_subnets.clone());
             Ec2Source {
                 filters: source
@@ -290,31 +291,31 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
                 ..source.clone()
             }
         });
-        without_weight.into_iter().chain([source]).map(Source::Ec2)
+        excluded_subnets_source.into_iter().chain([source]).map(Source::Ec2)
     };
-    ids.sort();
-    let by_id = ids.chunks(MAX_FILTER_VALUES).flat_map(|ids| {
-        ec2(Ec2Source {
-            filters: [("instance-id".to_owned(), ids.to_vec())].into(),
+    ec2_ids.sort();
+    let by_id = ec2_ids.chunks(MAX_FILTER_VALUES).flat_map(|ec2_ids| {
+        ec2_sources(Ec2Source {
+            filters: [("instance-id".to_owned(), ec2_ids.to_vec())].into(),
             ..Ec2Source::default()
         })
     });
     let by_group = balancer.auto_scaling_group.iter().flat_map(|group| {
-        ec2(Ec2Source {
+        ec2_sources(Ec2Source {
             auto_scaling_groups: vec![group.clone()],
             ..Ec2Source::default()
         })
     });
     let (cookie, raw) = stickiness(balancer, listener);
     let check = balancer.effective_health_check();
-    let idle = seconds(balancer.attributes.idle_timeout);
+    let idle_timeout = seconds(balancer.attributes.idle_timeout);
     Backend {
         balance: match is_http {
             true => "leastconn".to_owned(),
             false => "roundrobin".to_owned(),
         },
         timeouts: Timeouts {
-            server: Some(idle),
+            server: Some(idle_timeout),
             check: Some(seconds(check.timeout)),
             ..Timeouts::default()
         },
@@ -333,7 +334,7 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
             fall: check.unhealthy_threshold,
             slow_start: None,
             port: Some(port).filter(|port| *port != listener.instance_port),
-            // Set only if it differs from what the check would inherit from the server.
+            // By default a check uses TLS if the server does and the ports are equal. Set `tls` only to override this.
             tls: (protocol.is_tls() != (tls.is_some() && port == listener.instance_port))
                 .then_some(protocol.is_tls()),
         }),

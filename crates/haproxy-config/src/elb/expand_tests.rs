@@ -34,7 +34,7 @@ fn shared_port_routes_by_host() {
     let names: Vec<_> = spec
         .frontends
         .iter()
-        .map(|item| item.name.as_str())
+        .map(|frontend| frontend.name.as_str())
         .collect();
     assert_eq!(names, ["elb-80", "elb-5432"]);
     let web = &spec.frontends[0];
@@ -77,7 +77,7 @@ fn instances_become_ec2_sources_or_static_servers() {
 
 #[test]
 fn invalid_load_balancers_are_rejected_with_their_path() {
-    // Each case replaces `from` with `to` in the spec.
+    // Each case replaces `from` with `to` in the spec, and expects an error that contains `expected`.
     for (from, to, expected) in [
         (
             "{port: 80, instance_port: 8081",
@@ -135,13 +135,13 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
             other => panic!("{other:?}"),
         })
         .collect();
-    let pair = [(true, Some(0)), (false, None)];
-    assert_eq!(sources, [pair, pair].concat());
+    let subnet_filter_and_weight = [(true, Some(0)), (false, None)];
+    assert_eq!(sources, [subnet_filter_and_weight, subnet_filter_and_weight].concat());
 }
 
 #[test]
 fn health_checks_use_target_protocol() {
-    // Returns whether the check uses HTTP, and its explicit `tls` setting.
+    // Returns (whether the health check uses HTTP, its `tls` override) for a listener and a health check target.
     let check_for = |listener: &str, target: &str| {
         let spec = load_expanded(&format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 81, {listener}}}]\n  health_check: {{target: '{target}', interval: 30, timeout: 5, unhealthy_threshold: 2, healthy_threshold: 10}}\n"

@@ -1,8 +1,8 @@
-//! Selects the ELB instances that become servers.
+//! Selects the instances of ELB load balancers that become HAProxy servers.
 //!
-//! API clients register instances, so their addresses get the same checks as discovered servers. The spec does not
-//! record who added an instance. An address that a user could have written, such as a loopback address, is therefore
-//! reported but kept. Forbidden addresses are always removed.
+//! Clients of the ELB API can register instances, so instance addresses get the same checks as discovered servers. The
+//! spec does not record whether such a client or a user added an instance. A literal loopback address, which users may
+//! write, is therefore reported but kept. Forbidden addresses, such as agent ports, are always removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,7 +16,7 @@ use hafleet_model::{AddressVerdict, AgentPorts, Endpoints, Spec};
 
 use super::expand::expanded;
 
-/// The node's information for checking instance addresses, in addition to the spec and endpoints.
+/// What a node needs, besides the spec and the endpoints, to check instance addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddressContext {
     /// The addresses on which the fleet's agents listen.
@@ -199,10 +199,10 @@ fn retain_allowed_instances(
             continue;
         }
         let servers = std::mem::take(&mut backend.servers);
-        let admitted = servers.into_iter().filter_map(|server| {
+        let allowed = servers.into_iter().filter_map(|server| {
             match address_error(backend, &server, context, &backend_addresses) {
                 None => {}
-                // A user may have written this literal address, so the server is kept.
+                // Keep a literal loopback address, because a user may have written it in the spec.
                 Some(InstanceAddressError::Loopback(_)) if !has_host_name(&server) => {}
                 Some(_) => return None,
             }
@@ -216,7 +216,7 @@ fn retain_allowed_instances(
                 _ => None,
             }
         });
-        backend.servers = admitted.collect();
+        backend.servers = allowed.collect();
     }
 }
 
@@ -230,7 +230,7 @@ fn listeners(spec: &Spec) -> BTreeMap<String, (&LoadBalancer, &Listener)> {
     listeners.collect()
 }
 
-/// Returns the addresses of the static and discovered servers of the spec's own backends.
+/// Returns the addresses of the static and discovered servers in `spec.backends`. Instances may use these on loopback.
 fn server_addresses(spec: &Spec, endpoints: &Endpoints) -> BTreeSet<SocketAddr> {
     let configured = spec.backends.iter().flat_map(|backend| &backend.servers);
     let configured = configured

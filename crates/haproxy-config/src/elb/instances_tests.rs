@@ -36,7 +36,7 @@ fn address_context() -> AddressContext {
     }
 }
 
-/// Returns the instance's rendered address and its error message, which is empty if the instance is valid.
+/// Registers `instance` on `port`. Returns its server's address, if kept, and the error, which is empty if it is valid.
 fn compose_instance(instance: &str, port: u16) -> (Option<String>, String) {
     let (spec, endpoints) = (spec(instance, port), Endpoints::default());
     let effective = compose(&spec, &endpoints, None, &address_context());
@@ -84,18 +84,18 @@ fn agent_ports_are_forbidden() {
 
 #[test]
 fn health_check_port_is_validated() {
-    let error = |instance: &str, port: u16, target: &str| {
-        let mut checked = spec(instance, port);
-        let mut check = checked.load_balancers[0].effective_health_check();
+    let error_for = |instance: &str, port: u16, target: &str| {
+        let mut spec_with_check = spec(instance, port);
+        let mut check = spec_with_check.load_balancers[0].effective_health_check();
         check.target = target.to_owned();
-        checked.load_balancers[0].health_check = Some(check);
-        let errors = invalid_instances(&checked, &Endpoints::default(), &address_context());
+        spec_with_check.load_balancers[0].health_check = Some(check);
+        let errors = invalid_instances(&spec_with_check, &Endpoints::default(), &address_context());
         errors.first().map(ToString::to_string).unwrap_or_default()
     };
-    assert_eq!(error("192.0.2.11", 80, "HTTP:81/"), "");
-    assert_eq!(error("web1", 9000, "HTTP:9000/"), "");
-    assert!(error("192.0.2.11", 80, "HTTP:6666/").contains("192.0.2.11:6666"));
-    assert!(error("web1", 9000, "HTTP:2375/").contains("127.0.0.21:2375"));
+    assert_eq!(error_for("192.0.2.11", 80, "HTTP:81/"), "");
+    assert_eq!(error_for("web1", 9000, "HTTP:9000/"), "");
+    assert!(error_for("192.0.2.11", 80, "HTTP:6666/").contains("192.0.2.11:6666"));
+    assert!(error_for("web1", 9000, "HTTP:2375/").contains("127.0.0.21:2375"));
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn literal_loopback_is_kept_but_resolved_loopback_is_removed() {
     let (address, error) = compose_instance("127.0.0.5", 8080);
     assert_eq!(address.as_deref(), Some("127.0.0.5"));
     assert!(error.contains("127.0.0.5:8080 is on each"), "{error}");
-    // The port differs from that of the backend's server.
+    // The backend `app` has `web1` on port 9000, which does not allow its loopback address on port 8080.
     assert!(compose_instance("web1", 8080).1.contains("127.0.0.21:8080"));
     for (name, expected) in [
         ("here.example.com", "127.0.0.1:8080 is on each"),
@@ -143,7 +143,7 @@ fn excluded_instances_are_removed() {
     let text = "version: 1\nload_balancers:\n- {name: shop, listeners: [{port: 80, instance_port: 80}], auto_scaling_group: web, \
                 except_instances: [i-1], except_zones: [b], except_subnets: [subnet-1]}\n";
     let spec = load(text).unwrap().spec;
-    // Name, zone and weight. Discovery gives weight 0 to instances in excluded subnets.
+    // Each row is a name, a zone and a weight. Discovery gives weight 0 to instances in excluded subnets.
     let discovered = [
         ("i-1", "a", 7),
         ("i-2", "a", 7),

@@ -13,7 +13,7 @@ const DEFAULT_MIN_VERSION: &str = "TLSv1.2";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ParsedBind {
-    /// Each address with its port. A dual-stack socket has an entry for each family.
+    /// Each socket as `ADDRESS PORT`, with two entries if it is dual-stack. Unparsable addresses are kept as written.
     pub(super) endpoints: BTreeSet<String>,
     /// The options and their values, as written.
     pub(super) options: Vec<String>,
@@ -64,10 +64,10 @@ impl ParsedBind {
 
     /// Makes defaults explicit and sorts the options, for comparison.
     pub(super) fn normalized(mut self, tls: &TlsContext<'_>) -> Self {
-        let has = |word: &str| self.options.iter().any(|option| option == word);
+        let has_option = |word: &str| self.options.iter().any(|option| option == word);
         if let Some(min_version) = tls
             .min_version
-            .filter(|_| has("ssl") && !has("ssl-min-ver"))
+            .filter(|_| has_option("ssl") && !has_option("ssl-min-ver"))
         {
             let explicit = ["ssl-min-ver", min_version].map(str::to_owned);
             self.options.extend(explicit);
@@ -77,7 +77,7 @@ impl ParsedBind {
     }
 }
 
-/// Splits off the bind's `name`. It only labels the bind in statistics, and the spec has no field for it.
+/// Returns the options without `name NAME`, and the name. It only labels statistics, and has no spec field.
 pub(super) fn split_name(options: &[String]) -> (Vec<String>, Option<String>) {
     let index = options.iter().position(|word| word == "name");
     let mut options = options.to_vec();

@@ -14,25 +14,25 @@ use crate::text::{Inheritance, Section, plain_words};
 fn defaults_indices(sections: &[Section<'_>]) -> Vec<Option<usize>> {
     let mut inheritance = Inheritance::<Option<usize>>::default();
     let indices = sections.iter().enumerate().map(|(index, section)| {
-        let from = inheritance.inherited_by(section);
+        let defaults_index = inheritance.inherited_by(section);
         inheritance.record(section, &Some(index));
-        from
+        defaults_index
     });
     indices.collect()
 }
 
-/// Returns the `defaults` section that most frontends and backends inherit from. Without such sections, `listen`
-/// sections decide. In a file without proxies, it is the last `defaults` section.
+/// Returns the index of the `defaults` section that most frontends and backends inherit from. If there are neither,
+/// `listen` sections are counted instead. A file without any proxies uses its last `defaults` section.
 fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> Option<usize> {
     let most_used_by = |kinds: &[&str]| {
         let mut counts: BTreeMap<Option<usize>, usize> = BTreeMap::new();
-        for (section, from) in sections.iter().zip(inherits) {
+        for (section, defaults_index) in sections.iter().zip(inherits) {
             if kinds.contains(&section.kind()) {
-                *counts.entry(*from).or_default() += 1;
+                *counts.entry(*defaults_index).or_default() += 1;
             }
         }
         let most_used = counts.into_iter().rev().max_by_key(|(_, count)| *count);
-        most_used.map(|(from, _)| from)
+        most_used.map(|(defaults_index, _)| defaults_index)
     };
     let last_defaults = || {
         let mut kinds = sections.iter().map(Section::kind);
@@ -42,16 +42,16 @@ fn most_used_defaults(sections: &[Section<'_>], inherits: &[Option<usize>]) -> O
     most_used.unwrap_or_else(last_defaults)
 }
 
-/// An import in progress. `inherits` holds, for each section, the index of its `defaults` section.
+/// An import in progress. `defaults_indices` has the index of the `defaults` section that each section inherits from.
 pub(super) struct ImportDraft<'t> {
     tls: TlsContext<'t>,
     sections: Vec<Section<'t>>,
     inherits: Vec<Option<usize>>,
-    /// The index of the `defaults` section that becomes the spec's `defaults`.
+    /// The index of the *base*: the `defaults` section that becomes the spec's `defaults`.
     base: Option<usize>,
     /// The reason for each section that is kept as raw text, by index.
     raw_sections: BTreeMap<usize, String>,
-    /// Whether any line uses bind names through `so_name`.
+    /// Whether any line uses `so_name`, the sample fetch that returns a bind's name.
     uses_bind_names: bool,
 }
 
@@ -73,21 +73,21 @@ impl<'t> ImportDraft<'t> {
     /// starts.
     pub(super) fn is_convertible(&self) -> bool {
         let base = self.base;
-        let count = |section: &Section<'_>, word: &str| {
+        let count_directives = |section: &Section<'_>, word: &str| {
             let lines = section.lines.iter();
             lines
                 .filter(|(_, line)| plain_words(line).first() == Some(&word))
                 .count()
         };
-        let is_balanced = |section: &Section<'_>| count(section, ".if") == count(section, ".endif");
-        let extends_base = |(section, from): (&Section<'_>, &Option<usize>)| {
-            section.kind() == "defaults" && from.is_some() && *from == base
+        let is_balanced = |section: &Section<'_>| count_directives(section, ".if") == count_directives(section, ".endif");
+        let extends_base = |(section, defaults_index): (&Section<'_>, &Option<usize>)| {
+            section.kind() == "defaults" && defaults_index.is_some() && *defaults_index == base
         };
-        let is_plain =
+        let is_self_contained =
             |base: usize| self.inherits[base].is_none() && !self.sections[base].has_conditions();
         self.sections.iter().all(is_balanced)
             && !self.sections.iter().zip(&self.inherits).any(extends_base)
-            && base.is_none_or(is_plain)
+            && base.is_none_or(is_self_contained)
     }
 
     /// Marks the frontends and backends in `differing` to be kept as raw text. Returns whether any was newly marked.
@@ -115,7 +115,7 @@ impl<'t> ImportDraft<'t> {
         let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
-            let from = self.inherits[index];
+            let defaults_index = self.inherits[index];
             let to_note = |message: String| ImportNote {
                 line: section.line + 1,
                 message: format!(
@@ -128,9 +128,9 @@ impl<'t> ImportDraft<'t> {
                 "" | "global" => continue,
                 "defaults" if Some(index) == base => continue,
                 "frontend" | "backend" => match self.convert_proxy(index, &inherited) {
-                    Ok((part, explanation)) => {
+                    Ok((fields, explanation)) => {
                         // Index 0 holds the frontends, and index 1 the backends.
-                        proxy_fields[usize::from(section.kind() == "backend")].push(part);
+                        proxy_fields[usize::from(section.kind() == "backend")].push(fields);
                         has_raw_servers |= section.kind() == "backend" && explanation.is_some();
                         notes.extend(explanation.map(to_note));
                         continue;
@@ -145,14 +145,15 @@ impl<'t> ImportDraft<'t> {
                 .extend(reason.map(|explanation| {
                     to_note(format!("kept as raw text, because {explanation}"))
                 }));
-            // Group each `defaults` section with the sections that inherit from it.
+            // Raw sections are grouped under the index of their `defaults` section. `None` is for the base and
+            // non-proxies.
             let group = match section.kind() {
                 "defaults" => Some(index),
-                "listen" | "frontend" | "backend" => from.filter(|from| Some(*from) != base),
+                "listen" | "frontend" | "backend" => defaults_index.filter(|defaults_index| Some(*defaults_index) != base),
                 _ => None,
             };
             let group = raw_groups.entry(group).or_insert_with(String::new);
-            append_verbatim(group, section, from.is_some() && from == base);
+            append_verbatim(group, section, defaults_index.is_some() && defaults_index == base);
         }
         // `defaults` is converted last, because it depends on which sections remain raw.
         let global = self
@@ -164,13 +165,13 @@ impl<'t> ImportDraft<'t> {
                 .flat_map(|section| &section.lines)
                 .map(|(_, line)| *line),
         );
-        let dependents = DefaultsContext {
+        let defaults_context = DefaultsContext {
             unset_timeouts: self.unset_timeouts(),
             has_raw_dependents: has_raw_servers || raw_groups.contains_key(&None),
             has_global_log: has_log(&global),
         };
         let defaults =
-            global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &dependents);
+            global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &defaults_context);
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
         let [frontends, backends] = proxy_fields;
         for (name, fields) in [("global", global), ("defaults", defaults)] {
@@ -210,11 +211,11 @@ impl<'t> ImportDraft<'t> {
         if section.kind() == "backend" {
             return proxies::convert_backend(section, inherited, &self.tls);
         }
-        let mut others = self
+        let mut backends = self
             .sections
             .iter()
             .filter(|other| other.kind() == "backend");
-        if others.any(|other| other.name() == section.name()) {
+        if backends.any(|other| other.name() == section.name()) {
             return Err(
                 "a backend has the same name; rename one of them to convert both to fields"
                     .to_owned(),
@@ -255,8 +256,8 @@ impl<'t> ImportDraft<'t> {
     }
 }
 
-/// Appends `section` unchanged. If it `inherits_base`, `from` is dropped, because the spec's `defaults` section has no
-/// name.
+/// Appends the text of `section`. If it `inherits_base`, the `from NAME` in its header is dropped, because the spec's
+/// `defaults` section has no name.
 fn append_verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool) {
     let header: &[&str] = match section.header.iter().position(|word| *word == "from") {
         Some(from_index) if inherits_base => &section.header[..from_index],
@@ -267,11 +268,11 @@ fn append_verbatim(text: &mut String, section: &Section<'_>, inherits_base: bool
     }
     text.push_str(&header.join(" "));
     text.push('\n');
-    let last = section
+    let last_nonblank = section
         .lines
         .iter()
         .rposition(|(_, line)| !line.trim().is_empty());
-    for (_, line) in &section.lines[..last.map_or(0, |last| last + 1)] {
+    for (_, line) in &section.lines[..last_nonblank.map_or(0, |last| last + 1)] {
         text.push_str(line.trim_end());
         text.push('\n');
     }

@@ -1,4 +1,4 @@
-//! Converts the `global` and `defaults` sections.
+//! Converts the `global` and `defaults` sections of a `haproxy.cfg` to the spec's fields of the same names.
 
 use std::collections::BTreeSet;
 
@@ -38,11 +38,11 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
                 .map(|number: u16| ("threads", json!(number))),
             ["user", name] => Some(("user", json!(name))),
             ["group", name] => Some(("group", json!(name))),
-            ["hard-stop-after", span] => {
-                parse_duration(span, 1).map(|span| ("hard_stop_after", json!(span)))
+            ["hard-stop-after", duration] => {
+                parse_duration(duration, 1).map(|duration| ("hard_stop_after", json!(duration)))
             }
-            ["close-spread-time", span] => {
-                parse_duration(span, 1).map(|span| ("close_spread_time", json!(span)))
+            ["close-spread-time", duration] => {
+                parse_duration(duration, 1).map(|duration| ("close_spread_time", json!(duration)))
             }
             _ => None,
         };
@@ -54,9 +54,9 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
             None => raw.keep(line),
         }
     }
-    // The original has no limit, so the spec's default must not close connections.
-    let limit = fields.entry("hard_stop_after");
-    limit.or_insert_with(|| json!("0s"));
+    // Without `hard-stop-after`, old processes may run indefinitely. `0s` keeps that, unlike hafleet's default.
+    let hard_stop_after = fields.entry("hard_stop_after");
+    hard_stop_after.or_insert_with(|| json!("0s"));
     raw.insert_into(&mut fields);
     fields
 }
@@ -83,13 +83,13 @@ pub(super) fn convert_defaults<'t>(
         match as_strs(&words).as_slice() {
             ["mode", word] => mode = (*word).to_owned(),
             ["maxconn", number] if try_set_maxconn(number, &mut fields) => {}
-            ["timeout", name, span] if try_set_timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, duration] if try_set_timeout(name, duration, &mut timeouts) => {}
             ["option", name] if DEFAULT_OPTIONS.contains(name) => {
                 unset_options.retain(|option| option != name);
             }
             // hafleet always sets this option.
             ["option", "idle-close-on-response"] => {}
-            // Structured servers have already inherited these options.
+            // Servers converted to fields already include these options, so only raw servers need the line.
             ["default-server", ..] if !context.has_raw_dependents => {}
             words => {
                 if let ["option", name, ..] | ["no", "option", name, ..] = words {
@@ -130,11 +130,11 @@ pub(super) fn try_set_maxconn(number: &str, fields: &mut Map<String, Value>) -> 
     number.is_ok()
 }
 
-/// Sets a timeout field, and returns whether the field exists and `span` is valid.
-pub(super) fn try_set_timeout(name: &str, span: &str, timeouts: &mut Map<String, Value>) -> bool {
-    let span = parse_duration(span, 1).filter(|_| TIMEOUTS.contains(&name));
-    if let Some(span) = span {
-        timeouts.insert(name.replace('-', "_"), json!(span));
+/// Sets the field for `timeout NAME DURATION`, and returns whether the spec has that field and the duration is valid.
+pub(super) fn try_set_timeout(name: &str, duration: &str, timeouts: &mut Map<String, Value>) -> bool {
+    let duration = parse_duration(duration, 1).filter(|_| TIMEOUTS.contains(&name));
+    if let Some(duration) = duration {
+        timeouts.insert(name.replace('-', "_"), json!(duration));
     }
-    span.is_some()
+    duration.is_some()
 }

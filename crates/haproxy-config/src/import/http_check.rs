@@ -13,13 +13,13 @@ pub(super) fn to_spec<'w>(lines: impl Iterator<Item = &'w [String]>) -> Option<M
     }
     check.is_enabled.then_some(())?;
     let mut fields = Map::new();
-    for (name, value, default) in [
+    for (name, value, spec_default) in [
         ("method", check.method, "GET"),
         ("path", check.path, "/"),
         ("host", check.host, ""),
         ("expect_status", check.status, "200-399"),
     ] {
-        if value != default {
+        if value != spec_default {
             fields.insert(name.into(), json!(value));
         }
     }
@@ -35,7 +35,7 @@ pub(super) struct HttpCheck {
     /// Empty for an HTTP/1.0 request without a `Host` header.
     host: String,
     status: String,
-    /// Whether the request comes from `http-check send`. This affects only parsing, not behaviour.
+    /// Whether an `http-check send` line defined the request. Only parsing uses this, so comparisons reset it first.
     pub(super) has_send_rule: bool,
 }
 

@@ -32,7 +32,6 @@ pub struct Import {
     pub notes: Vec<ImportNote>,
 }
 
-/// A note that part of a section was kept as raw text or dropped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportNote {
     /// The 1-based line on which the section starts.
@@ -40,11 +39,11 @@ pub struct ImportNote {
     pub message: String,
 }
 
-/// The settings outside a line that its TLS options depend on.
+/// The node and `global` settings that are needed to convert the TLS options of a `bind` or `server` line.
 #[derive(Debug, Clone, Copy)]
 struct TlsContext<'a> {
     dir: &'a str,
-    /// The default minimum TLS version of binds.
+    /// The default minimum TLS version of binds, or `None` if `global` sets it with options that have no spec field.
     min_version: Option<&'a str>,
 }
 
@@ -88,7 +87,7 @@ pub fn import(text: &str, node: &NodeContext, engine: &dyn TemplateEngine) -> Im
              convert the proxies to fields",
         );
     }
-    // Each pass keeps the differing sections as raw text, until the two configurations match or no section is left.
+    // Render the draft, and keep each section that differs from the original as raw text. Repeat until all match.
     let reason = loop {
         let (spec, mut notes) = draft.to_spec();
         let (differing, render_error) = match render_body(&spec, node, engine) {
@@ -175,7 +174,7 @@ fn is_consistent<W: AsRef<str>>(words: &[W]) -> bool {
     words.next() == Some("hash-type") && words.next() == Some("consistent")
 }
 
-/// Splits `line` into words. A line with variables is returned as a single word, so that it matches no keyword.
+/// Splits `line` into words. A line with environment variables is one word, so it matches no keyword and stays raw.
 fn split_literal(line: &str) -> Vec<String> {
     if line.contains('$') {
         return vec![line.trim().to_owned()];

@@ -34,41 +34,40 @@ struct NormalizedSection {
     servers: Vec<ParsedServer>,
     default_server: Vec<String>,
     check: HttpCheck,
-    /// All other lines, in order.
     rest: Vec<Vec<String>>,
 }
 
 impl NormalizedConfig {
     pub(super) fn parse(text: &str, tls: &TlsContext<'_>) -> Self {
-        let mut proxies: BTreeMap<_, NormalizedSection> = BTreeMap::new();
+        let mut normalized_sections: BTreeMap<_, NormalizedSection> = BTreeMap::new();
         let mut inheritance = Inheritance::<NormalizedSection>::default();
         for section in sections(text) {
             let kind = section.kind();
             let is_proxy = ["defaults", "frontend", "backend", "listen"].contains(&kind);
-            let mut proxy = if is_proxy {
+            let mut normalized = if is_proxy {
                 inheritance.inherited_by(&section)
             } else {
                 NormalizedSection::default()
             };
             for (_, line) in &section.lines {
-                proxy.apply_line(&split_literal(line));
+                normalized.apply_line(&split_literal(line));
             }
-            inheritance.record(&section, &proxy);
+            inheritance.record(&section, &normalized);
             if kind == "defaults" {
                 continue;
             }
-            proxy.normalize(&section, tls);
+            normalized.normalize(&section, tls);
             let name = SectionName::from(&section);
-            match proxies.get_mut(&name) {
+            match normalized_sections.get_mut(&name) {
                 // Repeated sections such as `global` are merged.
-                Some(existing) => existing.merge(proxy),
+                Some(existing) => existing.merge(normalized),
                 None => {
-                    proxies.insert(name, proxy);
+                    normalized_sections.insert(name, normalized);
                 }
             }
         }
-        proxies.retain(|_, proxy| *proxy != NormalizedSection::default());
-        Self(proxies)
+        normalized_sections.retain(|_, normalized| *normalized != NormalizedSection::default());
+        Self(normalized_sections)
     }
 
     /// Returns the sections that differ, each with a description of its first difference.
@@ -88,29 +87,29 @@ impl NormalizedConfig {
 
 impl NormalizedSection {
     fn apply_line(&mut self, words: &[String]) {
-        let plain = as_strs(words);
-        if plain.is_empty() || GENERATED_LINES.iter().any(|added| plain.starts_with(added)) {
+        let word_strs = as_strs(words);
+        if word_strs.is_empty() || GENERATED_LINES.iter().any(|prefix| word_strs.starts_with(prefix)) {
             return;
         }
-        if is_blocklist_line(&plain.join(" ")) {
+        if is_blocklist_line(&word_strs.join(" ")) {
             return;
         }
-        // Health check lines are compared through `check`, unless it cannot represent them.
+        // Health check lines are compared through the `check` field. Any that it cannot represent fall through.
         if self.check.apply_line(words).is_some()
-            && matches!(plain[..], ["option", "httpchk", ..] | ["http-check", ..])
+            && matches!(word_strs[..], ["option", "httpchk", ..] | ["http-check", ..])
         {
             return;
         }
-        match plain.as_slice() {
+        match word_strs.as_slice() {
             ["no", "option", name, ..] => {
                 self.settings.remove(&format!("option {name}"));
             }
             ["no", "log", ..] => self.rest.retain(|line| line[0] != "log"),
             ["option", name, values @ ..] => self.set(&format!("option {name}"), values.join(" ")),
-            [name @ .., span] if takes_duration(name) => {
-                let span = parse_duration(span, 1)
-                    .map_or_else(|| (*span).to_owned(), |span| span.to_string());
-                self.set(&name.join(" "), span);
+            [name @ .., duration] if takes_duration(name) => {
+                let duration = parse_duration(duration, 1)
+                    .map_or_else(|| (*duration).to_owned(), |duration| duration.to_string());
+                self.set(&name.join(" "), duration);
             }
             ["cookie", name, options @ ..] => {
                 let mut options = options.to_vec();
@@ -121,7 +120,7 @@ impl NormalizedSection {
                 "mode" | "balance" | "maxconn" | "nbthread" | "user" | "group" | "default_backend",
                 values @ ..,
             ] => {
-                self.set(plain[0], values.join(" "));
+                self.set(word_strs[0], values.join(" "));
             }
             ["bind", ..] => self.binds.push(ParsedBind::new(&words[1..])),
             ["default-server", ..] => self.default_server.extend(words[1..].iter().cloned()),
@@ -176,14 +175,14 @@ impl NormalizedSection {
                 .or_insert_with(|| "tcp".into());
         }
         // Drop settings that do not apply here, and zero durations, which mean the same as no limit.
-        settings.retain(|name, value| {
+        settings.retain(|sort_key, value| {
             let is_for_clients =
-                ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
+                ["maxconn", "timeout client", "default_backend"].contains(&sort_key.as_str());
             let is_for_servers =
-                ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
-            let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
+                ["balance", "cookie", "timeout connect", "timeout server"].contains(&sort_key.as_str());
+            let is_disabled_timeout = sort_key.starts_with("timeout ") && value == "0ms";
             let is_global = !has_clients && !has_servers;
-            is_global && !(name == "hard-stop-after" && value == "0ms")
+            is_global && !(sort_key == "hard-stop-after" && value == "0ms")
                 || !is_disabled_timeout
                     && (has_clients || !is_for_clients)
                     && (has_servers || !is_for_servers)
@@ -204,8 +203,8 @@ impl NormalizedSection {
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
             // Backups keep their order, because HAProxy uses the first healthy one.
-            let name = |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
-            self.servers.sort_by_cached_key(name);
+            let sort_key = |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
+            self.servers.sort_by_cached_key(sort_key);
         }
     }
 
@@ -234,14 +233,14 @@ impl NormalizedSection {
         fn gcd(a: u64, b: u64) -> u64 {
             if b == 0 { a } else { gcd(b, a % b) }
         }
-        let common = self
+        let divisor = self
             .servers
             .iter()
             .map(ParsedServer::weight)
             .fold(0, gcd)
             .max(1);
         for server in &mut self.servers {
-            let weight = server.weight() / common;
+            let weight = server.weight() / divisor;
             server.options.insert("weight".into(), weight.to_string());
         }
     }

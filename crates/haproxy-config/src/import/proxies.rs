@@ -1,4 +1,4 @@
-//! Converts `frontend` and `backend` sections.
+//! Converts `frontend` and `backend` sections to spec fields. Lines without a field "stay raw": they go into `raw`.
 
 use hafleet_model::spec::Backend;
 use serde_json::{Map, Value, json};
@@ -83,7 +83,7 @@ pub(super) fn convert_frontend(
     set_mode(&settings, &mut fields)?;
     // Reserve the position of `binds` among the fields.
     fields.insert("binds".into(), Value::Null);
-    let (mut binds, mut names, mut note) = (Vec::new(), Vec::new(), None);
+    let (mut binds, mut bind_names, mut note) = (Vec::new(), Vec::new(), None);
     for (line, owned_words) in &lines {
         let words = as_strs(owned_words);
         match words.as_slice() {
@@ -92,7 +92,7 @@ pub(super) fn convert_frontend(
                 match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
                     Ok(converted) => {
                         binds.extend(converted);
-                        names.extend(bind::split_name(&owned_words[2..]).1);
+                        bind_names.extend(bind::split_name(&owned_words[2..]).1);
                     }
                     Err(reason) => {
                         note.get_or_insert(format!(
@@ -105,8 +105,8 @@ pub(super) fn convert_frontend(
                 }
             }
             ["maxconn", number] if global_defaults::try_set_maxconn(number, &mut fields) => {}
-            ["timeout", name, span]
-                if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, duration]
+                if global_defaults::try_set_timeout(name, duration, &mut timeouts) => {}
             ["default_backend", name] => {
                 fields.insert("default_backend".into(), json!(name));
             }
@@ -128,10 +128,10 @@ pub(super) fn convert_frontend(
         );
     }
     fields["binds"] = Value::Array(binds);
-    if !names.is_empty() {
-        let names = names.join(", ");
+    if !bind_names.is_empty() {
+        let bind_names = bind_names.join(", ");
         let dropped_names = format!(
-            "bind names are dropped ({names}); this affects `option socket-stats`, but not clients"
+            "bind names are dropped ({bind_names}); this affects `option socket-stats`, but not clients"
         );
         note = Some(note.map_or(dropped_names.clone(), |note| {
             format!("{note}; {dropped_names}")
@@ -185,9 +185,9 @@ pub(super) fn convert_backend(
     let cookie = settings.cookie.as_ref().or(inherited.cookie.as_ref());
     let note = server_fields.convert(&servers, &balance, cookie, tls).err();
     let note = note.map(|reason| format!("servers are kept as raw lines: {reason}"));
-    let is_structured = note.is_none() && !servers.is_empty();
+    let has_structured_servers = note.is_none() && !servers.is_empty();
     let can_convert_http_check =
-        is_structured && server_fields.check.is_some() && !inherited.has_http_check;
+        has_structured_servers && server_fields.check.is_some() && !inherited.has_http_check;
     let http_check_fields = http_check::to_spec(lines.iter().map(|(_, words)| words.as_slice()))
         .filter(|_| can_convert_http_check);
 
@@ -195,18 +195,18 @@ pub(super) fn convert_backend(
         fields.insert("balance".into(), json!(balance));
     }
     let (mut raw, mut timeouts) = (RawLines::default(), Map::new());
-    if settings.cookie.is_none() && server_fields.cookie.is_none() && is_structured {
+    if settings.cookie.is_none() && server_fields.cookie.is_none() && has_structured_servers {
         inherited.cookie.iter().for_each(|line| raw.keep(line));
     }
     for (line, words) in &lines {
         let words = as_strs(words);
         match words.as_slice() {
             ["mode", _] | ["balance", ..] => {}
-            ["server" | "default-server", ..] if is_structured => {}
+            ["server" | "default-server", ..] if has_structured_servers => {}
             ["cookie", ..] if server_fields.cookie.is_some() => {}
             ["http-check", ..] | ["option", "httpchk", ..] if http_check_fields.is_some() => {}
-            ["timeout", name, span]
-                if global_defaults::try_set_timeout(name, span, &mut timeouts) => {}
+            ["timeout", name, duration]
+                if global_defaults::try_set_timeout(name, duration, &mut timeouts) => {}
             _ => {
                 raw.keep(line);
                 continue;
@@ -214,7 +214,7 @@ pub(super) fn convert_backend(
         }
         raw.discard_comments();
     }
-    if let Some(mut check) = server_fields.check.filter(|_| is_structured) {
+    if let Some(mut check) = server_fields.check.filter(|_| has_structured_servers) {
         let kind = if http_check_fields.is_some() {
             "http"
         } else {
@@ -225,10 +225,10 @@ pub(super) fn convert_backend(
         check_fields.append(&mut check);
         fields.insert("health_check".into(), Value::Object(check_fields));
     }
-    if let Some(cookie) = server_fields.cookie.filter(|_| is_structured) {
+    if let Some(cookie) = server_fields.cookie.filter(|_| has_structured_servers) {
         fields.insert("cookie".into(), cookie);
     }
-    if is_structured {
+    if has_structured_servers {
         fields.insert("servers".into(), Value::Array(server_fields.servers));
     }
     Ok((finish(fields, timeouts, raw), note))
@@ -270,8 +270,8 @@ impl ServerFields {
             if server.is_checked().then(|| server.check_fields()) != self.check {
                 return Err("their health checks differ or some have none, but structured servers share one check per backend".to_owned());
             }
-            let value = server.options.get("cookie");
-            if value != cookie.map(|_| &server.name) {
+            let server_cookie = server.options.get("cookie");
+            if server_cookie != cookie.map(|_| &server.name) {
                 return Err(format!(
                     "the `cookie` of server {} differs from its name, so its sticky sessions would be lost",
                     server.name
@@ -279,14 +279,14 @@ impl ServerFields {
             }
         }
         self.cookie = cookie.and_then(|line| cookie_field(&split_literal(line)));
-        let has_weights = self.has_weights
+        let write_weights = self.has_weights
             || first.weight() == 0
             || servers
                 .iter()
                 .any(|server| server.weight() != first.weight());
         let values = servers
             .iter()
-            .map(|server| server.to_spec(has_weights, tls));
+            .map(|server| server.to_spec(write_weights, tls));
         self.servers = values.collect::<Result<_, _>>()?;
         Ok(())
     }
@@ -298,7 +298,7 @@ fn cookie_field(words: &[String]) -> Option<Value> {
         return None;
     };
     let mut fields = Map::from_iter([("name".to_owned(), json!(name))]);
-    let mut required = vec!["insert", "indirect", "nocache"];
+    let mut missing_options = vec!["insert", "indirect", "nocache"];
     let mut is_httponly = false;
     let mut options = options.iter().map(String::as_str);
     while let Some(word) = options.next() {
@@ -308,19 +308,19 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert("secure".into(), json!(true));
             }
             "maxidle" | "maxlife" => {
-                let span = parse_duration(options.next()?, 1_000)?;
-                fields.insert(word.into(), json!(span));
+                let duration = parse_duration(options.next()?, 1_000)?;
+                fields.insert(word.into(), json!(duration));
             }
             word => {
-                let index = required.iter().position(|option| *option == word)?;
-                required.remove(index);
+                let index = missing_options.iter().position(|option| *option == word)?;
+                missing_options.remove(index);
             }
         }
     }
     if !is_httponly {
         fields.insert("httponly".into(), json!(false));
     }
-    required.is_empty().then_some(Value::Object(fields))
+    missing_options.is_empty().then_some(Value::Object(fields))
 }
 
 fn name_field(section: &Section<'_>) -> Map<String, Value> {

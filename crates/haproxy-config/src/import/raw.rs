@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// The lines that have no spec field, each preceded by its comments.
+/// The lines that have no spec field. Comments are buffered in `comments` until their line is known to stay raw.
 #[derive(Debug, Default)]
 pub(super) struct RawLines {
     lines: Vec<String>,
@@ -10,13 +10,13 @@ pub(super) struct RawLines {
 }
 
 impl RawLines {
-    /// Appends a generated line.
+    /// Appends a line that is not in the original, and discards the buffered comments.
     pub(super) fn add(&mut self, line: String) {
         self.comments.clear();
         self.lines.push(line);
     }
 
-    /// Keeps `line`. A comment is buffered until the next line is kept.
+    /// Keeps a line of the original, after its buffered comments. Comments are buffered, and blank lines are dropped.
     pub(super) fn keep(&mut self, line: &str) {
         let line = line.trim();
         match line.chars().next() {

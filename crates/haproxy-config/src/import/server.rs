@@ -18,7 +18,7 @@ const PROXY_PROTOCOL_OPTIONS: [(&str, &str); 2] = [
 pub(super) struct ParsedServer {
     pub(super) name: String,
     pub(super) address: String,
-    /// The options that `add server` also accepts, with their values. The last occurrence wins.
+    /// The options that the Runtime API's `add server` also accepts. Flags have an empty value; the last one wins.
     pub(super) options: BTreeMap<String, String>,
     pub(super) other_words: Vec<String>,
 }
@@ -71,7 +71,7 @@ impl ParsedServer {
                 .entry("verify".into())
                 .or_insert_with(|| "required".into());
         }
-        // HAProxy verifies the SNI by default, so an equal `verifyhost` is redundant.
+        // HAProxy verifies the server's certificate against the SNI by default, so an equal `verifyhost` is redundant.
         let sni_name = options.get("sni").and_then(|sni| literal_sni(sni));
         if sni_name.is_some() && sni_name == options.get("verifyhost").map(String::as_str) {
             options.remove("verifyhost");
@@ -101,24 +101,24 @@ impl ParsedServer {
     /// Converts the check options to `health_check` fields, which all servers of a backend share.
     pub(super) fn check_fields(&self) -> Map<String, Value> {
         let mut fields = Map::new();
-        for (word, field, default) in [
+        for (option, field, spec_default) in [
             ("inter", "interval", "2s"),
             ("rise", "rise", "2"),
             ("fall", "fall", "3"),
             ("slowstart", "slow_start", ""),
             ("port", "port", ""),
         ] {
-            if let Some(value) = self.options.get(word).filter(|value| *value != default) {
+            if let Some(value) = self.options.get(option).filter(|value| *value != spec_default) {
                 let value = value
                     .parse::<u64>()
                     .map_or_else(|_| json!(value), |number| json!(number));
                 fields.insert(field.into(), value);
             }
         }
-        let has = |word| self.options.contains_key(word);
-        let is_tls_by_default = has("ssl") && !has("port");
+        let has_option = |option| self.options.contains_key(option);
+        let is_tls_by_default = has_option("ssl") && !has_option("port");
         let verify = self.options.get("verify").map(String::as_str);
-        if has("check-ssl") && !is_tls_by_default && (has("ssl") || verify == Some("none")) {
+        if has_option("check-ssl") && !is_tls_by_default && (has_option("ssl") || verify == Some("none")) {
             fields.insert("tls".into(), json!(true));
         }
         fields
@@ -148,14 +148,14 @@ impl ParsedServer {
             "verifyhost",
             "weight",
         ];
-        let no_field = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
+        let unsupported_error = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
         let mut options = self.options.keys().map(String::as_str);
         let unknown = self.other_words.first().map(String::as_str);
         if let Some(word) = unknown.or_else(|| options.find(|word| !FIELDS.contains(word))) {
-            return Err(no_field(word));
+            return Err(unsupported_error(word));
         }
         if self.options.contains_key("slowstart") && !self.is_checked() {
-            return Err(no_field("slowstart"));
+            return Err(unsupported_error("slowstart"));
         }
         let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
         let port = port.parse::<u16>().ok().filter(|port| *port > 0);
@@ -185,7 +185,7 @@ impl ParsedServer {
             fields.insert("maxconn".into(), json!(maxconn));
         }
         if self.options.contains_key("ssl") {
-            let tls = self.tls_field(tls).ok_or_else(|| no_field("ssl"))?;
+            let tls = self.tls_field(tls).ok_or_else(|| unsupported_error("ssl"))?;
             fields.insert("tls".into(), tls);
         }
         Ok(Value::Object(fields))
@@ -223,7 +223,7 @@ fn literal_sni(sni: &str) -> Option<&str> {
     sni.strip_prefix("str(")?.strip_suffix(')')
 }
 
-/// Parses an HAProxy duration. A bare number is multiplied by `unit_ms` milliseconds.
+/// Parses an HAProxy duration, such as `5s`. A number without a suffix is in units of `unit_ms` milliseconds.
 pub(super) fn parse_duration(text: &str, unit_ms: u64) -> Option<TimeSpan> {
     match text.parse::<u64>() {
         Ok(number) => format!("{}ms", number.checked_mul(unit_ms)?).parse().ok(),

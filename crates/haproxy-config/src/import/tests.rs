@@ -21,8 +21,8 @@ fn imported(text: &str) -> Import {
 
 /// Returns the value at the JSON pointer `path` in the imported spec.
 fn value_at<'s>(import: &'s Import, path: &str) -> &'s Value {
-    let part = import.spec.pointer(path);
-    part.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
+    let value = import.spec.pointer(path);
+    value.unwrap_or_else(|| panic!("no {path} in {import:#?}"))
 }
 
 const DEFAULTS: &str = "\
@@ -213,14 +213,14 @@ fn defaults_are_imported_without_frontends_or_backends() {
 #[test]
 fn consistent_hashing_keeps_explicit_weights() {
     let servers = " server a 192.0.2.1:80\n server b 192.0.2.2:80\n";
-    let text = |hash: &str| format!("{DEFAULTS}backend caches\n balance uri\n{hash}{servers}");
-    let weight = |text: &str| {
-        value_at(&imported(text), "/backends/0/servers/0")
+    let config_with = |hash_type_line: &str| format!("{DEFAULTS}backend caches\n balance uri\n{hash_type_line}{servers}");
+    let first_server_weight = |config_with: &str| {
+        value_at(&imported(config_with), "/backends/0/servers/0")
             .get("weight")
             .cloned()
     };
-    assert_eq!(weight(&text("")), None);
-    assert_eq!(weight(&text(" hash-type consistent\n")), Some(json!(1)));
+    assert_eq!(first_server_weight(&config_with("")), None);
+    assert_eq!(first_server_weight(&config_with(" hash-type consistent\n")), Some(json!(1)));
 }
 
 #[test]
@@ -257,8 +257,8 @@ fn unusual_file_is_kept_whole_or_converted_without_notes() {
         "global\n maxconn \"$N\"\n maxconn 5\n",
     ] {
         let import = imported(text);
-        let is_whole = import.spec == json!({"version": 1, "haproxy_cfg": text});
-        assert!(is_whole || import.notes.is_empty(), "{text}: {import:#?}");
+        let is_kept_verbatim = import.spec == json!({"version": 1, "haproxy_cfg": text});
+        assert!(is_kept_verbatim || import.notes.is_empty(), "{text}: {import:#?}");
     }
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(

@@ -11,7 +11,7 @@ use super::{Entry, PatternType, PatternUsage, entries};
 /// The update that turns one version of a pattern file into the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PatternEdit {
-    /// Changes to individual entries.
+    /// Changes to individual entries. `added` and `changed` hold keys with their new values, and `removed` holds keys.
     Incremental {
         added: Vec<(String, String)>,
         changed: Vec<(String, String)>,
@@ -47,11 +47,11 @@ impl fmt::Display for PatternEdit {
     }
 }
 
-/// The most entries that are changed individually. Up to 2.8, HAProxy scans the whole file for each, which takes a
-/// millisecond with 100,000 entries.
+/// Larger changes replace the whole file. Up to version 2.8, HAProxy scans the whole file for each changed entry, which
+/// takes a millisecond with 100,000 entries.
 const MAX_INCREMENTAL_ENTRIES: usize = 1_000;
 
-/// Up to this many keys, a substring search is used to avoid parsing a text.
+/// With at most this many changed keys, unchanged text is searched for them first, and only parsed on a match.
 const MAX_SUBSTRING_SEARCHES: usize = 16;
 
 impl PatternEdit {
@@ -132,7 +132,6 @@ impl<'t> DiffRegions<'t> {
     }
 }
 
-/// The number of bytes that are compared in one step.
 const CHUNK_SIZE: usize = 4096;
 
 /// Returns the number of equal bytes at the start of two chunk sequences. `count_in_chunk` counts them within the first
@@ -168,15 +167,15 @@ impl<'t> EntryDiff<'t> {
         usage: PatternUsage,
         is_at_end: bool,
     ) -> Option<Self> {
-        let mut old: HashMap<_, _> = before.iter().copied().collect();
-        let new: HashSet<_> = after.iter().map(|(key, _)| *key).collect();
-        if old.len() < before.len() || new.len() < after.len() {
+        let mut old_values: HashMap<_, _> = before.iter().copied().collect();
+        let new_keys: HashSet<_> = after.iter().map(|(key, _)| *key).collect();
+        if old_values.len() < before.len() || new_keys.len() < after.len() {
             return None;
         }
         let mut diff = Self::default();
         let mut new_order = Vec::new();
         for (key, value) in after {
-            match old.remove(key) {
+            match old_values.remove(key) {
                 // An existing entry follows a new one, but new entries can only be appended.
                 Some(_) if usage.is_ordered && !diff.added.is_empty() => return None,
                 Some(old_value) => {
@@ -188,10 +187,10 @@ impl<'t> EntryDiff<'t> {
                 None => diff.added.push((key, value)),
             }
         }
-        diff.removed = old.into_keys().collect();
+        diff.removed = old_values.into_keys().collect();
         diff.removed.sort_unstable();
         let old_order = before.iter().map(|(key, _)| *key);
-        let old_order = old_order.filter(|key| new.contains(key));
+        let old_order = old_order.filter(|key| new_keys.contains(key));
         let is_in_order = || old_order.eq(new_order) && (is_at_end || diff.added.is_empty());
         let is_valid = !usage.is_ordered || is_in_order();
         is_valid.then_some(diff)
@@ -201,28 +200,28 @@ impl<'t> EntryDiff<'t> {
         self.added.len() + self.changed.len() + self.removed.len()
     }
 
-    /// Returns whether a changed key also occurs in `others`. A command for that key would then affect both entries, or
-    /// the earlier one would win.
-    fn conflicts_with(&self, others: [&str; 2], usage: PatternUsage) -> bool {
+    /// Returns whether an edited key also occurs in `unchanged`, the text before and after the edit. A Runtime API
+    /// command for that key would affect both entries, or the earlier entry would win.
+    fn conflicts_with(&self, unchanged: [&str; 2], usage: PatternUsage) -> bool {
         let keys = self.added.iter().chain(&self.changed).map(|(key, _)| *key);
         let keys: HashSet<_> = keys.chain(self.removed.iter().copied()).collect();
-        // The same network can be written in several ways.
-        let is_by_network = usage.has_values && usage.keys == PatternType::Networks;
-        let networks = self.added.iter().filter(|_| is_by_network);
+        // Compare networks by value, because `192.0.2.1` and `192.0.2.1/32` are the same key to HAProxy.
+        let has_network_keys = usage.has_values && usage.keys == PatternType::Networks;
+        let networks = self.added.iter().filter(|_| has_network_keys);
         let networks = networks.filter_map(|(key, _)| key.parse::<Network>().ok());
         let networks: HashSet<_> = networks.collect();
         let is_conflict = |key: &str| {
             let network = || key.parse::<Network>();
-            let is_network = || network().is_ok_and(|network| networks.contains(&network));
-            keys.contains(key) || (!networks.is_empty() && is_network())
+            let is_added_network = || network().is_ok_and(|network| networks.contains(&network));
+            keys.contains(key) || (!networks.is_empty() && is_added_network())
         };
         // With few keys, a substring search quickly rules out a text.
         let may_contain = |text: &&str| {
             let can_search = networks.is_empty() && keys.len() <= MAX_SUBSTRING_SEARCHES;
             !can_search || keys.iter().any(|key| text.contains(key))
         };
-        let mut others = others.into_iter().filter(may_contain);
-        others.any(|text| entries(text, usage.has_values).any(|(key, _)| is_conflict(key)))
+        let mut unchanged = unchanged.into_iter().filter(may_contain);
+        unchanged.any(|text| entries(text, usage.has_values).any(|(key, _)| is_conflict(key)))
     }
 
     fn into_edit(self) -> PatternEdit {

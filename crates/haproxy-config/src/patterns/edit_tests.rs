@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Describes the edit from `old` to `new`, for a file whose name follows `line_prefix` in the configuration.
+/// Describes the edit from `old` to `new`. `line_prefix`, such as `map(`, sets how the configuration uses the file.
 fn edit(old: &str, new: &str, line_prefix: &str) -> String {
     let edit = PatternEdit::between(
         old,
@@ -69,7 +69,7 @@ fn equivalent_networks_force_a_replacement() {
     );
 }
 
-/// Returns HAProxy's entries after `edit`. New entries are appended.
+/// Simulates HAProxy: returns the entries of `old` after applying `edit`, with added entries at the end.
 fn apply_edit(old: &str, edit: PatternEdit, has_values: bool) -> Vec<(String, String)> {
     let parse = |text: &str| -> Vec<_> {
         let entries = entries(text, has_values);
@@ -113,7 +113,7 @@ proptest! {
         if usage.is_ordered {
             prop_assert_eq!(actual, expected);
         } else {
-            // The first entry of each key wins, and no duplicate is lost.
+            // Order is irrelevant, so compare each key's first value, which lookups return, and its number of entries.
             let first = |all: &[(String, String)]| {
                 let mut by_key = std::collections::BTreeMap::new();
                 for (key, value) in all {

@@ -1,10 +1,10 @@
 //! Pattern files that are distributed with a spec: maps and ACL lists. HAProxy reads them at startup, and later changes
 //! are applied through the Runtime API.
 //!
-//! A change is computed against the text that was last applied. HAProxy is not queried, because with 100,000 entries
-//! that would dominate the apply. Entries that were changed through the Runtime API or by rules such as `http-request
-//! set-map` are therefore neither detected nor reverted. They remain until HAProxy reloads, as in any HAProxy, or until
-//! the whole file is replaced.
+//! A change is computed against the text that was last applied. HAProxy is not queried, because reading 100,000 entries
+//! would take longer than the rest of the change. Entries that others changed through the Runtime API, or with rules
+//! such as `http-request set-map`, are therefore neither detected nor reverted. They remain until HAProxy reloads, as
+//! in any HAProxy, or until the whole file is replaced.
 
 mod edit;
 mod usage;
@@ -15,8 +15,8 @@ pub use usage::{PatternType, PatternUsage};
 /// A key and its value. In an ACL list, the key is the pattern and the value is empty.
 pub type Entry<'t> = (&'t str, &'t str);
 
-/// Parses `text` as HAProxy does (`pat_ref_read_from_file` and `…_smp` in its `pattern.c`). Surrounding whitespace is
-/// ignored, except after a list pattern. Lines that start with `#` are comments.
+/// Parses `text` as a map if `has_values`, and otherwise as an ACL list, as HAProxy's `pat_ref_read_from_file` and
+/// `…_smp` do (`pattern.c`). `#` starts a comment line. Blanks are trimmed, except at the end of a list pattern.
 pub fn entries(text: &str, has_values: bool) -> impl Iterator<Item = Entry<'_>> {
     text.split('\n')
         .filter_map(move |line| parse_entry(line, has_values))

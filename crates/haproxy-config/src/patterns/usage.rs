@@ -5,7 +5,7 @@ use hafleet_model::spec::Network;
 
 use super::entries;
 
-/// The type that HAProxy expects for a key or value.
+/// The type that HAProxy expects for a key or value, ordered from the easiest to the hardest to validate.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PatternType {
     #[default]
@@ -28,17 +28,17 @@ pub struct PatternUsage {
 }
 
 impl PatternUsage {
-    /// Infers the usage from `before`, the part of the line that precedes the file name.
-    pub fn from_line_prefix(before: &str) -> Self {
-        let before = before.trim_end_matches(|c: char| c.is_whitespace() || "\"'\\".contains(c));
-        let before = before.strip_suffix("opt@").unwrap_or(before);
-        match before.strip_suffix('(') {
-            Some(callee) => {
+    /// Infers the usage from the text that precedes the file name on a configuration line, such as `path,map_beg(`.
+    pub fn from_line_prefix(prefix: &str) -> Self {
+        let prefix = prefix.trim_end_matches(|c: char| c.is_whitespace() || "\"'\\".contains(c));
+        let prefix = prefix.strip_suffix("opt@").unwrap_or(prefix);
+        match prefix.strip_suffix('(') {
+            Some(converter_call) => {
                 let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
-                let name_start = callee.trim_end_matches(is_name_char).len();
-                Self::for_converter(callee.get(name_start..).unwrap_or_default())
+                let name_start = converter_call.trim_end_matches(is_name_char).len();
+                Self::for_converter(converter_call.get(name_start..).unwrap_or_default())
             }
-            None => Self::for_acl(before),
+            None => Self::for_acl(prefix),
         }
     }
 
@@ -54,20 +54,20 @@ impl PatternUsage {
     /// Returns the usage of a converter such as `map_dom_int` (Configuration Manual, section 7.3.1, `map`), or of an
     /// action such as `set-map`, which imposes no types.
     fn for_converter(name: &str) -> Self {
-        let Some(words) = name.strip_prefix("map") else {
+        let Some(type_names) = name.strip_prefix("map") else {
             return Self {
                 has_values: name.ends_with("-map"),
                 ..Self::default()
             };
         };
-        let mut words = words.split('_').skip(1);
-        let (keys, is_ordered) = match words.next().unwrap_or("str") {
+        let mut type_names = type_names.split('_').skip(1);
+        let (keys, is_ordered) = match type_names.next().unwrap_or("str") {
             "str" | "beg" => (PatternType::Text, false),
             "ip" => (PatternType::Networks, false),
             "sub" | "dir" | "dom" | "end" => (PatternType::Text, true),
             _ => (PatternType::Other, true),
         };
-        let values = match words.next() {
+        let values = match type_names.next() {
             None | Some("str" | "key") => PatternType::Text,
             Some(_) => PatternType::Other,
         };
@@ -80,12 +80,12 @@ impl PatternUsage {
     }
 
     /// Returns the usage of an ACL such as `{ src -f`. Order is irrelevant, because any match gives the same result.
-    fn for_acl(before: &str) -> Self {
-        let words: Vec<_> = before.split_whitespace().collect();
-        let sample = words.iter().rposition(|word| word.ends_with('{'));
+    fn for_acl(prefix: &str) -> Self {
+        let words: Vec<_> = prefix.split_whitespace().collect();
+        let last_brace = words.iter().rposition(|word| word.ends_with('{'));
         // The sample follows the last `{`, or else the two words `acl NAME`.
-        let sample = sample.map_or(2, |brace| brace + 1);
-        let sample = words.get(sample..).unwrap_or_default();
+        let sample_start = last_brace.map_or(2, |brace| brace + 1);
+        let sample = words.get(sample_start..).unwrap_or_default();
         let match_flag = sample.windows(2).find(|pair| pair[0] == "-m");
         let keys = match (match_flag.map(|pair| pair[1]), sample.first()) {
             (Some("str" | "beg" | "sub" | "dir" | "dom" | "end"), _) => PatternType::Text,
@@ -142,14 +142,14 @@ mod tests {
             ("acl a src -M -f ", (true, false, Networks, Text)),
             ("acl a method -f ", (false, false, Other, Text)),
         ];
-        for (before, (has_values, is_ordered, keys, values)) in cases {
+        for (prefix, (has_values, is_ordered, keys, values)) in cases {
             let expected = PatternUsage {
                 has_values,
                 is_ordered,
                 keys,
                 values,
             };
-            assert_eq!(PatternUsage::from_line_prefix(before), expected, "{before}");
+            assert_eq!(PatternUsage::from_line_prefix(prefix), expected, "{prefix}");
         }
     }
 

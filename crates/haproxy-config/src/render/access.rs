@@ -1,4 +1,5 @@
-//! Access control for frontends: CIDR allow and deny lists, basic authentication, and rate limits.
+//! Access control for frontends: CIDR allow and deny lists, basic authentication, and rate limits. A `path` parameter
+//! is the location in the spec, such as `frontends[0]`, that errors are reported at.
 
 use hafleet_model::spec::{Access, Frontend, Mode, RateKey, RateLimit, RateScope, TimeSpan};
 
@@ -110,14 +111,14 @@ pub(super) fn write_rate_limits(
     frontend: &Frontend,
     maps: &mut FrontendMaps<'_>,
 ) {
-    let raw = frontend.raw.iter();
-    let counters = COUNTERS
+    let raw_lines = frontend.raw.iter();
+    let free_counters = COUNTERS
         .iter()
-        .filter(|counter| !raw.clone().any(|line| line.contains(counter.name)));
-    let mut counters = counters.take(RateLimit::MAX_PER_FRONTEND);
+        .filter(|counter| !raw_lines.clone().any(|line| line.contains(counter.name)));
+    let mut free_counters = free_counters.take(RateLimit::MAX_PER_FRONTEND);
     for (index, limit) in frontend.rate_limits.iter().enumerate() {
         let path = format!("{path}.rate_limits[{index}]");
-        match counters.next() {
+        match free_counters.next() {
             Some(counter) => {
                 let location = LimitLocation {
                     path: &path,
@@ -179,7 +180,7 @@ fn rate_table_name(frontend: &Frontend, index: usize) -> String {
 pub struct SharedRateLimit {
     /// The stick table in which HAProxy counts requests per client address.
     pub table: String,
-    /// The stick table that holds the other nodes' counts in `gpc0`. Entries expire after 5 s.
+    /// The stick table in which the agent stores the other nodes' counts, as `gpc0`. Entries expire after 5 s.
     pub peer_table: String,
     /// The number of requests allowed per period.
     pub requests: u32,
@@ -240,7 +241,8 @@ fn write_rate_limit(
         let exempt = maps.add_networks(&format!("uncounted:{index}"), &limit.except_networks);
         exempt.append_condition(line, ListMembership::Out).end();
     }
-    // `hafleet_most` is the limit minus the other nodes' counts. The `-m found` conditions only set variables.
+    // The deny rule first sets `hafleet_others` to the other nodes' count (fleet-wide limits only) and `hafleet_most`
+    // to the requests left for this node, in `-m found` conditions. It then compares the client's rate with that.
     let line = lines.line(path, "http-request deny deny_status 429 if");
     let (line, converters) = match SharedRateLimit::for_limit(frontend, index, limit) {
         Some(shared) => {

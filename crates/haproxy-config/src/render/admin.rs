@@ -5,8 +5,8 @@ use super::lines::Origin;
 /// The keyword that ends the line of a server in maintenance (Configuration Manual, section 5.2, `disabled`).
 const DISABLED: &str = " disabled";
 
-/// Adds or removes `disabled` on the line of a structured server. `origins` identifies the lines of `body` that belong
-/// to structured servers.
+/// Adds or removes `disabled` on the line of `server` in `backend`. `origins` has the origin of each line of `body`,
+/// and is used to skip `server` lines that come from `raw` fields.
 pub(super) fn set_disabled(
     body: &mut String,
     origins: &[Origin],

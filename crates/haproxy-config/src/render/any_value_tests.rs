@@ -41,7 +41,7 @@ fn server(backend: &mut Backend, index: usize) -> &mut Server {
     Arc::make_mut(&mut backend.servers[index])
 }
 
-/// Sets the non-raw text field number `field` to `value`.
+/// Sets one of the spec's 24 text fields, chosen by the index `field`, to `value`. `raw` fields are not included.
 fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let (frontend, backend) = (&mut spec.frontends[0], &mut spec.backends[0]);
@@ -76,8 +76,8 @@ fn set_field(spec: &mut Spec, field: usize, value: &str) {
     }
 }
 
-/// Returns a spec whose backend `app` has `servers` (name to host and weight) and a health check every `interval`
-/// seconds.
+/// Returns a spec whose backend `app` is checked every `interval` seconds. `servers` maps the number in each server's
+/// name to the last octet of its address and its weight.
 fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
     let servers = servers.iter().map(|(name, (host, weight))| {
         format!("{{name: s{name}, address: 192.0.2.{host}, port: 80, weight: {weight}}}")
@@ -144,7 +144,8 @@ proptest! {
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
-            // These fields of `set_field` are only quoted, whereas the others must be valid names, hosts or paths.
+            // The fields with these `set_field` indices accept any text. The others must be valid names, hosts or
+            // paths.
             let accepts_any_text = matches!(field, 0..=8 | 21..);
             prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }

@@ -1,7 +1,7 @@
 //! Auxiliary files that are generated with the configuration.
 //!
-//! Long certificate lists need a file, because a line has at most 64 words and each certificate takes two. Error pages
-//! need one because a line cannot contain newlines.
+//! A long list of certificates needs a file (a crt-list), because a `bind` line has at most 64 words and each
+//! certificate takes two. An error page needs a file because a configuration line cannot contain newlines.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -19,7 +19,7 @@ const CRT_LIST_SUFFIX: &str = ".crt-list";
 /// Collects the outputs of rendering other than the configuration text.
 #[derive(Debug, Default)]
 pub(super) struct AuxFiles {
-    /// The maps for routes, CIDR lists and numbers.
+    /// The maps that hold routes, CIDR lists and numeric settings such as rate limits.
     pub(super) maps: Vec<RenderedMap>,
     pub(super) files: Vec<AuxFile>,
     /// The crt-lists that can be updated at runtime.
@@ -39,13 +39,12 @@ pub struct CertificateList {
 }
 
 impl CertificateList {
-    /// Returns whether `path` names a generated crt-list.
     pub fn is_crt_list(path: &Path) -> bool {
         let file = path.file_name().and_then(OsStr::to_str);
         file.is_some_and(|file| file.ends_with(CRT_LIST_SUFFIX))
     }
 
-    /// Returns whether `path` names any version of this crt-list.
+    /// Returns whether `path` is a version of this crt-list. The file name is `NAME-DIGEST.crt-list`.
     pub fn matches_path(&self, path: &Path) -> bool {
         let file = path.file_name().and_then(OsStr::to_str);
         let stem = file.and_then(|file| file.strip_suffix(CRT_LIST_SUFFIX)?.rsplit_once('-'));
@@ -74,8 +73,9 @@ impl AuxFile {
         Self::new(&format!("{name}.{status}"), ".html", page.to_owned())
     }
 
-    /// Creates the crt-list for the bind `name`, or returns the first path with a character that it cannot contain. The
-    /// first certificate is the default for clients without SNI (Configuration Manual, section 5.1, `crt-list`).
+    /// Creates the crt-list for the bind `name`, or fails with the first path that has a character which crt-lists
+    /// forbid. The first certificate is the default for clients without SNI (Configuration Manual, section 5.1,
+    /// `crt-list`).
     pub(super) fn crt_list(name: &str, files: &[String]) -> Result<Self, String> {
         let is_special = |c: char| c.is_whitespace() || c.is_control() || "[]#\\".contains(c);
         if let Some(file) = files.iter().find(|file| file.contains(is_special)) {

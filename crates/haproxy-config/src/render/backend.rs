@@ -20,7 +20,7 @@ use crate::render::AdminState;
 /// IDs, HAProxy compares all pairs of names, and takes seconds to start with 10,000 servers.
 const EXPLICIT_IDS_THRESHOLD: usize = 500;
 
-/// A structured backend as it was rendered, with the details that the planner needs.
+/// A rendered backend from the spec's `backends`, with the details needed to plan runtime changes to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedBackend {
     pub name: String,
@@ -64,7 +64,7 @@ impl RenderedBackend {
         self.is_dynamic && settings == other.server_settings
     }
 
-    /// Returns the fixed options of the servers. Consecutive duplicates are skipped, but other duplicates may remain.
+    /// Returns the servers' options that cannot change at runtime. Only consecutive duplicates are skipped.
     pub fn options(&self) -> impl Iterator<Item = &Arc<str>> {
         let mut previous: Option<&Arc<str>> = None;
         let options = self.servers.iter().map(|server| &server.fixed_options);
@@ -120,21 +120,21 @@ pub(super) fn write_backend(
         .end();
     }
     global_defaults::write_timeouts(lines, path, &backend.timeouts);
-    // A shared file name lets backends with identical pages share a backend template.
-    let owner = match context.platform.supports_dynamic_backends {
+    // Error page files are named after their owner. A common name lets backends with equal pages share a template.
+    let page_owner = match context.platform.supports_dynamic_backends {
         true => "backends",
         false => &backend.name,
     };
-    write_error_pages(lines, path, owner, &backend.error_pages, aux_files);
-    if let Some(settings) = &backend.cookie {
-        write_cookie(lines, &format!("{path}.cookie"), settings);
+    write_error_pages(lines, path, page_owner, &backend.error_pages, aux_files);
+    if let Some(cookie) = &backend.cookie {
+        write_cookie(lines, &format!("{path}.cookie"), cookie);
     }
-    if let Some(check_digest) = &backend.health_check {
+    if let Some(health_check) = &backend.health_check {
         let path = format!("{path}.health_check");
         write_health_check(
             lines,
             &path,
-            check_digest,
+            health_check,
             can_toggle_checks(backend, context),
         );
     }
@@ -197,25 +197,25 @@ pub(super) fn write_backend(
 /// order is reused.
 fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec<usize> {
     let servers = &backend.servers;
-    let key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
+    let sort_key = |index: &usize| (servers.get(*index).map(|server| &server.name), *index);
     let previous = previous.filter(|previous| previous.spec_indices.len() <= servers.len());
     let mut order = previous
         .map(|previous| previous.spec_indices.clone())
         .unwrap_or_default();
     let appended = order.len()..servers.len();
     let is_unchanged = |(rendered, index): (&Arc<RenderedServer>, &usize)| {
-        // Compare by value, because the server before a new one is parsed again with it.
+        // Compare by value, not by pointer: appending a server to the spec also reparses the preceding server.
         servers.get(*index) == Some(&rendered.source)
     };
     if appended.len() == 1
         && previous.is_some_and(|previous| previous.servers.iter().zip(&order).all(is_unchanged))
     {
-        let position = order.partition_point(|index| key(index) < key(&appended.start));
+        let position = order.partition_point(|index| sort_key(index) < sort_key(&appended.start));
         order.insert(position, appended.start);
         return order;
     }
     order.extend(appended);
-    order.sort_by_key(key);
+    order.sort_by_key(sort_key);
     order
 }
 
@@ -232,22 +232,22 @@ fn write_servers(
 ) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
     let sorted = order.iter();
     let sorted = sorted.filter_map(|index| Some((*index, backend.servers.get(*index)?)));
-    let ids = match settings.hash_key {
+    let hash_ids = match settings.hash_key {
         Some(ServerHashKey::Id) => derive_server_ids(&backend.servers),
         Some(ServerHashKey::Address) | None => Vec::new(),
     };
     let previous = context
         .previous
         .filter(|previous| previous.server_settings == *settings);
-    // A server's ID depends on the other servers, so such lines cannot be reused.
-    let previous = previous.filter(|_| ids.is_empty());
+    // IDs for consistent hashing depend on all other servers, so lines with such IDs cannot be reused.
+    let previous = previous.filter(|_| hash_ids.is_empty());
     let mut previous = previous
         .into_iter()
         .flat_map(|previous| &previous.servers)
         .peekable();
     let has_explicit_ids =
         backend.servers.len() >= EXPLICIT_IDS_THRESHOLD && !has_raw_servers(backend);
-    let has_explicit_ids = has_explicit_ids && ids.is_empty();
+    let has_explicit_ids = has_explicit_ids && hash_ids.is_empty();
     let backend_path: Arc<str> = path.into();
     let mut rendered: Vec<Arc<RenderedServer>> = Vec::with_capacity(order.len());
     let origin = |index: usize| Origin::Server(Arc::clone(&backend_path), index);
@@ -261,16 +261,16 @@ fn write_servers(
         let entry = match previous.next_if(|cached| cached.source == *source) {
             Some(cached) => Arc::clone(cached),
             None => {
-                let neighbour = rendered.last().map(Arc::as_ref);
+                let preceding_server = rendered.last().map(Arc::as_ref);
                 let path = origin(index).to_string();
-                let id = ids.get(index).copied();
+                let id = hash_ids.get(index).copied();
                 let entry = render_server(
                     lines,
                     &path,
                     (source, id),
                     settings,
                     context.node,
-                    neighbour,
+                    preceding_server,
                 );
                 Arc::new(entry)
             }
@@ -375,7 +375,7 @@ fn health_check_digest(check: &HealthCheck) -> Digest {
 }
 
 fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_toggle: bool) {
-    let end = |line: Line<'_>| {
+    let end_line = |line: Line<'_>| {
         if can_toggle {
             line.end_outside_signature();
         } else {
@@ -385,7 +385,7 @@ fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_to
     match check.check_type {
         HealthCheckType::Tcp => {}
         HealthCheckType::Http => {
-            end(lines.line(path, "option httpchk"));
+            end_line(lines.line(path, "option httpchk"));
             let line = lines
                 .line(path, "http-check send meth")
                 .word(check.method.as_deref().unwrap_or("GET"))
@@ -395,30 +395,30 @@ fn write_health_check(lines: &mut Lines, path: &str, check: &HealthCheck, can_to
                 Some(host) => line.literal("ver HTTP/1.1 hdr Host").format_word(host),
                 None => line,
             };
-            end(line);
+            end_line(line);
             let status = check.expect_status.as_deref().unwrap_or("200-399");
             let path = format!("{path}.expect_status");
-            end(lines.line(&path, "http-check expect status").word(status));
+            end_line(lines.line(&path, "http-check expect status").word(status));
         }
         HealthCheckType::Redis => {
-            end(lines.line(path, "option tcp-check"));
-            end(lines.line(path, r"tcp-check send PING\r\n"));
+            end_line(lines.line(path, "option tcp-check"));
+            end_line(lines.line(path, r"tcp-check send PING\r\n"));
             // HAProxy's `option redis-check` would mark a server that requires a password as down.
             let expect_rule = "tcp-check expect rstring ^(\\+PONG|-NOAUTH)";
-            end(lines.line(path, expect_rule));
+            end_line(lines.line(path, expect_rule));
         }
         HealthCheckType::Pgsql => {
             let user = check.user.as_deref().unwrap_or("haproxy");
-            end(lines.line(path, "option pgsql-check user").word(user));
+            end_line(lines.line(path, "option pgsql-check user").word(user));
         }
         HealthCheckType::Mysql => {
             let line = lines.line(path, "option mysql-check");
-            end(line.option("user", check.user.as_ref()));
+            end_line(line.option("user", check.user.as_ref()));
         }
         HealthCheckType::Smtp => {
             let name = check.host.as_deref().unwrap_or("localhost");
-            end(lines.line(path, "option smtpchk EHLO").word(name));
+            end_line(lines.line(path, "option smtpchk EHLO").word(name));
         }
-        HealthCheckType::Ldap => end(lines.line(path, "option ldap-check")),
+        HealthCheckType::Ldap => end_line(lines.line(path, "option ldap-check")),
     }
 }

@@ -41,7 +41,6 @@ const SAFE_OPTIONS: [&str; 10] = [
     "tcplog",
 ];
 
-/// The backend templates of a configuration under construction.
 #[derive(Debug, Default)]
 pub(super) struct BackendTemplates {
     /// The lines of the `defaults` section, or `None` if backends cannot be added at runtime.
@@ -53,7 +52,8 @@ pub(super) struct BackendTemplates {
 }
 
 impl BackendTemplates {
-    /// Creates an empty set whose templates inherit the lines written since `defaults`.
+    /// Creates an empty set whose templates inherit the lines written since the mark `defaults`. If `raw`, the spec's
+    /// `defaults.raw`, has a line that is unsafe in a template, no templates are created.
     pub(super) fn inheriting(lines: &Lines, defaults: Mark, raw: &[String]) -> Self {
         let mut raw = raw.iter().flat_map(|text| text.lines());
         Self {

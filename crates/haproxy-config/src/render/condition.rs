@@ -1,7 +1,7 @@
 //! Host and path conditions for routes, redirects and other rules.
 //!
-//! Each is a single string comparison: the host against a normalised copy in a transaction variable, and the path with
-//! a slash appended. The route maps ([`super::routes`]) use the same keys with the same meaning.
+//! Each condition is one string comparison. Hosts are compared with a normalised copy in `txn.hafleet_host`, and path
+//! prefixes with the request's path plus a slash. The route maps ([`super::routes`]) normalise their keys likewise.
 
 use std::net::Ipv6Addr;
 
@@ -16,10 +16,10 @@ pub(super) struct Condition<'a> {
 }
 
 impl<'a> Condition<'a> {
-    /// Creates the condition of the rule at `path`, and reports a host or prefix that no request could match.
+    /// Creates the condition of the rule at `spec_path`, and reports a host or prefix that no request could match.
     pub(super) fn new(
         lines: &mut Lines,
-        path: &str,
+        spec_path: &str,
         host: Option<&'a str>,
         path_prefix: Option<&'a str>,
     ) -> Self {
@@ -27,13 +27,13 @@ impl<'a> Condition<'a> {
             let message = format!(
                 "{host:?} is not a valid host: use a name such as www.example.com or *.example.com"
             );
-            lines.report_error(&format!("{path}.host"), message);
+            lines.report_error(&format!("{spec_path}.host"), message);
         }
         if let Some(prefix) = path_prefix.filter(|prefix| !is_path(prefix)) {
             let message = format!(
                 "{prefix:?} is not a valid path: it must start with / and contain no space, ? or #"
             );
-            lines.report_error(&format!("{path}.path_prefix"), message);
+            lines.report_error(&format!("{spec_path}.path_prefix"), message);
         }
         Self::unchecked(host, path_prefix)
     }
@@ -51,14 +51,14 @@ impl<'a> Condition<'a> {
     pub(super) fn with_exact_path(
         self,
         lines: &mut Lines,
-        path: &str,
+        spec_path: &str,
         exact_path: Option<&'a str>,
     ) -> Self {
         if let Some(exact_path) = exact_path.filter(|exact_path| !is_path(exact_path)) {
             let message = format!(
                 "{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #"
             );
-            lines.report_error(&format!("{path}.path"), message);
+            lines.report_error(&format!("{spec_path}.path"), message);
         }
         Self {
             path: exact_path,
@@ -132,15 +132,15 @@ pub(super) fn except_hosts<'l>(line: Line<'l>, hosts: &[String]) -> Line<'l> {
 const HOST_SAMPLE: &str = "req.hdr(host),lower,regsub(:[0-9]*$,),rtrim(.)";
 
 /// Writes a rule that stores the request's host in a transaction variable, for redirects and other rules.
-pub(super) fn write_host_variable(lines: &mut Lines, path: &str) {
+pub(super) fn write_host_variable(lines: &mut Lines, spec_path: &str) {
     lines
-        .line(path, "http-request set-var(txn.hafleet_host)")
+        .line(spec_path, "http-request set-var(txn.hafleet_host)")
         .word(HOST_SAMPLE)
         .end();
 }
 
-/// Appends a condition that stores the host, and matches if the request has one. Routes need the value after all
-/// `http-request` rules have run: a rule may rewrite the host, and `allow` skips the remaining rules.
+/// Appends a condition that stores the host, and matches if the request has one. Routes use this instead of
+/// [`write_host_variable`], because an `http-request` rule may rewrite the host, or skip later rules with `allow`.
 pub(super) fn append_host_capture(line: Line<'_>) -> Line<'_> {
     line.literal("{")
         .word(format!("{HOST_SAMPLE},set-var(txn.hafleet_host)"))
@@ -182,9 +182,9 @@ fn is_host(host: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || "-_.:[]".contains(c))
 }
 
-fn is_path(prefix: &str) -> bool {
-    prefix.starts_with('/')
-        && prefix
+fn is_path(path: &str) -> bool {
+    path.starts_with('/')
+        && path
             .chars()
             .all(|c| c.is_ascii_graphic() && c != '?' && c != '#')
 }

@@ -12,7 +12,7 @@ use crate::text::plain_words;
 /// no line references it.
 pub const BLOCKLIST_MAP: &str = "blocks.map";
 
-/// Builds a line that looks up the client in the blocklist.
+/// Builds a configuration line with the blocklist lookup of the client's address between `$before` and `$after`.
 macro_rules! looked_up {
     ($before:literal, $after:literal) => {
         concat!(
@@ -33,8 +33,8 @@ pub const BLOCKLIST_DENY_RULES: [&str; 2] = [
 /// The stick table in which a frontend counts rejected requests and connections per blocked CIDR.
 const COUNTER_TABLE: &str = "stick-table type string len 64 size 10k expire 24d store conn_cnt";
 
-/// The tracking rules of each sticky counter, for mode http and for mode tcp. The first counter that no raw line uses
-/// is chosen.
+/// Each sticky counter's name, with its rules (for mode http, then mode tcp) that count blocked clients. A frontend
+/// uses the first counter that none of its raw lines mentions.
 const TRACKING_RULES: [(&str, [&str; 2]); 3] = [
     (
         "sc2",
@@ -65,8 +65,9 @@ pub(crate) fn is_blocklist_line(line: &str) -> bool {
     line == COUNTER_TABLE || line.contains("/blocks.map')")
 }
 
-/// Writes the `raw` lines of `frontend`, inserting the early rules before the first raw rule. Lines before that point
-/// either do not decide on requests, or HAProxy evaluates them earlier anyway and would warn if they came later.
+/// Writes the `raw` lines of `frontend`, and inserts the early rules before the first raw rule that decides on
+/// requests. Lines before that rule stay there, because HAProxy evaluates them first anyway and would warn about the
+/// order.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(
@@ -97,10 +98,10 @@ pub(super) fn write_with_raw_lines(
             lines.line(path, rule).end();
         }
     };
-    let first = first_rule(raw, frontend.mode);
+    let insertion_point = first_rule(raw, frontend.mode);
     for (index, text) in raw.iter().enumerate() {
         let origin = format!("{path}.raw[{index}]");
-        match first {
+        match insertion_point {
             Some((entry, offset)) if entry == index => {
                 let (before, after) = text.split_at(offset);
                 lines.verbatim(&origin, "    ", before);
@@ -110,7 +111,7 @@ pub(super) fn write_with_raw_lines(
             _ => lines.verbatim(&origin, "    ", text),
         }
     }
-    if first.is_none() {
+    if insertion_point.is_none() {
         write_early_rules(lines);
     }
     tracking.is_some()
@@ -118,7 +119,7 @@ pub(super) fn write_with_raw_lines(
 
 /// Returns the entry index and byte offset of the first rule in `raw`, or of the outermost `.if` around it.
 fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
-    let (mut depth, mut outermost) = (0_usize, None);
+    let (mut if_depth, mut outermost_if) = (0_usize, None);
     for (index, text) in raw.iter().enumerate() {
         let mut offset = 0;
         for line in text.split_inclusive('\n') {
@@ -126,13 +127,13 @@ fn first_rule(raw: &[String], mode: Mode) -> Option<(usize, usize)> {
             offset += line.len();
             match (plain_words(line).as_slice(), mode) {
                 ([".if", ..], _) => {
-                    outermost = outermost.filter(|_| depth > 0).or(Some(position));
-                    depth += 1;
+                    outermost_if = outermost_if.filter(|_| if_depth > 0).or(Some(position));
+                    if_depth += 1;
                 }
-                ([".endif", ..], _) => depth = depth.saturating_sub(1),
+                ([".endif", ..], _) => if_depth = if_depth.saturating_sub(1),
                 (["http-request" | "redirect" | "use_backend", ..], _)
                 | (["tcp-request", "session" | "content", ..], Mode::Tcp) => {
-                    return outermost.filter(|_| depth > 0).or(Some(position));
+                    return outermost_if.filter(|_| if_depth > 0).or(Some(position));
                 }
                 _ => {}
             }
@@ -170,19 +171,19 @@ mod tests {
         let mixed = [
             "acl a src 192.0.2.1\n  tcp-request content reject if a\n  redirect prefix /x\nacl b always_true",
         ];
-        let rest = "  redirect prefix /x\nacl b always_true";
-        assert_eq!(in_http(&mixed).as_deref(), Some(rest));
+        let expected = "  redirect prefix /x\nacl b always_true";
+        assert_eq!(in_http(&mixed).as_deref(), Some(expected));
         let conditional = [
             ".if defined(A)\noption httplog\n.endif\n.if defined(B)\n.if defined(C)",
             "http-request deny\n.endif\n.endif",
         ];
-        let rest = ".if defined(B)\n.if defined(C)";
-        assert_eq!(in_http(&conditional).as_deref(), Some(rest));
+        let expected = ".if defined(B)\n.if defined(C)";
+        assert_eq!(in_http(&conditional).as_deref(), Some(expected));
         let connections = ["tcp-request connection accept\ntcp-request content accept"];
-        let rest = "tcp-request content accept";
+        let expected = "tcp-request content accept";
         assert_eq!(
             from_first_rule(&connections, Mode::Tcp).as_deref(),
-            Some(rest)
+            Some(expected)
         );
     }
 }

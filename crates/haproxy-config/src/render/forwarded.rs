@@ -7,7 +7,7 @@ use hafleet_model::spec::{Forwarded, Frontend};
 use super::lines::Lines;
 use super::lists::{FrontendMaps, ListMembership};
 
-/// One rule per hop, so that up to four trusted proxies can be chained.
+/// Each rule applies if `src` is a trusted proxy, and moves `src` one hop back. Up to four proxies can be chained.
 const HOP_RULES: [&str; 4] = [
     "http-request set-src hdr_ip(x-forwarded-for,-1) if",
     "http-request set-src hdr_ip(x-forwarded-for,-2) if",
@@ -59,8 +59,8 @@ pub(super) fn write_forwarded_headers(
     if has_trusted_proxies {
         write_trusted_proxy_rules(lines, &path, forwarded, maps);
     }
-    // `hafleet_outer` is set if the request came through a trusted proxy, whose headers are then kept.
-    let origin_rules: &[&'static str] = match has_trusted_proxies {
+    // `hafleet_outer` is set if the request came through a trusted proxy, whose scheme, host and port are then kept.
+    let scheme_host_port_rules: &[&'static str] = match has_trusted_proxies {
         false => &[
             "http-request set-header X-Forwarded-Proto http if !{ ssl_fc }",
             "http-request set-header X-Forwarded-Proto https if { ssl_fc }",
@@ -81,7 +81,7 @@ pub(super) fn write_forwarded_headers(
         // Some applications prefer the standard `Forwarded` header, which a client could forge.
         "http-request del-header Forwarded",
     ];
-    for line in address_rules.iter().chain(origin_rules) {
+    for line in address_rules.iter().chain(scheme_host_port_rules) {
         lines.line(&path, line).end();
     }
 }
@@ -119,7 +119,7 @@ fn write_trusted_proxy_rules(
     }
 }
 
-/// Writes the headers that carry the subject of the client certificate.
+/// Writes the rules that put the client certificate's subject in a header, and delete any value sent by the client.
 pub(super) fn write_client_cert_headers(lines: &mut Lines, path: &str, frontend: &Frontend) {
     let binds = frontend.binds.iter().enumerate();
     let headers = binds.filter_map(|(index, bind)| {

@@ -32,7 +32,7 @@ pub(super) struct FrontendContext<'a> {
     pub(super) node: &'a NodeContext,
     pub(super) families: AddressFamilies,
     pub(super) certificates: &'a InstalledCertificates,
-    /// Whether certificates should be added at runtime, together with their backends.
+    /// Whether binds use crt-lists, so that certificates can be added without a reload.
     pub(super) supports_dynamic_certificates: bool,
     /// Whether `defaults` enables `option httplog`, which mode tcp does not support.
     pub(super) has_default_httplog: bool,
@@ -158,7 +158,7 @@ fn write_request_rules(
         headers::write_cors(lines, path, cors);
     }
     access::write_rate_limits(lines, path, frontend, maps);
-    // If port 80 is the only plaintext port, redirects need not rewrite other ports in the host.
+    // HTTPS redirects need `tls_port` only if a host can include a port, which requires a plaintext port other than 80.
     let mut plaintext_binds = frontend.binds.iter().filter(|bind| bind.tls.is_none());
     let tls_port = plaintext_binds
         .any(|bind| bind.port != 80)
@@ -177,7 +177,6 @@ fn write_request_rules(
     headers::write_header_rules(lines, path, frontend);
 }
 
-/// How a bind references its certificates.
 pub(super) enum BindCertificates {
     Inline(Vec<String>),
     /// A crt-list file, with its entries if they can change at runtime.
@@ -214,18 +213,18 @@ fn bind_certificates(
     let files: Vec<_> = files
         .map(|file| context.certificates.resolve(file, dir))
         .collect();
-    let can_change = context.supports_dynamic_certificates
+    let can_change_at_runtime = context.supports_dynamic_certificates
         && files.iter().all(|file| context.certificates.has_file(file));
-    let fits = files.len() <= MAX_INLINE_CERTIFICATES;
-    if fits && !can_change {
+    let fits_on_line = files.len() <= MAX_INLINE_CERTIFICATES;
+    if fits_on_line && !can_change_at_runtime {
         return BindCertificates::Inline(files);
     }
     let name = format!("{frontend}.{index}");
     match AuxFile::crt_list(&name, &files) {
         Ok(file) => {
-            BindCertificates::CrtList(file, can_change.then_some(CertificateList { name, files }))
+            BindCertificates::CrtList(file, can_change_at_runtime.then_some(CertificateList { name, files }))
         }
-        Err(_) if fits => BindCertificates::Inline(files),
+        Err(_) if fits_on_line => BindCertificates::Inline(files),
         Err(file) => {
             let message = format!(
                 "more than {MAX_INLINE_CERTIFICATES} certificates require a crt-list, which cannot contain \
@@ -252,8 +251,8 @@ fn write_bind(
         BindAddress::Ip(address) => Some(address),
     };
     let line = lines.line(path, "bind");
-    // `*` alone would be IPv4 only, and with `v4v6` applications would see IPv4-mapped IPv6 addresses (Configuration
-    // Manual, section 5.1).
+    // Bind each family separately: `*` is IPv4 only, and with `v4v6` applications would see IPv4-mapped IPv6 addresses
+    // (Configuration Manual, section 5.1).
     let line = match (address, context.families) {
         (None, AddressFamilies::Both) => {
             let both = format!("0.0.0.0:{port},[::]:{port}");

@@ -5,7 +5,7 @@ use hafleet_model::spec::{Defaults, Global, TimeSpan, Timeouts};
 use super::lines::{Lines, Mark};
 use crate::text::plain_words;
 
-/// The default time that an old process has to finish its connections.
+/// The default time that an old HAProxy process has to finish its connections after a reload.
 pub(super) const HARD_STOP_AFTER: TimeSpan = TimeSpan::from_secs(600);
 
 /// Writes the `global` section (Configuration Manual, section 3). With `needs_bind_capability`, HAProxy can still bind
@@ -24,18 +24,18 @@ pub(super) fn write_global(lines: &mut Lines, global: &Global, needs_bind_capabi
     if let Some(group) = &global.group {
         lines.line("global.group", "group").word(group).end();
     }
-    let limit = global.hard_stop_after.unwrap_or(HARD_STOP_AFTER);
+    let hard_stop_after = global.hard_stop_after.unwrap_or(HARD_STOP_AFTER);
     // Zero means no limit, which is HAProxy's default.
-    if !limit.duration().is_zero() {
+    if !hard_stop_after.duration().is_zero() {
         lines
             .line("global.hard_stop_after", "hard-stop-after")
-            .word(limit)
+            .word(hard_stop_after)
             .end();
     }
-    if let Some(span) = global.close_spread_time {
+    if let Some(duration) = global.close_spread_time {
         lines
             .line("global.close_spread_time", "close-spread-time")
-            .word(span)
+            .word(duration)
             .end();
     }
     if needs_bind_capability {
@@ -81,8 +81,7 @@ pub(super) fn write_defaults(lines: &mut Lines, global: &Global, defaults: &Defa
     section_start
 }
 
-/// Returns whether `global` sets a log target and `defaults` has no `log` line. Requests would then not be logged, so
-/// hafleet enables logging.
+/// Returns whether hafleet must enable request logging, because `global` has a log target but `defaults` has no `log`.
 pub(super) fn needs_default_logging(global: &Global, defaults: &Defaults) -> bool {
     let has_line = |raw: &[String], is_match: fn(&[&str]) -> bool| {
         let mut lines = raw.iter().flat_map(|text| text.lines());
@@ -95,12 +94,12 @@ pub(super) fn needs_default_logging(global: &Global, defaults: &Defaults) -> boo
 }
 
 pub(super) fn write_timeouts(lines: &mut Lines, path: &str, timeouts: &Timeouts) {
-    for (keyword, span) in timeouts.configured() {
+    for (keyword, duration) in timeouts.configured() {
         let origin = format!("{path}.timeouts.{}", keyword.replace('-', "_"));
         lines
             .line(&origin, "timeout")
             .literal(keyword)
-            .word(span)
+            .word(duration)
             .end();
     }
 }

@@ -72,7 +72,8 @@ fn write_hsts(lines: &mut Lines, path: &str, hsts: &Hsts, scheme: SchemeSource) 
         .end();
 }
 
-/// Writes the CORS rules. HAProxy itself responds to preflight (`OPTIONS`, RFC 9110) requests.
+/// Writes the CORS rules. They store an allowed `Origin` in `txn.hafleet_origin`, respond to preflight (`OPTIONS`, RFC 9110)
+/// requests without contacting a server, and add the CORS headers to all responses.
 pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
     const ORIGIN_IS_ALLOWED: &str = "{ var(txn.hafleet_origin) -m found }";
     let path = format!("{path}.cors");
@@ -117,20 +118,20 @@ pub(super) fn write_cors(lines: &mut Lines, path: &str, cors: &Cors) {
         .literal(ORIGIN_IS_ALLOWED)
         .end();
     if cors.credentials {
-        let line = "http-after-response set-header Access-Control-Allow-Credentials true if";
-        lines.line(&path, line).literal(ORIGIN_IS_ALLOWED).end();
+        let rule = "http-after-response set-header Access-Control-Allow-Credentials true if";
+        lines.line(&path, rule).literal(ORIGIN_IS_ALLOWED).end();
     }
     if !cors.expose.is_empty() {
-        let line = "http-after-response set-header Access-Control-Expose-Headers";
-        let line = lines.line(&path, line);
+        let rule = "http-after-response set-header Access-Control-Expose-Headers";
+        let line = lines.line(&path, rule);
         line.format_word(&cors.expose.join(", "))
             .literal("if")
             .literal(ORIGIN_IS_ALLOWED)
             .end();
     }
     if !allows_any_origin {
-        let line = "http-after-response add-header Vary Origin";
-        lines.line(&path, line).end();
+        let rule = "http-after-response add-header Vary Origin";
+        lines.line(&path, rule).end();
     }
 }
 

@@ -67,8 +67,8 @@ pub(super) fn write_alt_svc(lines: &mut Lines, path: &str, frontend: &Frontend) 
     }
 }
 
-/// Returns whether HAProxy must keep `CAP_NET_BIND_SERVICE` after dropping root. Each QUIC connection binds its own
-/// socket, without which it would not survive a reload (Configuration Manual, section 3.1, `setcap`).
+/// Returns whether HAProxy must keep `CAP_NET_BIND_SERVICE` after dropping root. A QUIC connection survives a reload
+/// only if HAProxy can bind a separate socket for it (Configuration Manual, section 3.1, `setcap`).
 pub(super) fn needs_bind_capability(spec: &Spec) -> bool {
     let mut binds = spec.frontends.iter().flat_map(|frontend| &frontend.binds);
     binds.any(|bind| bind.http3 && bind.port < FIRST_UNPRIVILEGED_PORT)

@@ -1,4 +1,5 @@
-//! A builder for configuration lines. It records the spec path of each line, and which values can change at runtime.
+//! A builder for configuration lines. It records each line's *origin*, its path in the spec. It also builds the *reload
+//! signature*: the text without the parts that the Runtime API can change. HAProxy reloads if that changes.
 //!
 //! Keywords are passed as `&'static str`. Values from a spec go through [`Line::word`] and related methods, which quote
 //! them. Only [`Lines::verbatim`], for `raw` fields, copies text unchanged. An injection is therefore a type error.
@@ -133,7 +134,6 @@ impl Lines {
         }
     }
 
-    /// Returns the position of the next line.
     pub(super) fn mark(&self) -> Mark {
         Mark {
             offset: self.text.len(),
@@ -148,11 +148,11 @@ impl Lines {
         }
     }
 
-    /// Writes a section that repeats `lines` from elsewhere. It is not part of the reload signature.
-    pub(super) fn repeat_as_section(&mut self, header: &str, lines: [&Excerpt; 2]) {
+    /// Writes a section that consists of two excerpts of earlier sections. It is not part of the reload signature.
+    pub(super) fn repeat_as_section(&mut self, header: &str, excerpts: [&Excerpt; 2]) {
         self.push("", None, String::new());
         self.push(header, None, String::new());
-        for Excerpt { text, origins } in lines {
+        for Excerpt { text, origins } in excerpts {
             self.text.push_str(text);
             self.text_without_servers.push_str(text);
             self.origins.extend(origins.iter().cloned());
@@ -182,7 +182,6 @@ impl Lines {
         }
     }
 
-    /// Reports that the value at `path` cannot be rendered.
     pub(super) fn report_error(&mut self, path: &str, message: impl Into<String>) {
         self.diagnostics.push(Diagnostic::new(path, message));
     }
@@ -330,9 +329,9 @@ impl<'a> Line<'a> {
     /// Appends the path of an auxiliary file whose entries the Runtime API can change. Only `fixed_entry` is part of
     /// the reload signature.
     pub(super) fn runtime_aux_file(self, file: &str, fixed_entry: &str) -> Self {
-        let length = self.signature_text.len();
+        let signature_len = self.signature_text.len();
         let mut line = self.aux_file(file);
-        line.signature_text.truncate(length);
+        line.signature_text.truncate(signature_len);
         let _ = write!(line.signature_text, " {fixed_entry} _");
         line
     }
@@ -387,7 +386,7 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn end(self) {
-        // Each word and its separator take at least two bytes, so shorter lines need not be counted.
+        // Each word and its separator take at least two bytes, so a shorter line cannot exceed the word limit.
         let may_be_long = self.text.len() >= 2 * MAX_WORDS;
         if may_be_long && split(&self.text).len() > MAX_WORDS {
             let message = format!(
