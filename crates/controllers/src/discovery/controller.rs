@@ -138,22 +138,22 @@ impl DiscoveryController {
 
     /// Stores the certificates that the sources found, then writes the endpoints. Returns the newest revision.
     async fn write_endpoints(&mut self, author: &str) -> Result<Option<Header>, String> {
-        let (writer, controller_author) = (self.certificates.clone(), self.author());
-        let certificate_error = Mutex::new(None);
-        let (writer, controller_author, certificate_error) =
-            (&writer, &controller_author, &certificate_error);
+        let writer = &self.certificates.clone();
+        let controller_author = &self.author();
+        // Carries the certificate error of the last write attempt out of the closure.
+        let certificate_error = &Mutex::new(None);
         let written = writer.fleet.endpoints.rewrite(author, |newest| {
-            let decision = self.decide(&newest.readable.endpoints);
+            let evaluation = self.decide(&newest.readable.endpoints);
             async move {
-                let (decision, current) = (decision?, &newest.readable.endpoints);
-                let stored = store_certificates(writer, controller_author, &decision).await;
+                let (evaluation, current) = (evaluation?, &newest.readable.endpoints);
+                let stored = store_certificates(writer, controller_author, &evaluation).await;
                 let desired = match &stored {
-                    Ok(()) => decision.endpoints,
-                    Err((missing, _)) => {
-                        revert_services_missing_certs(decision.endpoints, missing, current)
+                    Ok(()) => evaluation.endpoints,
+                    Err(CertificateStoreError { missing, .. }) => {
+                        revert_services_missing_certs(evaluation.endpoints, missing, current)
                     }
                 };
-                *certificate_error.lock() = stored.err().map(|(_, reason)| reason);
+                *certificate_error.lock() = stored.err().map(|error| error.message);
                 // An unreadable document is replaced even if nothing has changed.
                 (newest.error.is_some() || !endpoints_equivalent(current, &desired))
                     .then_some(desired)
@@ -302,13 +302,18 @@ impl MembershipSnapshot {
     }
 }
 
-/// Stores the new or changed certificates of discovered services in the fleet's secrets. On failure, returns the names
-/// of the certificates that were not stored, and the reasons.
+struct CertificateStoreError {
+    /// The certificates that were not stored.
+    missing: BTreeSet<CertificateName>,
+    message: String,
+}
+
+/// Stores the new or changed certificates of discovered services in the fleet's secrets.
 async fn store_certificates(
     writer: &CertificateWriter,
     author: &str,
     evaluation: &Evaluation,
-) -> Result<(), (BTreeSet<CertificateName>, String)> {
+) -> Result<(), CertificateStoreError> {
     if evaluation.certificates.is_empty() {
         return Ok(());
     }
@@ -322,7 +327,8 @@ async fn store_certificates(
             pem: pem.clone(),
             allow_expired: false,
         };
-        let intent = WriteIntent::new(author.to_owned(), String::new(), false);
+        let (comment, force) = (String::new(), false);
+        let intent = WriteIntent::new(author.to_owned(), comment, force);
         if let Err(failure) = writer.write(name, &change, &intent).await {
             reasons.push(format!("certificate {name}: {failure}"));
             missing.insert(name.clone());
@@ -330,6 +336,9 @@ async fn store_certificates(
     }
     match missing.is_empty() {
         true => Ok(()),
-        false => Err((missing, reasons.join("; "))),
+        false => Err(CertificateStoreError {
+            missing,
+            message: reasons.join("; "),
+        }),
     }
 }

@@ -67,15 +67,21 @@ impl SourceFactory for Launcher {
 /// Gives sources access to the fleet's certificates.
 struct FleetCertificates {
     cache: SecretStore,
-    /// The certificate names, cached for one revision of the secrets.
-    names: Mutex<(Option<RevisionId>, BTreeSet<CertificateName>)>,
+    cached_names: Mutex<CachedNames>,
+}
+
+/// The certificate names in one revision of the secrets.
+#[derive(Default)]
+struct CachedNames {
+    revision_id: Option<RevisionId>,
+    names: BTreeSet<CertificateName>,
 }
 
 impl FleetCertificates {
-    fn new(cache: SecretStore) -> Self {
+    fn new(secrets: SecretStore) -> Self {
         Self {
-            cache,
-            names: Mutex::default(),
+            cache: secrets,
+            cached_names: Mutex::default(),
         }
     }
 }
@@ -95,18 +101,16 @@ impl CertificateStore for FleetCertificates {
     }
 
     fn contains(&self, name: &CertificateName) -> bool {
-        let mut names = self.names.lock();
+        let mut cached = self.cached_names.lock();
         let document = self.cache.document();
         let revision_id = document.as_ref().map(|document| document.revision_id());
-        if names.0 != revision_id {
+        if cached.revision_id != revision_id {
             let Ok(secrets) = self.cache.vault.read(document.as_deref()) else {
                 return false;
             };
-            *names = (
-                revision_id,
-                secrets.iter().map(|(name, _)| name.clone()).collect(),
-            );
+            cached.revision_id = revision_id;
+            cached.names = secrets.iter().map(|(name, _)| name.clone()).collect();
         }
-        names.1.contains(name)
+        cached.names.contains(name)
     }
 }

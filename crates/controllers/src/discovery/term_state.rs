@@ -71,7 +71,10 @@ impl TermState {
         expected: &[String],
     ) -> Result<Vec<String>, ApprovalError> {
         let status = self.engine.status();
-        let backend_status = status.backends.iter().find(|backend_status| backend_status.name == backend);
+        let backend_status = status
+            .backends
+            .iter()
+            .find(|backend_status| backend_status.name == backend);
         let Some(backend_status) = backend_status else {
             let known = status.backends.into_iter().map(|other| other.name);
             return Err(ApprovalError::UnknownBackend {
@@ -145,17 +148,17 @@ mod tests {
         let read = |text: &str| spec::load(text).unwrap().spec;
         let source = |path: &str| format!("sources: [{{file: {{path: {path}}}}}]");
         let mut current = read(&format!(
-            "version: 1\nbackends: [{{name: own}}, {{name: found, {}}}]",
+            "version: 1\nbackends: [{{name: static}}, {{name: discovered, {}}}]",
             source("/a")
         ));
         let candidate = read(&format!(
-            "version: 1\nbackends: [{{name: own, {0}}}, {{name: found, {0}}}, {{name: new, {0}}}, {{name: plain}}]",
+            "version: 1\nbackends: [{{name: static, {0}}}, {{name: discovered, {0}}}, {{name: new, {0}}}, {{name: plain}}]",
             source("/b")
         ));
         let original = current.backends[1].clone();
         add_sources(&mut current, &candidate);
         let names = current.backends.iter().map(|backend| backend.name.as_str());
-        assert_eq!(names.collect::<Vec<_>>(), ["own", "found", "new"]);
+        assert_eq!(names.collect::<Vec<_>>(), ["static", "discovered", "new"]);
         assert_eq!(current.backends[0], candidate.backends[0]);
         assert_eq!(current.backends[1], original);
     }

@@ -200,6 +200,7 @@ impl DnsController {
                 ca_fingerprints: self.credentials.root_ca_fingerprints(),
                 node: self.fleet.node.clone(),
                 term: term_state.term,
+                // A quorum must also have confirmed the term, unless there are no records to write.
                 has_quorum: state.has_quorum
                     && (term_state.is_confirmed || term_state.publication.records.is_empty()),
             },
@@ -222,9 +223,16 @@ impl DnsController {
         let is_quorum_unconfirmed = state.has_quorum && !input.claimant.has_quorum;
         let mut plan_replies = Vec::new();
         for request in self.handle.take_requests() {
-            handle_request(&mut term_state.publisher, &input, request, &mut plan_replies).await;
+            handle_request(
+                &mut term_state.publisher,
+                &input,
+                request,
+                &mut plan_replies,
+            )
+            .await;
         }
         let round = term_state.publisher.run_round(&input).await;
+
         let (rival, next_round_in) = (round.rival.clone(), round.next_round_in);
         let lease_term = holds_all_leases(&round, &input.claimant).then_some(term_state.term);
         self.leases_held.send_replace(lease_term);
@@ -236,6 +244,8 @@ impl DnsController {
         let report_result = self.report_rival(&mut term_state, rival).await;
         self.serve_plans(&mut term_state.publisher, &input, plan_replies)
             .await;
+
+        // Schedule the next round.
         let has_uncertain_node = input
             .nodes
             .values()

@@ -112,13 +112,12 @@ impl Listeners {
                 probe(address, check.as_ref(), PROBE_TIMEOUT)
             });
         let results = join_all(probes).await;
-        match (
-            results.contains(&ProbeResult::Succeeded),
-            results.is_empty(),
-        ) {
-            (true, _) => Some(ProbeResult::Succeeded),
-            (false, false) => Some(ProbeResult::Failed),
-            (false, true) => None,
+        if results.is_empty() {
+            None
+        } else if results.contains(&ProbeResult::Succeeded) {
+            Some(ProbeResult::Succeeded)
+        } else {
+            Some(ProbeResult::Failed)
         }
     }
 }
@@ -129,12 +128,12 @@ mod tests {
 
     const LOCAL_ADDRESS: [u8; 4] = [192, 0, 2, 1];
 
-    fn listener(address: Option<[u8; 4]>, port: u16, http: bool) -> Listener {
+    fn http_listener(address: Option<[u8; 4]>, port: u16) -> Listener {
         Listener {
             address: address.map(Into::into),
             port,
             tls: false,
-            http,
+            http: true,
         }
     }
 
@@ -142,14 +141,17 @@ mod tests {
     fn probes_health_check_ports_or_reachable_http_listeners() {
         let tls = Listener {
             tls: true,
-            ..listener(None, 443, true)
+            ..http_listener(None, 443)
         };
         let local = [
             tls,
-            listener(None, 80, true),
-            listener(Some(LOCAL_ADDRESS), 81, true),
-            listener(Some([127, 0, 0, 1]), 82, true),
-            listener(None, 3306, false),
+            http_listener(None, 80),
+            http_listener(Some(LOCAL_ADDRESS), 81),
+            http_listener(Some([127, 0, 0, 1]), 82),
+            Listener {
+                http: false,
+                ..http_listener(None, 3306)
+            },
         ];
         let targets = |dns: &str| {
             let text = format!("version: 1\ndns: {{records: [{dns}]}}\n");

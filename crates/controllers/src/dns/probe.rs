@@ -99,7 +99,10 @@ mod tests {
         let unused_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let closed_address = unused_listener.local_addr().unwrap();
         drop(unused_listener);
-        assert_eq!(probe(closed_address, None, LIMIT).await, ProbeResult::Failed);
+        assert_eq!(
+            probe(closed_address, None, LIMIT).await,
+            ProbeResult::Failed
+        );
     }
 
     #[tokio::test]

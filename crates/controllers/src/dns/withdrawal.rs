@@ -31,8 +31,7 @@ impl Withdrawal {
         }
     }
 
-    /// Returns whether this node can be removed from DNS: the spec has records, and a live peer can take over the
-    /// clients.
+    /// Returns whether the spec has DNS records, and a live peer can take over this node's clients.
     fn may_be_unpublished(&self) -> bool {
         let spec = self.fleet.specs.newest();
         spec.is_some_and(|loaded| !loaded.spec.dns.records.is_empty())

@@ -31,7 +31,8 @@ impl FeatureCheck {
         if self.cached.is_none() {
             self.cached = Some((revisions, self.check()));
         }
-        self.cached.as_ref()?.1.clone()
+        let (_, reason) = self.cached.as_ref()?;
+        reason.clone()
     }
 
     fn check(&self) -> Option<String> {

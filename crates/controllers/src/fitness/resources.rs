@@ -132,8 +132,8 @@ fn probes(loaded: &LoadedSpec, fleet: &FleetName) -> Vec<(Resource, Probe)> {
     probes
 }
 
-/// Returns whether a peer that is fit to lead can access `resource`. Older agents report no `access`, and count as
-/// able.
+/// Returns whether a peer that is fit to lead can access `resource`. An older agent does not probe resources,
+/// and is assumed to have access.
 pub(crate) fn is_accessible_to_peer(view: &View, resource: &Resource) -> bool {
     let key = resource.key();
     let peers = view.live_peers();

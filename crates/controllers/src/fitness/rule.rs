@@ -61,12 +61,20 @@ pub(crate) struct LeadershipState {
     pub(crate) is_another_fit: bool,
 }
 
-/// Tracks the grace periods of faults, and the hold during which a node that stepped down stays unfit.
+/// The period during which a node that stepped down stays unfit.
+#[derive(Debug)]
+struct Hold {
+    failed_job: Job,
+    reason: String,
+    until: Instant,
+}
+
+/// Tracks the grace periods of faults, and the hold that follows a step-down.
 #[derive(Debug)]
 pub(crate) struct FitnessRule {
     /// The time at which each job started to fail.
     failing_since: BTreeMap<Job, Instant>,
-    unfit: Option<(Job, String, Instant)>,
+    hold: Option<Hold>,
     /// The length of the next hold. It grows with each step-down, until the node leads without faults for a while.
     hold_backoff: Backoff,
     /// The time since which this node has led without faults.
@@ -78,7 +86,7 @@ impl Default for FitnessRule {
     fn default() -> Self {
         Self {
             failing_since: BTreeMap::new(),
-            unfit: None,
+            hold: None,
             hold_backoff: Backoff::new(INITIAL_HOLD, MAX_HOLD),
             healthy_since: None,
             due: None,
@@ -124,13 +132,13 @@ impl FitnessRule {
         faults: &BTreeMap<Job, JobFault>,
     ) -> Option<String> {
         self.due = None;
-        if let Some((_, reason, until)) = &self.unfit {
+        if let Some(Hold { reason, until, .. }) = &self.hold {
             if now < *until && leadership.is_another_fit {
                 self.due = Some(*until);
                 return Some(reason.clone());
             }
             // The hold has expired, or no other node can lead. Faults that persist get a new grace period.
-            self.unfit = None;
+            self.hold = None;
             self.failing_since.clear();
         }
         if !leadership.is_leader {
@@ -162,14 +170,21 @@ impl FitnessRule {
         }
         let until = now + self.hold_backoff.next_delay();
         let reason = fault.to_string();
-        self.unfit = Some((job.clone(), reason.clone(), until));
+        self.hold = Some(Hold {
+            failed_job: job.clone(),
+            reason: reason.clone(),
+            until,
+        });
         self.due = Some(until);
         Some(reason)
     }
 
     /// Ends the hold early if `is_required` returns `false` for the resource whose fault caused it.
     pub(crate) fn release_hold_unless(&mut self, is_required: impl FnOnce(&Resource) -> bool) {
-        let cause = self.unfit.as_ref().and_then(|(job, ..)| job.resource());
+        let cause = self
+            .hold
+            .as_ref()
+            .and_then(|hold| hold.failed_job.resource());
         if cause.is_some_and(|resource| !is_required(resource)) {
             *self = Self::default();
         }

@@ -77,7 +77,10 @@ impl MembersController {
             .terminated(plan::dead_instances(&view))
             .await;
         match plan::removal_restoring_quorum(&view, terminated) {
-            Some(change) => self.apply(&change, true).await,
+            Some(change) => {
+                let force = true;
+                self.apply(&change, force).await
+            }
             None => Outcome::Idle("the new nodes are not admitted, so there is no quorum"),
         }
     }
@@ -149,7 +152,8 @@ impl LeaderTask for MembersController {
                 "waiting for a quorum to store the last change",
             );
         }
-        self.apply(&change, false).await
+        let force = false;
+        self.apply(&change, force).await
     }
 }
 
@@ -220,7 +224,8 @@ impl ClockJumpDetector {
                 self.jumped_at = Some(now);
             }
         }
-        self.jumped_at.is_none_or(|jumped_at| now - jumped_at > span)
+        self.jumped_at
+            .is_none_or(|jumped_at| now - jumped_at > span)
     }
 }
 
@@ -239,8 +244,11 @@ mod tests {
         // The arguments are the monotonic and wall-clock seconds. A drift of 8 s is tolerated.
         assert!(is_stable(0, 0) && is_stable(5, 5) && is_stable(10, 18));
         assert!(!is_stable(15, 900_000), "forward jump");
-        assert!(!is_stable(86_400, 986_385));
-        assert!(is_stable(86_420, 986_405));
+        assert!(
+            !is_stable(86_400, 986_385),
+            "less than a day after the jump"
+        );
+        assert!(is_stable(86_420, 986_405), "more than a day after the jump");
         assert!(!is_stable(86_425, 0), "backward jump");
     }
 }

@@ -52,7 +52,9 @@ impl TerminationTracker {
         let is_recent = self
             .last_query
             .as_ref()
-            .is_some_and(|(next_query_at, queried)| Instant::now() < *next_query_at && *queried == dead);
+            .is_some_and(|(next_query_at, queried)| {
+                Instant::now() < *next_query_at && *queried == dead
+            });
         if dead.is_empty() || is_recent {
             return &self.terminated;
         }

@@ -14,21 +14,33 @@ fn id(name: &str) -> NodeId {
 }
 
 /// Returns a live, connected member of generation 5 that was last seen 30 s ago.
-fn member(name: &str, is_live: bool, is_counted: bool) -> Member {
+fn live_member(name: &str) -> Member {
     let address: std::net::IpAddr = [192, 0, 2, 1].into();
     let report = blank_report(id(name), 5, (address, 7440).into());
-    let reason = "no response".to_owned();
     Member {
         report: report.into(),
-        liveness: match is_live {
-            true => Liveness::Live,
-            false => Liveness::Dead { reason },
-        },
+        liveness: Liveness::Live,
         last_seen_ms: NOW_MS - 30_000,
         is_self: false,
         link: Some(LinkState::Connected),
         conflict_digests: BTreeMap::new(),
-        is_counted,
+        is_counted: true,
+    }
+}
+
+fn dead_member(name: &str) -> Member {
+    let reason = "no response".to_owned();
+    Member {
+        liveness: Liveness::Dead { reason },
+        ..live_member(name)
+    }
+}
+
+/// Returns a node that was removed from the fleet, but is live in gossip.
+fn removed_member(name: &str) -> Member {
+    Member {
+        is_counted: false,
+        ..live_member(name)
     }
 }
 
@@ -70,10 +82,10 @@ fn plan_change(
 #[test]
 fn crashed_node_still_live_in_gossip_is_not_readmitted() {
     let removed = removed("b", RemovalReason::Forgotten, 5);
-    let mut crashed = member("b", true, false);
+    let mut crashed = removed_member("b");
     crashed.link = Some(LinkState::Connecting);
     assert_eq!(
-        plan_change(vec![member("a", true, true), crashed], &removed, &[], NOW_MS),
+        plan_change(vec![live_member("a"), crashed], &removed, &[], NOW_MS),
         None
     );
 }
@@ -89,7 +101,7 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
         (RemovalReason::Expired, 4, true),
     ] {
         let removed = removed("b", reason, generation);
-        let members = vec![member("a", true, true), member("b", true, false)];
+        let members = vec![live_member("a"), removed_member("b")];
         let expected = readmit.clone().filter(|_| is_readmitted);
         assert_eq!(
             plan_change(members, &removed, &[], NOW_MS),
@@ -101,7 +113,7 @@ fn returning_node_is_readmitted_but_leaving_node_is_not() {
 
 #[test]
 fn dead_node_is_removed_after_retention_or_termination() {
-    let members = || vec![member("a", true, true), member("b", false, true)];
+    let members = || vec![live_member("a"), dead_member("b")];
     let remove = |reason| {
         Some(MembershipChange::Remove {
             node: id("b"),
@@ -120,20 +132,20 @@ fn dead_node_is_removed_after_retention_or_termination() {
         remove(RemovalReason::Expired)
     );
     // Live nodes are never removed, regardless of the instance state and the clock.
-    let live = vec![member("a", true, true), member("b", true, true)];
+    let live = vec![live_member("a"), live_member("b")];
     assert_eq!(plan_change(live, &no_removals, &["a", "b"], i64::MAX), None);
 }
 
 #[test]
 fn only_dead_ec2_nodes_are_queried() {
-    let mut with_instance = member("lb1", false, true);
+    let mut with_instance = dead_member("lb1");
     std::sync::Arc::make_mut(&mut with_instance.report).instance =
         Some("eu-west-1/i-0123456789abcdef0".parse().unwrap());
     let members = vec![
         with_instance,
-        member("i-0fedcba9876543210", false, true),
-        member("i-0fedcba987654321f", true, true),
-        member("lb2", false, true),
+        dead_member("i-0fedcba9876543210"),
+        live_member("i-0fedcba987654321f"),
+        dead_member("lb2"),
     ];
     let view = View {
         members,

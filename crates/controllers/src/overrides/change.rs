@@ -53,7 +53,7 @@ pub(crate) fn rewrite(
             let existing = active.servers.get(server);
             let has_state = existing.is_some_and(|existing| existing.state.is_some());
             match state {
-                // Nodes keep such a server disabled until they receive an explicit `ready` override.
+                // A server disabled before the agent took over stays disabled until it gets an explicit `ready`.
                 AdminState::Ready
                     if !has_state && targets.disabled_before_adoption.as_ref() == Some(server) =>
                 {
@@ -179,25 +179,17 @@ impl WriteContext<'_> {
         ttl: Option<Duration>,
     ) -> Result<bool, Failure> {
         let existing = active.servers.remove(path);
-        let (state, weight) = match &existing {
+        let (old_state, old_weight) = match &existing {
             Some(existing) => (existing.state, existing.weight),
             None => (None, None),
         };
-        let (was_set, other_setting, is_set) = match setting {
-            ServerSetting::State(state) => (
-                existing
-                    .as_ref()
-                    .is_some_and(|existing| existing.state.is_some()),
-                weight.map(|weight| format!("weight {weight}")),
-                state.is_some(),
-            ),
-            ServerSetting::Weight(weight) => (
-                existing
-                    .as_ref()
-                    .is_some_and(|existing| existing.weight.is_some()),
-                state.map(|state| state.as_str().to_owned()),
-                weight.is_some(),
-            ),
+        let (was_set, is_set) = match setting {
+            ServerSetting::State(new_state) => (old_state.is_some(), new_state.is_some()),
+            ServerSetting::Weight(new_weight) => (old_weight.is_some(), new_weight.is_some()),
+        };
+        let other_setting = match setting {
+            ServerSetting::State(_) => old_weight.map(|weight| format!("weight {weight}")),
+            ServerSetting::Weight(_) => old_state.map(|state| state.as_str().to_owned()),
         };
         let mut provenance = self.provenance(ttl);
         if let (Some(other_setting), Some(existing)) = (&other_setting, &existing) {
@@ -212,8 +204,8 @@ impl WriteContext<'_> {
             }
         }
         let (state, weight) = match setting {
-            ServerSetting::State(state) => (state, weight),
-            ServerSetting::Weight(weight) => (state, weight),
+            ServerSetting::State(new_state) => (new_state, old_weight),
+            ServerSetting::Weight(new_weight) => (old_state, new_weight),
         };
         if state.is_some() || weight.is_some() {
             let server = ServerOverride {

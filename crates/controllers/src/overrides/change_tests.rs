@@ -29,7 +29,7 @@ fn set_state(name: &str, state: AdminState, ttl_secs: Option<u64>) -> OverrideWr
         state,
         duration: ttl_secs.map(Duration::from_secs),
     };
-    write(change, "disks")
+    write(change, "disk swap")
 }
 
 fn set_weight(name: &str, weight: Option<u16>, ttl_secs: Option<u64>) -> OverrideWrite {
@@ -76,12 +76,12 @@ fn conflict_id() -> RevisionId {
 fn forget_requires_dead_node_and_is_idempotent() {
     let forget = |name: &str| {
         let node = NodeId::new(name).unwrap();
-        write(OverrideChange::Forget { node }, "its disk died")
+        write(OverrideChange::Forget { node }, "disk failure")
     };
     let update = apply(&Overrides::default(), &forget("n2"))
         .unwrap()
         .unwrap();
-    assert_eq!(update.comment, "forget n2: its disk died");
+    assert_eq!(update.comment, "forget n2: disk failure");
     let removal = &update.overrides.removed[&id("n2")];
     assert_eq!(
         (removal.generation, removal.reason),
@@ -146,7 +146,7 @@ fn draining(name: &str, until_ms: Option<i64>) -> Overrides {
         weight: None,
         provenance: Provenance {
             author: "bob".into(),
-            comment: "disks".into(),
+            comment: "disk swap".into(),
             since_ms: 1,
             until_ms,
         },
@@ -164,9 +164,9 @@ fn undrain_reverts_drain_and_is_idempotent() {
         node: node.clone(),
         duration: Some(Duration::from_secs(60)),
     };
-    let drained = apply(&Overrides::default(), &write(drain, "disks"));
+    let drained = apply(&Overrides::default(), &write(drain, "disk swap"));
     let drained = drained.unwrap().unwrap();
-    assert_eq!(drained.comment, "drain n2: disks");
+    assert_eq!(drained.comment, "drain n2: disk swap");
     let provenance = &drained.overrides.nodes[&node].provenance;
     assert_eq!(provenance.until_ms, Some(NOW_MS + 60_000));
     let undrain = write(OverrideChange::Undrain { node }, "");
@@ -202,7 +202,7 @@ fn state_and_weight_share_one_expiry() {
         (entry.weight, entry.provenance.until_ms),
         (Some(3), until_ms)
     );
-    assert_eq!(entry.provenance.comment, "disks");
+    assert_eq!(entry.provenance.comment, "disk swap");
 
     let weight_only = apply(&both, &set_state("app/s1", AdminState::Ready, None));
     let weight_only = weight_only.unwrap().unwrap().overrides;

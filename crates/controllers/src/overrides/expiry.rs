@@ -149,10 +149,10 @@ fn remove_expired(stored: &Overrides, spec: Option<&Document>) -> Option<Overrid
     }
     let comment = format!("over: {}", abridged(expired, MAX_LISTED));
     let mut overrides = stored.clone();
-    let spec_digest = spec.map(|spec_digest| spec_digest.revision_id().digest);
+    let spec_digest = spec.map(|spec| spec.revision_id().digest);
     match ended_rollout {
         // The candidate has become the spec, so the rollout is dropped without recording a rollback.
-        Some(rollout) if spec_digest.is_some_and(|spec| rollout.has_candidate(spec)) => {
+        Some(rollout) if spec_digest.is_some_and(|digest| rollout.has_candidate(digest)) => {
             overrides.drop_rollout();
         }
         Some(_) => overrides.roll_back(
@@ -172,9 +172,11 @@ mod tests {
     use super::*;
     use hafleet_model::rollout::Rollout;
 
+    const HOUR_MS: i64 = 3_600_000;
+
     #[test]
     fn removes_and_lists_only_expired_entries() {
-        let later = now_ms() + 3_600_000;
+        let later = now_ms() + HOUR_MS;
         let body = format!(
             r#"{{"version":1,"nodes":{{"n1":{{"author":"ada","since_ms":1,"until_ms":2}}}},"servers":{{
                 "app/s1":{{"state":"maint","author":"ada","since_ms":1,"until_ms":2}},
@@ -221,7 +223,7 @@ mod tests {
             })),
             ..Overrides::default()
         };
-        let later = now_ms() + 3_600_000;
+        let later = now_ms() + HOUR_MS;
         // The rollout changes the spec "a" to "b", and `text` is the current spec. Returns `None` if the rollout
         // continues, and `Some(None)` if it ends without a rollback. `tried` is the record of the last rollback.
         let rollback_reason = |until_ms, text| {
@@ -230,9 +232,10 @@ mod tests {
             assert_eq!(update.overrides.rollout, None);
             Some(update.overrides.tried.map(|tried| tried.reason))
         };
+        let long_ago = 2;
         assert_eq!(rollback_reason(later, "a"), None);
         assert_eq!(
-            rollback_reason(2, "a").unwrap().unwrap(),
+            rollback_reason(long_ago, "a").unwrap().unwrap(),
             "its time was over"
         );
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Overrides: temporary server states and weights, and node drains. [`change`] computes updates; [`expiry`] removes old
-//! ones.
+//! Overrides: temporary server states and weights, and node drains.
+//! [`change`] computes an update, and [`expiry`] removes expired entries.
 
 mod change;
 pub mod expiry;

@@ -39,16 +39,16 @@ pub async fn list(
             without_effect: without_effect.unwrap_or_default(),
         }
     };
-    let server_message = |(path, server_message): (ServerPath, ServerOverride)| v1::ServerOverride {
+    let server_message = |(path, entry): (ServerPath, ServerOverride)| v1::ServerOverride {
         without_effect: servers.describe_missing(&path).unwrap_or_default(),
         backend: path.backend,
         server: path.server,
-        state: server_message
+        state: entry
             .state
             .map_or(v1::ServerState::Unspecified, state_message)
             .into(),
-        weight: server_message.weight.map(u32::from),
-        provenance: Some(server_message.provenance.into()),
+        weight: entry.weight.map(u32::from),
+        provenance: Some(entry.provenance.into()),
     };
     let conflicts = local
         .fleet

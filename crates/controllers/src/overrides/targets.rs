@@ -18,8 +18,7 @@ pub(crate) struct OverrideTargets {
     pub(crate) servers: KnownServers,
     /// The conflicting revisions, including dismissed ones.
     pub(crate) conflicts: Vec<(DocumentKind, RevisionId)>,
-    /// The server in the request, if it was already disabled in HAProxy when the agent took over (*adopted*) the
-    /// process.
+    /// The server in the request, if it was already disabled in HAProxy when the agent took over.
     pub(crate) disabled_before_adoption: Option<ServerPath>,
 }
 

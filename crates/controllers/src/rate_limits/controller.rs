@@ -40,7 +40,8 @@ impl FleetCounts {
         now: Instant,
     ) -> CountsByLimit {
         let mut by_node = self.0.lock();
-        by_node.retain(|_, (received_at, _)| now.saturating_duration_since(*received_at) < COUNTS_TTL);
+        by_node
+            .retain(|_, (received_at, _)| now.saturating_duration_since(*received_at) < COUNTS_TTL);
         let mut others = CountsByLimit::new();
         for (_, (_, counts)) in by_node.iter().filter(|(other, _)| **other != node) {
             for (table, clients) in counts {
@@ -84,7 +85,8 @@ impl RateLimitController {
                 self.counts.exchange(node, local_counts, Instant::now())
             }
             false => {
-                let remote_counts = Peer::share_counts(&fleet.cluster, leader, to_messages(local_counts));
+                let remote_counts =
+                    Peer::share_counts(&fleet.cluster, leader, to_messages(local_counts));
                 from_messages(remote_counts.await?)?
             }
         };

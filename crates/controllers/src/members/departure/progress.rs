@@ -106,8 +106,8 @@ impl Departure {
             let message = format!("{} has not been read yet", name.name);
             return DnsProgress::Unknown(with_reasons(&message, &name.held_back));
         }
-        // The TTL starts once the removal has propagated (`in_sync_at`). No `changed_at` means an earlier leader made
-        // it.
+        // The TTL starts once the removal has propagated (`in_sync_at`). If `changed_at` is `None`, an earlier leader
+        // removed the node, and the time of propagation is unknown.
         let propagated_at = match (history.removed_at, &name.changed_at, &name.in_sync_at) {
             (Some(removed_at), _, _) => removed_at,
             (None, Some(_), None) => return DnsProgress::Propagating(name.name.clone()),
@@ -223,7 +223,7 @@ impl DnsProgress {
     fn slowest(self, other: Self) -> Self {
         let (distance, other_distance) = (self.distance_from_done(), other.distance_from_done());
         match (self, other) {
-            (Self::Cached(left), Self::Cached(other)) => Self::Cached(left.max(other)),
+            (Self::Cached(left), Self::Cached(right)) => Self::Cached(left.max(right)),
             (this, _) if distance >= other_distance => this,
             (_, other) => other,
         }

@@ -74,14 +74,19 @@ struct TermState {
     last_move_error: Option<SourceError>,
     /// The cause of each unfinished move, by allocation ID. The address may currently be disassociated.
     pending_causes: BTreeMap<String, String>,
-    /// The time of the last permission check, and the error if permission was denied.
-    permission_check: Option<(Instant, Option<SourceError>)>,
+    permission_check: Option<PermissionCheck>,
     placements: BTreeMap<Ipv4Addr, ElasticIpPlacement>,
+}
+
+/// The result of the last dry run that tested the permission to move addresses.
+struct PermissionCheck {
+    checked_at: Instant,
+    denial: Option<SourceError>,
 }
 
 impl TermState {
     fn permission_error(&self) -> Option<&SourceError> {
-        self.permission_check.as_ref()?.1.as_ref()
+        self.permission_check.as_ref()?.denial.as_ref()
     }
 }
 
@@ -239,8 +244,8 @@ impl ElasticIpController {
     ) -> bool {
         let mut moves = term_state.snapshot.moves(nodes);
         // Gossip notices a partition late, so a quorum has to confirm the term before every move.
-        let is_quorum_confirmed =
-            view_has_quorum && (moves.is_empty() || self.cluster.confirm_term(term_state.term).await);
+        let is_quorum_confirmed = view_has_quorum
+            && (moves.is_empty() || self.cluster.confirm_term(term_state.term).await);
         let now = Instant::now().into_std();
         term_state.fence.set_quorum(is_quorum_confirmed, now);
         let holds_dns_leases = *self.leases_held.borrow() == Some(term_state.term);
@@ -251,9 +256,10 @@ impl ElasticIpController {
                 .permission_error()
                 .filter(|_| planned.address.association.is_some());
             let denied = denied.map(ToString::to_string);
-            let hold = term_state
-                .fence
-                .hold_reason(id, holds_dns_leases, term_state.lease_ttl, now);
+            let hold =
+                term_state
+                    .fence
+                    .hold_reason(id, holds_dns_leases, term_state.lease_ttl, now);
             let blocker = denied.or_else(|| hold.map(|hold| hold.to_string()));
             let may_move = blocker.is_none();
             blockers.extend(blocker.map(|blocker| (id.clone(), blocker)));
@@ -323,17 +329,14 @@ impl ElasticIpController {
 
     /// Checks with a dry run that moves are permitted, so that a missing permission is reported before a failover.
     async fn check_permission(&self, term_state: &mut TermState) {
-        let is_recent = term_state
-            .permission_check
-            .as_ref()
-            .is_some_and(|(checked_at, denied)| {
-                let interval = if denied.is_some() {
-                    DENIED_RECHECK_INTERVAL
-                } else {
-                    PERMITTED_RECHECK_INTERVAL
-                };
-                checked_at.elapsed() < interval
-            });
+        let is_recent = term_state.permission_check.as_ref().is_some_and(|check| {
+            let interval = if check.denial.is_some() {
+                DENIED_RECHECK_INTERVAL
+            } else {
+                PERMITTED_RECHECK_INTERVAL
+            };
+            check.checked_at.elapsed() < interval
+        });
         if is_recent {
             return;
         }
@@ -342,10 +345,12 @@ impl ElasticIpController {
         };
         let denied = self.ec2.dry_run_move(address, target).await.err();
         let denied = denied.filter(|error| matches!(error, SourceError::Denied { .. }));
-        // A dry run on an unassociated address does not test the permission to disassociate, so its success is not
-        // cached.
+        // Do not cache a success for an unassociated address: the permission to disassociate was not tested.
         if denied.is_some() || address.association.is_some() {
-            term_state.permission_check = Some((Instant::now(), denied));
+            term_state.permission_check = Some(PermissionCheck {
+                checked_at: Instant::now(),
+                denial: denied,
+            });
         }
     }
 
@@ -370,6 +375,8 @@ impl ElasticIpController {
         let inaccessible = fault.map(|fault| (String::new(), fault));
         self.fitness
             .set_inaccessible(ResourceKind::ElasticIps, inaccessible.into_iter().collect());
+
+        // Report the *stranded* addresses, which are on no node in service, and whatever would prevent a failover.
         let error = failure.or(term_state.permission_error());
         let stranded = stranded.into_iter().map(|(id, address)| {
             let reason = blockers
@@ -395,7 +402,8 @@ impl ElasticIpController {
             (NodeCondition::Stranded, &stranded[..]),
             (NodeCondition::Immovable, &obstacles[..]),
         ]));
-        // Without a snapshot or earlier placements, there is nothing to report.
+
+        // Report which node holds each address, if that is known from a snapshot or an earlier round.
         if term_state.read_at.is_none() && term_state.placements.is_empty() {
             return;
         }
@@ -486,8 +494,7 @@ impl LeaderTask for ElasticIpController {
                 self.cluster
                     .update_report(|report| report.elastic_ips.clear());
             }
-            // This node still leads. `step_down` is only used to clear the reported faults, so the term state is
-            // restored.
+            // This node still leads. `step_down` only serves to clear the faults, so restore the term state.
             self.step_down();
             self.term_state = Some(term_state);
             return Outcome::Idle("the spec has no Elastic IPs");

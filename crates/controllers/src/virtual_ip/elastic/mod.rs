@@ -1,7 +1,6 @@
 //! Elastic IPs. The leader's [`controller`] keeps each address on a node in service, as [`plan`] decides.
 //!
-//! Two leaders cannot undo each other's moves: EC2 rejects a move if another client has associated the address
-//! meanwhile.
+//! Two leaders cannot undo each other's moves: EC2 rejects a move if another client associated the address first.
 
 pub mod controller;
 mod plan;

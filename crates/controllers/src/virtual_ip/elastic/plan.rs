@@ -150,8 +150,7 @@ impl Ec2Snapshot {
         moves.collect()
     }
 
-    /// Returns an address, preferably an associated one, and a target in its region for a dry run that checks
-    /// permissions.
+    /// Returns an address, preferably an associated one, and a target in its region for a permission dry run.
     pub(super) fn sample_move(&self) -> Option<(&ElasticIp, &PrivateAddress)> {
         let pairs = self.addresses.values().filter_map(|address| {
             let target = self
@@ -167,7 +166,9 @@ impl Ec2Snapshot {
     pub(super) fn stranded(&self, nodes: &Nodes) -> Vec<(String, Ipv4Addr)> {
         let stranded = self.addresses.values().filter(|address| {
             let holder = self.holder(address, nodes).and_then(|id| nodes.get(id));
-            holder.is_none_or(|holder| holder.eligibility(true) != Eligibility::InService)
+            let holds_an_address = true;
+            holder
+                .is_none_or(|holder| holder.eligibility(holds_an_address) != Eligibility::InService)
         });
         stranded
             .map(|address| (address.id.clone(), address.address))

@@ -27,7 +27,7 @@ fn node(name: &str, status: PublicationState) -> (NodeId, Node) {
     (id(name), node)
 }
 
-/// Returns a node's primary private address and `spare` secondary addresses.
+/// Returns a node's primary private address and `secondary_count` secondary addresses.
 fn addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     let addresses = (0..=secondary_count).map(|number| PrivateAddress {
         region: "eu-west-1".into(),
@@ -40,8 +40,7 @@ fn addresses(name: &str, secondary_count: u8) -> Vec<PrivateAddress> {
     addresses.collect()
 }
 
-/// Builds a snapshot of `lb1` to `lb3`. Each element of `holders` is the node, if any, that holds Elastic IP `a`, `b`,
-/// ….
+/// Builds a snapshot of `lb1` to `lb3`. `holders` lists the node, if any, that holds Elastic IP `a`, `b` and so on.
 fn snapshot_with(holders: &[Option<&str>], secondary_count: u8) -> Ec2Snapshot {
     let mut targets: Vec<_> = ["lb1", "lb2", "lb3"]
         .into_iter()
@@ -123,7 +122,11 @@ fn addresses_leave_drained_and_failed_nodes_but_not_uncertain_ones() {
                 .any(|(id, to, cause)| id == "a" && to != "lb1" && cause == reason),
             "{actual:?}"
         );
-        assert_eq!(snapshot.stranded(&nodes).len(), 2, "the addresses a and c are on no node in service");
+        assert_eq!(
+            snapshot.stranded(&nodes).len(),
+            2,
+            "the addresses a and c are on no node in service"
+        );
     }
     let mut nodes = all_in_service();
     nodes.extend([

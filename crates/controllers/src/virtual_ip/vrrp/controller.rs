@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
-use super::keepalived::{VrrpInstance, rank_priority, render_configuration};
+use super::keepalived::{UNRANKED_ADJUSTMENT, VrrpInstance, rank_priority, render_configuration};
 use crate::virtual_ip::status::holders_of;
 
 /// The interval bounds the delay before a VIP move is reported.
@@ -130,7 +130,7 @@ impl VrrpController {
                 for vip in vips {
                     let file = self.files.rank_file(vip.address);
                     if !file.exists() {
-                        write_if_changed(&file, rank_priority(None, false))?;
+                        write_if_changed(&file, UNRANKED_ADJUSTMENT)?;
                     }
                 }
                 let text = render_configuration(&self.files, vips).map_err(io::Error::other)?;
@@ -163,8 +163,7 @@ impl VrrpController {
                 (Some(recorded), _) if is_cause_final => recorded.cause.clone(),
                 (recorded, Some(remote)) => move_cause(remote, hosts, recorded),
                 (Some(recorded), None) => recorded.cause.clone(),
-                // No previous holder is known. If the VIP arrived while this agent was running, it was unassigned
-                // before.
+                // No previous holder is known. A VIP that arrived while this agent was running had no holder.
                 (None, None) if since_ms >= self.started_ms => MoveReason::Unassigned.to_string(),
                 (None, None) => String::new(),
             };
@@ -238,13 +237,15 @@ impl VrrpController {
             // Rebalancing waits until every VIP has exactly one holder.
             let applies_now = |ranking: &&FailoverOrder| {
                 holder.is_some()
-                    && (all_have_one_holder || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
+                    && (all_have_one_holder
+                        || !matches!(ranking.cause, Some(MoveReason::Rebalance(_))))
             };
             let rank = match ranking.filter(applies_now) {
                 Some(ranking) => ranking
                     .nodes
                     .iter()
                     .position(|node| *node == self.fleet.node),
+                // Without an applicable plan the existing rank stays, but a drain takes effect immediately.
                 None if is_drained => None,
                 None => continue,
             };

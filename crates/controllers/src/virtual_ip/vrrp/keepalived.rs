@@ -10,6 +10,8 @@ use super::files::VrrpFiles;
 
 /// The priority adjustment for a healthy HAProxy. It is large enough to beat every node whose HAProxy is unhealthy.
 pub(super) const HEALTHY_ADJUSTMENT: &str = "128\n";
+/// The priority adjustment for a node that has no rank for a VIP.
+pub(super) const UNRANKED_ADJUSTMENT: &str = "0\n";
 /// The priority of an unranked node without a healthy HAProxy. Adjustments keep the priority between 1 and 254.
 const BASE_PRIORITY: u8 = 60;
 
@@ -33,7 +35,7 @@ pub(super) fn rank_priority(rank: Option<usize>, is_drained: bool) -> &'static s
         Some(1) => "30\n",
         Some(2) => "20\n",
         Some(3) => "10\n",
-        _ => "0\n",
+        _ => UNRANKED_ADJUSTMENT,
     }
 }
 

@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::files::{VrrpFiles, read_address_map, write_if_changed};
-use super::keepalived::HEALTHY_ADJUSTMENT;
+use super::keepalived::{HEALTHY_ADJUSTMENT, UNRANKED_ADJUSTMENT};
 
 /// The interval at which the files, the machine's addresses and HAProxy are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,7 +73,7 @@ pub async fn supervise(data_dir: &Path, haproxy_dir: &Path) -> Result<(), VrrpEr
     keepalived.clean_up_stale_processes().await;
     let haproxy = LivenessProbe::new(haproxy_dir);
     let result = tokio::select! {
-        ended = keepalived.run() => ended,
+        result = keepalived.run() => result,
         () = watch_haproxy(&files, haproxy) => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
@@ -89,7 +89,7 @@ fn reset_ranks(files: &VrrpFiles) -> io::Result<()> {
         let path = files.rank_file(address);
         // Only a drained node has a negative adjustment.
         if !fs::read(&path)?.starts_with(b"-") {
-            write_if_changed(&path, super::keepalived::rank_priority(None, false))?;
+            write_if_changed(&path, UNRANKED_ADJUSTMENT)?;
         }
     }
     Ok(())
@@ -218,7 +218,8 @@ impl Keepalived {
     }
 
     fn process(&self) -> Option<ProcessId> {
-        ProcessId::of(self.running.as_ref()?.0.id()?)
+        let (child, _) = self.running.as_ref()?;
+        ProcessId::of(child.id()?)
     }
 
     /// Stops keepalived, which releases its VIPs.
