@@ -150,8 +150,7 @@ impl fmt::Display for RecordKey {
     }
 }
 
-/// Normalises a name for comparison: converts it to lower case, strips the trailing dot, and replaces Route 53's `\052`
-/// with `*`.
+/// Returns `name` in lower case, without the trailing dot, and with Route 53's escape `\052` replaced by `*`.
 pub fn normalize_name(name: &str) -> String {
     name.trim_end_matches('.')
         .replace("\\052", "*")

@@ -112,7 +112,8 @@ pub fn select_nodes(
         .filter(|id| nodes.contains_key(*id))
         .cloned()
         .collect();
-    let removal_leaves_too_few = published.len() < minimum && !previous_members.is_subset(&published);
+    let removal_leaves_too_few =
+        published.len() < minimum && !previous_members.is_subset(&published);
     if !removal_leaves_too_few {
         return NodeSelection {
             published,

@@ -23,9 +23,9 @@ fn dead() -> NodeObservation {
     }
 }
 
-/// Parses node IDs that are separated by spaces.
-fn ids(text: &str) -> BTreeSet<NodeId> {
-    text.split_whitespace()
+fn ids(space_separated: &str) -> BTreeSet<NodeId> {
+    space_separated
+        .split_whitespace()
         .map(|id| NodeId::new(id).unwrap())
         .collect()
 }
@@ -168,11 +168,11 @@ proptest! {
     #[test]
     fn published_nodes_are_never_emptied(nodes in prop::collection::vec(any_node(), 1..6), previous_mask in any::<u8>(), min_published in 0u32..4) {
         let name = |index: usize| NodeId::new(format!("n{index}")).unwrap();
-        let before: BTreeSet<_> = (0..nodes.len()).filter(|index| previous_mask >> index & 1 == 1).map(name).collect();
+        let previous: BTreeSet<_> = (0..nodes.len()).filter(|index| previous_mask >> index & 1 == 1).map(name).collect();
         let nodes = nodes.into_iter().enumerate().map(|(index, node)| (name(index), node)).collect();
-        let selection = select_nodes(&nodes, &before, min_published);
-        prop_assert!(before.is_empty() || !selection.published.is_empty());
-        let minimum = (min_published.max(1) as usize).min(before.len());
+        let selection = select_nodes(&nodes, &previous, min_published);
+        prop_assert!(previous.is_empty() || !selection.published.is_empty());
+        let minimum = (min_published.max(1) as usize).min(previous.len());
         prop_assert!(selection.published.len() >= minimum);
         prop_assert!(selection.published.is_disjoint(&selection.draining));
     }

@@ -89,8 +89,7 @@ impl InstanceBatcher {
         requested.extend(ids.iter().map(|id| (id.clone(), now)));
     }
 
-    /// Returns the IDs that were requested within four times `max_age`, which are probably still being polled. Forgets
-    /// all other IDs.
+    /// Returns the IDs requested within 4 times `max_age`, which are probably still polled, and forgets the others.
     fn recent_ids(&self, max_age: Duration) -> BTreeSet<String> {
         let mut requested = self.requested.lock();
         requested.retain(|_, requested_at| requested_at.elapsed() <= max_age * 4);

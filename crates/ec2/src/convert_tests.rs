@@ -1,4 +1,3 @@
-
 use aws_sdk_ec2::types::{
     InstanceIpv6Address, InstanceNetworkInterface, InstanceState, Placement, Tag,
 };

@@ -1,5 +1,4 @@
-//! Looks up Auto Scaling lifecycle states. Queries are per group, because one response covers all of a group's
-//! instances.
+//! Looks up Auto Scaling lifecycle states by group, because one response covers all of a group's instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 

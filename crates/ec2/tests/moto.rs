@@ -271,7 +271,7 @@ async fn expired_credentials_are_refreshed() {
     let ec2 = connect(settings(&cloud));
     let blue = cloud.add_auto_scaling_group("blue", 1);
     // This is moto's default account, which owns the group.
-    let role = cloud.add_account("123456789012").0;
+    let (role, _) = cloud.add_account("123456789012");
     let query = InstanceQuery {
         auto_scaling_groups: ["blue".to_owned()].into(),
         roles: [role].into(),

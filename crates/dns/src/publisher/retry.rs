@@ -43,11 +43,14 @@ impl RetryState {
 
     /// Returns the retry time and the error of the last failure, or `None` after a success.
     pub(super) fn last_failure(&self) -> Option<(Instant, &ProviderError)> {
-        self.pending.as_ref().map(|(retry_at, error)| (*retry_at, error))
+        self.pending
+            .as_ref()
+            .map(|(retry_at, error)| (*retry_at, error))
     }
 
     pub(super) fn is_backing_off(&self, now: Instant) -> bool {
-        self.last_failure().is_some_and(|(retry_at, _)| now < retry_at)
+        self.last_failure()
+            .is_some_and(|(retry_at, _)| now < retry_at)
     }
 }
 

@@ -22,8 +22,7 @@ use crate::record::{RecordSet, normalize_name};
 pub struct RoundReport {
     /// The status of the spec's names and aliases, and of names that are being released (deleted from the zone).
     pub names: Vec<NameStatus>,
-    /// The competing leader with the highest term, if one holds a name. This node must then step down or claim a higher
-    /// term.
+    /// The competing leader with the highest term, if any. This node must then step down or claim a higher term.
     pub rival: Option<Rival>,
     /// Errors that affect an entire zone, keyed by the zone's name in the spec. If every zone reports
     /// [`ProviderError::Denied`], this leader cannot publish, but another node might.
@@ -125,7 +124,11 @@ impl Publisher {
                         .any(|name| name.name == normalize_name(&record.name))
                 })
                 .map(|record| unread_status(zone_id, record));
-            let statuses = read_statuses.iter().cloned().chain(unread).collect::<Vec<_>>();
+            let statuses = read_statuses
+                .iter()
+                .cloned()
+                .chain(unread)
+                .collect::<Vec<_>>();
             for mut status in statuses {
                 status.held_back.extend(backoff_reason.clone());
                 report.names.push(status);
@@ -145,10 +148,10 @@ impl Publisher {
         {
             let zone_error = entry.retry.last_failure().map(|(_, error)| error.clone());
             let reason = zone_error.as_ref().map(ToString::to_string);
-            let zone_id = &entry.spec_zone.zone;
+            let zone_name = &entry.spec_zone.zone;
             report
                 .zone_errors
-                .extend(zone_error.map(|error| (zone_id.clone(), error)));
+                .extend(zone_error.map(|error| (zone_name.clone(), error)));
             let records = input.publication.records.iter();
             for record in records.filter(|record| SpecZone::from_record(record) == entry.spec_zone)
             {
@@ -156,12 +159,12 @@ impl Publisher {
                 status.held_back.extend(reason.clone());
                 report.names.push(status);
             }
-            deadlines.extend(entry.retry.last_failure().map(|(at, _)| at));
+            deadlines.extend(entry.retry.last_failure().map(|(retry_at, _)| retry_at));
         }
         let max_delay = input.publication.lease_ttl.duration();
         report.next_round_in = deadlines
             .into_iter()
-            .map(|at| at.saturating_duration_since(now))
+            .map(|deadline| deadline.saturating_duration_since(now))
             .min()
             .map_or(max_delay, |next| next.min(max_delay));
         report

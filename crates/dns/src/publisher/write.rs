@@ -60,10 +60,10 @@ impl ZoneReconciler {
             let provider = spec_zone.map_or(self.provider(), |spec_zone| {
                 &self.clients.for_zone(spec_zone).provider
             });
-            let group = by_client
+            let (_, client_decisions) = by_client
                 .entry(provider.identity().to_owned())
                 .or_insert_with(|| (Arc::clone(provider), Vec::new()));
-            group.1.push(decision);
+            client_decisions.push(decision);
         }
         for (identity, (provider, decisions)) in by_client {
             let now = Instant::now();

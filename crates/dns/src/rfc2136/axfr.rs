@@ -65,9 +65,9 @@ impl Transfer {
             return;
         };
         let key = RecordKey::new(&record.name.to_ascii(), record_type);
-        let set = self.sets.entry(key).or_default();
-        set.0 = record.ttl;
-        set.1.insert(value);
+        let (ttl, values) = self.sets.entry(key).or_default();
+        *ttl = record.ttl;
+        values.insert(value);
     }
 
     pub(super) fn into_sets(self) -> Vec<RecordSet> {

@@ -1,5 +1,4 @@
-//! Checks whether TXT records have propagated to all name servers of a zone. Secondaries receive a change later than
-//! the primary.
+//! Checks whether TXT records have propagated from the primary to all other name servers of a zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

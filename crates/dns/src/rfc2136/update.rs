@@ -169,7 +169,10 @@ mod tests {
         let [old_value_exists, no_cname] = message.prerequisites() else {
             panic!("{message}");
         };
-        assert_eq!((old_value_exists.dns_class, old_value_exists.ttl), (DNSClass::IN, 0));
+        assert_eq!(
+            (old_value_exists.dns_class, old_value_exists.ttl),
+            (DNSClass::IN, 0)
+        );
         assert_eq!(old_value_exists.data.to_string(), "a");
         assert_eq!(
             (no_cname.dns_class, no_cname.record_type()),

@@ -90,7 +90,7 @@ where
 fn classify_error(code: &str, error: SourceError) -> ProviderError {
     match error {
         SourceError::Unconfigured { what, reason } => match code {
-            // AWS sent no error code, so the request never left this node, for example because it has no credentials.
+            // There is no error code if the SDK could not construct the request, and therefore never sent it.
             "" => ProviderError::Denied { what, reason },
             "NoSuchHostedZone" => ProviderError::InvalidZone { what, reason },
             "PriorRequestNotComplete" => ProviderError::Throttled { what, reason },

@@ -18,9 +18,11 @@ use crate::provider::ProviderError;
 /// The number of checks per page (Amazon Route 53 API Reference, `ListHealthChecks`).
 const PAGE_SIZE: i32 = 1000;
 
+const MAX_TAG_VALUE_CHARS: usize = 256;
+
 /// When the creation rate limit is reached, the next sync is delayed until about this many checks can be created. The
 /// current sync returns the checks that exist, so that records can use them without waiting for the rest.
-const CREATIONS_PER_PASS: u32 = 10;
+const CREATIONS_PER_SYNC: u32 = 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct HealthCheckClient {
@@ -97,7 +99,7 @@ impl Route53Zone {
         if result.retry_after.is_none()
             && let Err(wait) = self.checks.creations.try_acquire()
         {
-            result.retry_after = Some(wait * CREATIONS_PER_PASS);
+            result.retry_after = Some(wait * CREATIONS_PER_SYNC);
         }
         if result.retry_after.is_some() {
             return Ok(None);
@@ -107,8 +109,7 @@ impl Route53Zone {
             .map(Some)
     }
 
-    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks are deleted before their
-    /// children.
+    /// Deletes the fleet's checks for this zone, except those in `keep`. Calculated checks precede their children.
     pub(super) async fn delete_checks_except(
         &self,
         fleet: &FleetName,
@@ -202,7 +203,7 @@ impl Route53Zone {
             .resource_type(TagResourceType::Healthcheck)
             .resource_id(&id);
         for (name, value) in tags {
-            let value: String = value.chars().take(256).collect();
+            let value: String = value.chars().take(MAX_TAG_VALUE_CHARS).collect();
             request = request.add_tags(Tag::builder().key(name).value(value).build());
         }
         // Tags are informational, so the check works without them.
@@ -285,8 +286,7 @@ impl Route53Zone {
         })
     }
 
-    /// Returns the prefix of the caller references of the fleet's checks for this zone. References are limited to 64
-    /// characters.
+    /// Returns the reference prefix for `fleet` in this zone. Short digests keep references within 64 characters.
     fn zone_reference_prefix(&self, fleet: &FleetName) -> String {
         format!(
             "hafleet-{}{}-",

@@ -24,9 +24,9 @@ pub(super) fn from_api_set(set: &ResourceRecordSet, zone: &str) -> RecordSet {
         }
         None => {
             let values = set.resource_records().iter().map(ResourceRecord::value);
-            let normalize_value = |normalize_value: &str| match record_type {
-                RecordType::Cname => normalize_name(normalize_value),
-                _ => normalize_value.to_owned(),
+            let normalize_value = |value: &str| match record_type {
+                RecordType::Cname => normalize_name(value),
+                _ => value.to_owned(),
             };
             let data = RecordData::Values {
                 ttl: set

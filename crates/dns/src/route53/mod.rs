@@ -65,8 +65,8 @@ impl Default for Route53Settings {
 pub struct Route53 {
     settings: Route53Settings,
     budget: Budget,
-    /// The budgets for all health check requests, and for creating checks.
-    check_budgets: (Budget, Budget),
+    check_request_budget: Budget,
+    check_creation_budget: Budget,
     client: Arc<Reloadable<Client>>,
 }
 
@@ -76,9 +76,10 @@ impl Route53 {
         Self {
             settings,
             budget,
-            check_budgets: (
-                Budget::new(CHECK_REQUESTS_PER_SECOND),
-                Budget::with_interval(CHECK_CREATION_INTERVAL, CHECK_CREATION_BURST),
+            check_request_budget: Budget::new(CHECK_REQUESTS_PER_SECOND),
+            check_creation_budget: Budget::with_interval(
+                CHECK_CREATION_INTERVAL,
+                CHECK_CREATION_BURST,
             ),
             client: Arc::default(),
         }
@@ -94,13 +95,12 @@ impl Route53 {
             None => self.find_zone_id(zone).await?,
         };
         let api = self.api(zone);
-        let (budget, creations) = self.check_budgets.clone();
         let checks = HealthCheckClient {
             api: ApiClient {
-                budget,
+                budget: self.check_request_budget.clone(),
                 ..api.clone()
             },
-            creations,
+            creations: self.check_creation_budget.clone(),
         };
         Ok(Route53Zone::new(api, checks, id, self.settings.page_size))
     }
@@ -119,11 +119,7 @@ impl Route53 {
             .iter()
             .filter(|zone| normalize_name(zone.name()) == normalize_name(name))
             .collect();
-        let strip_id_prefix = |strip_id_prefix: &str| {
-            strip_id_prefix
-                .trim_start_matches("/hostedzone/")
-                .to_owned()
-        };
+        let strip_id_prefix = |id: &str| id.trim_start_matches("/hostedzone/").to_owned();
         match zones.as_slice() {
             [zone] => Ok(strip_id_prefix(zone.id())),
             [] => Err(ProviderError::InvalidZone {

@@ -13,6 +13,10 @@ use crate::checks::{CheckSyncResult, DesiredCheck};
 use crate::provider::{Change, ChangeId, ChangeStatus, Provider, ProviderError, ZoneExcerpt};
 use crate::record::{RecordSet, normalize_name};
 
+const MAX_PAGE_SIZE: u16 = 300;
+const MAX_CHANGES_PER_BATCH: usize = 1000;
+const MAX_CHARACTERS_PER_BATCH: usize = 32_000;
+
 #[derive(Debug, Clone)]
 pub struct Route53Zone {
     api: ApiClient,
@@ -61,7 +65,7 @@ impl Route53Zone {
             .await
             .list_resource_record_sets()
             .hosted_zone_id(&self.id)
-            .max_items(i32::from(self.page_size.clamp(1, 300)))
+            .max_items(i32::from(self.page_size.clamp(1, MAX_PAGE_SIZE)))
             .set_start_record_name(cursor.name.clone())
             .set_start_record_type(cursor.record_type.clone())
             .set_start_record_identifier(cursor.identifier.clone());
@@ -113,9 +117,8 @@ impl Provider for Route53Zone {
         Ok(records.into_values().collect())
     }
 
-    /// Reads the first page, which may be the whole zone, and otherwise the pages that start at each of `names`. Relies
-    /// on descendants being listed directly after their name (Amazon Route 53 API Reference, `ListResourceRecordSets`,
-    /// "Sort order").
+    /// Reads the first page and, unless that is the whole zone, the pages at each of `names`. Relies on descendants
+    /// directly following their name (Amazon Route 53 API Reference, `ListResourceRecordSets`, "Sort order").
     async fn records_at(&self, names: &BTreeSet<String>) -> Result<ZoneExcerpt, ProviderError> {
         let (mut sets, second_page) = self.list_page(&PageCursor::default()).await?;
         let is_complete = second_page.is_none();
@@ -172,11 +175,11 @@ impl Provider for Route53Zone {
     }
 
     fn max_changes(&self) -> usize {
-        1000
+        MAX_CHANGES_PER_BATCH
     }
 
     fn max_characters(&self) -> usize {
-        32_000
+        MAX_CHARACTERS_PER_BATCH
     }
 
     async fn sync_checks(

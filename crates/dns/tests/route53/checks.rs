@@ -133,7 +133,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
     // If the port uses TLS, the check must use HTTPS, because HAProxy closes plaintext connections to that port.
     input.tls_ports = [80].into();
     run_until_settled(&mut successor, &input).await;
-    for check in self::list_checks(&harness).await {
+    for check in list_checks(&harness).await {
         let config = check.health_check_config().unwrap();
         assert_eq!(
             (config.r#type(), config.enable_sni()),
@@ -141,6 +141,7 @@ async fn health_checks_follow_published_nodes_and_spec() {
         );
         assert_eq!(config.fully_qualified_domain_name(), host);
     }
+
     // Removing the health check from the spec deletes all checks.
     input.publication.records[0].health_check = None;
     run_until_settled(&mut successor, &input).await;

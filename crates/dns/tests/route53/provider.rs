@@ -238,7 +238,11 @@ async fn truncated_response_is_an_error() {
         let route53 = Route53::new(settings, Budget::new(1000));
         route53.zone("Z0123").await.unwrap()
     };
-    let error = zone_responding_with(truncated_list).await.records().await.unwrap_err();
+    let error = zone_responding_with(truncated_list)
+        .await
+        .records()
+        .await
+        .unwrap_err();
     assert!(
         matches!(error, ProviderError::Unreachable { .. }),
         "{error:?}"

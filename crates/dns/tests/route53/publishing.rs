@@ -164,7 +164,8 @@ async fn stale_leader_changes_nothing() {
     harness.create_zone("example.com", false).await;
     let records = vec![published_name("www.example.com", Routing::Simple)];
     let (mut old_leader, mut new_leader) = (publisher(&harness), publisher(&harness));
-    old_leader.run_round(&publication_input("n1", 1, records.clone()))
+    old_leader
+        .run_round(&publication_input("n1", 1, records.clone()))
         .await;
     let mut current_input = publication_input("n2", 2, records.clone());
     current_input.nodes.insert(id("n1"), node(1, false));
@@ -189,14 +190,12 @@ async fn records_converge_after_outages_and_throttling() {
     publisher.run_round(&input).await;
     for failed_node in 1..=3_u8 {
         harness.proxy.set_fault(AwsFault::Down);
-        for id in ["n1", "n2", "n3"] {
+        for number in 1..=3_u8 {
+            let is_up = number != failed_node;
             input
                 .nodes
-                .insert(self::id(id), node(id.as_bytes()[1] - b'0', true));
+                .insert(id(&format!("n{number}")), node(number, is_up));
         }
-        input
-            .nodes
-            .insert(id(&format!("n{failed_node}")), node(failed_node, false));
         let round = publisher.run_round(&input).await;
         assert!(
             held_back(&round).contains("is unreachable"),

@@ -33,14 +33,18 @@ fn attached_check_ids(zone: &Zone) -> Vec<String> {
 #[tokio::test(start_paused = true)]
 async fn health_checks_never_delay_records() {
     let zone = Arc::new(Zone::default());
-    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old_leader.round(&with_checks(publication_input("a", 1))).await;
+    let (mut old_leader, mut new_leader) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader
+        .round(&with_checks(publication_input("a", 1)))
+        .await;
     assert_eq!(
         zone.values("each.test").len(),
         3,
         "records must be published before any check exists"
     );
-    old_leader.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+    old_leader
+        .run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
 
@@ -90,16 +94,22 @@ async fn failed_check_sync_backs_off() {
 #[tokio::test(start_paused = true)]
 async fn new_leader_prunes_checks_that_its_spec_lacks() {
     let zone = Arc::new(Zone::default());
-    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
-    old_leader.run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
+    let (mut old_leader, mut new_leader) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    old_leader
+        .run_for(&with_checks(publication_input("a", 1)), SYNC_TIME)
         .await;
     assert_eq!(attached_check_ids(&zone).len(), 3);
-    new_leader.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    new_leader
+        .run_for(&publication_input("b", 2), SYNC_TIME)
+        .await;
     let mut calls = new_leader.client.take_calls();
     calls.retain(|call| *call != "status");
     assert_eq!(calls, ["records", "change", "records", "prune_checks"]);
     assert_eq!(attached_check_ids(&zone), [""; 0]);
-    new_leader.run_for(&publication_input("b", 2), SYNC_TIME).await;
+    new_leader
+        .run_for(&publication_input("b", 2), SYNC_TIME)
+        .await;
     assert!(!new_leader.client.take_calls().contains(&"prune_checks"));
 }
 

@@ -121,7 +121,9 @@ async fn removal_is_sent_separately_after_a_rejection() {
     let mut invalid_input = input.clone();
     let rejected_address = REJECTED_ADDRESS.parse().unwrap();
     let changed_node = invalid_input.nodes.get_mut(&id("n1")).unwrap();
-    changed_node.addresses.insert(NodeAddress::Public, rejected_address);
+    changed_node
+        .addresses
+        .insert(NodeAddress::Public, rejected_address);
     assert_node_removed(&mut harness, invalid_input.clone(), 7, 4).await;
     assert_eq!(harness.zone.values("each.test").len(), 98);
 
@@ -245,7 +247,8 @@ async fn repeated_drift_is_reported() {
     let mut harness = Harness::new();
     let input = publication_input("a", 1);
     harness.round(&input).await;
-    let foreign_set = || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
+    let foreign_set =
+        || RecordSet::simple("www.test", RecordType::A, 30, ["198.51.100.1".to_owned()]);
     for external_edits in 0..4 {
         let round = harness.run_for(&input, Duration::from_secs(60)).await;
         let messages = held_back(&round);

@@ -17,6 +17,8 @@ use tokio::time::{Instant, advance};
 use crate::fixtures::{id, nodes, publication, publication_input, published_name};
 use crate::zone::{Faults, FaultyClient, REJECTED_ADDRESS, SingleZone, Zone};
 
+const DEAD_NODE_LAST_OCTET: u8 = 9;
+
 pub(crate) struct Harness {
     pub(crate) zone: Arc<Zone>,
     pub(crate) client: Arc<FaultyClient>,
@@ -86,9 +88,10 @@ pub(crate) fn held_back(round: &RoundReport) -> String {
 }
 
 pub(crate) fn with_dead_node(mut input: PublicationInput, node_id: &str) -> PublicationInput {
-    input
-        .nodes
-        .insert(id(node_id), crate::fixtures::node(9, false));
+    input.nodes.insert(
+        id(node_id),
+        crate::fixtures::node(DEAD_NODE_LAST_OCTET, false),
+    );
     input
 }
 
@@ -139,8 +142,10 @@ async fn idle_hour_renews_leases_with_under_200_calls() {
     );
     assert!(calls.len() < 200, "{}", calls.len());
     assert!(count("records") >= 60 && count("status") == 0);
-    // Each of the three leases was renewed at least once per minute.
-    assert!(harness.zone.write_count() - writes >= 3 * 60);
+    assert!(
+        harness.zone.write_count() - writes >= 3 * 60,
+        "the three leases must be renewed at least once per minute"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,9 +238,11 @@ async fn throttling_backs_off_and_coalesces_changes() {
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_is_fenced_and_reports_its_rival() {
     let zone = Arc::new(Zone::default());
-    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let (mut old_leader, mut new_leader) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     old_leader.round(&publication_input("a", 1)).await;
-    new_leader.round(&with_dead_node(publication_input("b", 2), "n1"))
+    new_leader
+        .round(&with_dead_node(publication_input("b", 2), "n1"))
         .await;
     let round = old_leader
         .round(&with_dead_node(publication_input("a", 1), "n2"))
@@ -254,7 +261,8 @@ async fn superseded_leader_is_fenced_and_reports_its_rival() {
 #[tokio::test(start_paused = true)]
 async fn superseded_leader_does_not_recreate_a_released_name() {
     let zone = Arc::new(Zone::default());
-    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let (mut old_leader, mut new_leader) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     old_leader.round(&publication_input("a", 1)).await;
     let mut fewer_names = publication_input("b", 2);
     fewer_names.publication.records.pop();
@@ -274,7 +282,8 @@ async fn superseded_leader_does_not_recreate_a_released_name() {
 #[tokio::test(start_paused = true)]
 async fn leader_without_quorum_waits_for_lease_expiry() {
     let zone = Arc::new(Zone::default());
-    let (mut old_leader, mut new_leader) = (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
+    let (mut old_leader, mut new_leader) =
+        (Harness::with_zone(&zone, 1), Harness::with_zone(&zone, 2));
     let mut minority = publication_input("b", 2);
     minority.claimant.has_quorum = false;
     old_leader.round(&publication_input("a", 1)).await;

@@ -159,8 +159,7 @@ impl State {
         Ok(())
     }
 
-    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or leaves a name without
-    /// records.
+    /// Records a violation if `batch` repeats an ownership value, lowers a name's term, or empties a name.
     fn check_invariants(&mut self, before: &BTreeMap<RecordKey, RecordSet>, batch: &[Change]) {
         for change in batch {
             let set = change.record();
@@ -246,7 +245,6 @@ pub(crate) struct Faults {
     pub(crate) lost_percent: u8,
     /// The probability that a change gets no response and is applied later.
     pub(crate) late_percent: u8,
-    /// The probability that a call is throttled.
     pub(crate) throttled_percent: u8,
     /// The probability that the leader stalls for up to 90 s between reading and writing.
     pub(crate) stall_percent: u8,

@@ -65,7 +65,9 @@ async fn stale_client_cannot_steal_reassociated_address() {
         private_addresses(&ec2, &nodes[1]).await,
         private_addresses(&ec2, &nodes[2]).await,
     );
-    ec2.dry_run_move(&associated, &second_node_addresses[1]).await.unwrap();
+    ec2.dry_run_move(&associated, &second_node_addresses[1])
+        .await
+        .unwrap();
     assert_eq!(
         cloud.associated_instance(&id).as_ref(),
         Some(&nodes[0]),
@@ -81,7 +83,10 @@ async fn stale_client_cannot_steal_reassociated_address() {
     );
     // The paused leader resumes with its stale state, and cannot take the address.
     ec2.disassociate(&associated).await.unwrap();
-    assert_eq!(ec2.associate(&associated, &third_node_addresses[1]).await, Ok(None));
+    assert_eq!(
+        ec2.associate(&associated, &third_node_addresses[1]).await,
+        Ok(None)
+    );
     assert_eq!(cloud.associated_instance(&id).as_ref(), Some(&nodes[1]));
 }
 
@@ -117,5 +122,8 @@ async fn denial_names_permission_and_moves_are_not_retried() {
     let calls_before = cloud.proxy().call_count("DisassociateAddress");
     let error = ec2.disassociate(&associated).await.unwrap_err();
     assert!(matches!(error, SourceError::Throttled { .. }), "{error:?}");
-    assert_eq!(cloud.proxy().call_count("DisassociateAddress"), calls_before + 1);
+    assert_eq!(
+        cloud.proxy().call_count("DisassociateAddress"),
+        calls_before + 1
+    );
 }
