@@ -75,15 +75,15 @@ impl LogRecord {
     fn to_entry(&self, time: &str, balancer: &LoadBalancer, port: u16) -> String {
         let has_server = self.connect >= 0;
         let server = if has_server { &self.server } else { "-" };
-        let sum_as_seconds = |timers: &[i64]| match has_server && timers.iter().all(|timer| *timer >= 0) {
-            true => {
-                let ms: i64 = timers.iter().sum();
-                format!("{}.{:03}000", ms / 1000, ms % 1000)
-            }
-            false => "-1".to_owned(),
-        };
-        // ELB logs the request, backend and response processing times. An empty sum gives 0 for a time that is not
-        // measured.
+        let sum_as_seconds =
+            |timers: &[i64]| match has_server && timers.iter().all(|timer| *timer >= 0) {
+                true => {
+                    let ms: i64 = timers.iter().sum();
+                    format!("{}.{:03}000", ms / 1000, ms % 1000)
+                }
+                false => "-1".to_owned(),
+            };
+        // ELB logs the request, backend and response processing times. An unmeasured time is 0, the empty sum.
         let (times, statuses, request_line, user_agent) = match &self.request {
             Some(http) => {
                 let listeners = balancer.listeners.iter();
@@ -192,7 +192,7 @@ impl AccessLogs {
         let mut batch = Vec::with_capacity(MAX_BATCH_LEN);
         let mut is_failing = false;
         while receiver.recv_many(&mut batch, MAX_BATCH_LEN).await > 0 {
-            let last_timestamp = batch.last().map(|last_timestamp| last_timestamp.timestamp.clone());
+            let last_timestamp = batch.last().map(|event| event.timestamp.clone());
             let Some((spec, last_timestamp)) = latest_spec().zip(last_timestamp) else {
                 batch.clear();
                 continue;
@@ -220,6 +220,7 @@ impl AccessLogs {
                     .write_all_at(last_timestamp.as_bytes(), 0)
             });
             let error = result.await.map_err(io::Error::other).flatten().err();
+            // Log only the first of consecutive failures.
             if let Some(error) = error.as_ref().filter(|_| !is_failing) {
                 let directory = self.directory.display();
                 tracing::error!(%directory, %error, "cannot write ELB access logs");

@@ -11,10 +11,10 @@ use super::FleetSnapshot;
 use super::form::Form;
 use super::response::ElbError;
 
-/// The only key that AWS defines for `AdditionalAttributes`. It has no effect: HAProxy always rejects request
-/// smuggling.
+/// The only `AdditionalAttributes` key that AWS defines. It has no effect: HAProxy always rejects HTTP desync requests.
 const DESYNC_MODE: &str = "elb.http.desyncmitigationmode";
 const DESYNC_MODES: [&str; 3] = ["monitor", "defensive", "strictest"];
+const DEFAULT_EMIT_INTERVAL_MINUTES: u16 = 60;
 
 fn check_range(name: &str, number: u16, allowed: &RangeInclusive<u16>) -> Result<(), ElbError> {
     match allowed.contains(&number) {
@@ -71,8 +71,12 @@ pub(super) fn modify(
 ) -> Result<Value, ElbError> {
     let form = form.nested("LoadBalancerAttributes");
     let attributes = &mut balancer.attributes;
-    let set_flag =
-        |value: &mut bool, name| form.value(name).map(|new| *value = new.unwrap_or(*value));
+    let set_flag = |value: &mut bool, name| -> Result<(), ElbError> {
+        if let Some(new) = form.value(name)? {
+            *value = new;
+        }
+        Ok(())
+    };
     // Only values in the request are checked, so an out-of-range value in the stored spec does not block other changes.
     let set_number = |value: &mut u16, name, allowed| -> Result<(), ElbError> {
         if let Some(new) = form.value(name)? {
@@ -87,12 +91,16 @@ pub(super) fn modify(
         "ConnectionDraining.Enabled",
     )?;
     let draining_parameter = "ConnectionDraining.Timeout";
-    set_number(&mut attributes.draining_timeout, draining_parameter, 1..=3600)?;
+    set_number(
+        &mut attributes.draining_timeout,
+        draining_parameter,
+        1..=3600,
+    )?;
     let idle_parameter = "ConnectionSettings.IdleTimeout";
     set_number(&mut attributes.idle_timeout, idle_parameter, 1..=4000)?;
     if form.has("AccessLog") {
         let mut log = attributes.access_log.clone().unwrap_or_else(|| AccessLog {
-            interval: 60,
+            interval: DEFAULT_EMIT_INTERVAL_MINUTES,
             ..AccessLog::default()
         });
         let log_form = form.nested("AccessLog");

@@ -44,7 +44,12 @@ pub(super) fn apply_action(
             let [name] = names.as_slice() else {
                 return Err(ElbError::invalid("LoadBalancerNames is to have one name"));
             };
-            return update_tags(action == "AddTags", form, find(balancers, name)?);
+            let balancer = find(balancers, name)?;
+            match action {
+                "AddTags" => add_tags(balancer, form)?,
+                _ => remove_tags(balancer, form)?,
+            }
+            return Ok(json!({}));
         }
         _ => {}
     }
@@ -367,17 +372,13 @@ fn set_certificate(
     Ok(json!({}))
 }
 
-fn update_tags(is_add: bool, form: &Form, balancer: &mut LoadBalancer) -> Result<Value, ElbError> {
-    if is_add {
-        add_tags(balancer, form)?;
-        return Ok(json!({}));
-    }
+fn remove_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     for member in form.members("Tags") {
         let key = member.required("Key")?;
         balancer.tags.remove(key);
         apply_reserved_tag(balancer, key, "");
     }
-    Ok(json!({}))
+    Ok(())
 }
 
 /// Updates the field that a reserved `hafleet:` tag controls. An empty `value` clears it. Other tags have no effect.
@@ -417,8 +418,7 @@ fn add_tags(balancer: &mut LoadBalancer, form: &Form) -> Result<(), ElbError> {
     Ok(())
 }
 
-/// Returns the edits that turn `before` into `after`. A `Set` edit lists only changed fields, with null for removed
-/// ones.
+/// Returns the edits that turn `before` into `after`. A `Set` edit has only the changed fields, with null if removed.
 pub(super) fn edits(before: &[LoadBalancer], after: &[LoadBalancer]) -> Vec<v1::SpecEdit> {
     let fields_of = |balancer: &LoadBalancer| match serde_json::to_value(balancer) {
         Ok(Value::Object(fields)) => fields,

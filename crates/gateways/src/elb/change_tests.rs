@@ -93,6 +93,7 @@ fn is_implemented(action: &str, query: &str) -> bool {
             };
             let text = response.into_xml("1");
             let mut reader = quick_xml::Reader::from_str(&text);
+            // `unwrap` panics on malformed XML.
             while reader.read_event().unwrap() != quick_xml::events::Event::Eof {}
             true
         }
@@ -157,14 +158,21 @@ fn invalid_requests_return_aws_error_codes() {
     let fleet = snapshot("version: 1");
     let error_code = |requests: &[&str]| run(&fleet, requests).map(drop).unwrap_err().code;
     let shop_request = |rest: &str| format!("Action={rest}&LoadBalancerName=shop");
-    assert_eq!(error_code(&["Action=NoSuchAction&LoadBalancerName=x"]), "InvalidAction");
+    assert_eq!(
+        error_code(&["Action=NoSuchAction&LoadBalancerName=x"]),
+        "InvalidAction"
+    );
     assert_eq!(
         error_code(&[&shop_request("ConfigureHealthCheck")]),
         "LoadBalancerNotFound"
     );
     let other_instance_port = CREATE.replace("8080", "8081");
-    assert_eq!(error_code(&[CREATE, &other_instance_port]), "DuplicateLoadBalancerName");
-    let add_listener = other_instance_port.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
+    assert_eq!(
+        error_code(&[CREATE, &other_instance_port]),
+        "DuplicateLoadBalancerName"
+    );
+    let add_listener =
+        other_instance_port.replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     assert_eq!(error_code(&[CREATE, &add_listener]), "DuplicateListener");
     let secure = CREATE.replace("=http", "=https");
     assert_eq!(error_code(&[&secure]), "ValidationError");
@@ -173,10 +181,12 @@ fn invalid_requests_return_aws_error_codes() {
     );
     assert_eq!(error_code(&[&secure]), "CertificateNotFound");
     run(&fleet, &[&secure.replace("x.pem", "www.pem")]).unwrap();
-    let register_unknown = shop_request("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
+    let register_unknown =
+        shop_request("RegisterInstancesWithLoadBalancer&Instances.member.1.InstanceId=web1");
     assert_eq!(error_code(&[CREATE, &register_unknown]), "InvalidInstance");
-    let set_unknown_policy =
-        shop_request("SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x");
+    let set_unknown_policy = shop_request(
+        "SetLoadBalancerPoliciesOfListener&LoadBalancerPort=80&PolicyNames.member.1=x",
+    );
     assert_eq!(error_code(&[CREATE, &set_unknown_policy]), "PolicyNotFound");
     assert_eq!(
         error_code(&[CREATE, &set_unknown_policy.replace("=80", "=81")]),
@@ -210,7 +220,8 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         agents: [agent].into_iter().collect(),
         names: [("here.example.com".to_owned(), Some([127, 0, 0, 1].into()))].into(),
     };
-    let create_with_instance_port = |instance_port: &str| CREATE.replace("=8080", &format!("={instance_port}"));
+    let create_with_instance_port =
+        |instance_port: &str| CREATE.replace("=8080", &format!("={instance_port}"));
     let register = |instance: &str| {
         format!(
             "Action=RegisterInstancesWithLoadBalancer&LoadBalancerName=shop&Instances.member.1.InstanceId={instance}"
@@ -242,7 +253,11 @@ fn instances_cannot_target_agent_ports_or_loopback() {
         ("169.254.169.254", "80", "link-local"),
         ("0.0.0.0", "80", "unspecified"),
     ] {
-        let (code, message) = rejection(&[&create_with_instance_port(instance_port), &register(instance)]).unwrap();
+        let (code, message) = rejection(&[
+            &create_with_instance_port(instance_port),
+            &register(instance),
+        ])
+        .unwrap();
         assert!(
             code == "InvalidInstance" && message.contains(expected_message),
             "{message}"
@@ -251,12 +266,23 @@ fn instances_cannot_target_agent_ports_or_loopback() {
     }
     // A server that a spec backend already lists is allowed, by name or by address.
     for instance in ["web1", "127.0.0.21", "192.0.2.7"] {
-        assert_eq!(rejection(&[&create_with_instance_port("9000"), &register(instance)]), None);
+        assert_eq!(
+            rejection(&[&create_with_instance_port("9000"), &register(instance)]),
+            None
+        );
     }
     // Adding a listener later does not bypass the check.
-    let add_listener = create_with_instance_port("6666").replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
+    let add_listener = create_with_instance_port("6666")
+        .replace("CreateLoadBalancer", "CreateLoadBalancerListeners");
     let add_listener = add_listener.replace("LoadBalancerPort=80", "LoadBalancerPort=81");
-    assert!(rejection(&[&create_with_instance_port("9000"), &register("web1"), &add_listener]).is_some());
+    assert!(
+        rejection(&[
+            &create_with_instance_port("9000"),
+            &register("web1"),
+            &add_listener
+        ])
+        .is_some()
+    );
 }
 
 #[test]
@@ -294,16 +320,15 @@ fn excluded_instances_and_zones_can_be_restored() {
         "the instance is managed by its group again"
     );
 
-    let zone_request = |action: &str, zone_request: &str| {
+    let zone_request = |action: &str, zone: &str| {
         shop_request(&format!(
-            "{action}AvailabilityZonesForLoadBalancer&AvailabilityZones.member.1={zone_request}"
+            "{action}AvailabilityZonesForLoadBalancer&AvailabilityZones.member.1={zone}"
         ))
     };
     let (disable, enable) = (zone_request("Disable", "a"), zone_request("Enable", "a"));
     let (balancers, _) = run(&fleet, &[&disable]).unwrap();
     assert!(balancers[0].excludes(&endpoint("i-000000a1")));
-    // Disabling a zone sets `except_zones`, which older agents do not know, so the change is rejected while one is
-    // live.
+    // Disabling a zone sets `except_zones`, so the change is rejected while an agent is too old to know that field.
     fleet.outdated_nodes = vec!["lb2".to_owned()];
     let error = check_agent_support(&fleet, &balancers).unwrap_err();
     assert!(error.message.contains("upgrade lb2"), "{error:?}");

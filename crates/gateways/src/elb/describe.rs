@@ -86,7 +86,9 @@ fn describe_balancers(form: &Form, fleet: &FleetSnapshot) -> Result<Value, ElbEr
     sorted.sort_by(|a, b| a.name.cmp(&b.name));
     let marker = form.text("Marker").unwrap_or_default();
     sorted.retain(|balancer| balancer.name.as_str() > marker);
-    let page = sorted.get(..page_size.min(sorted.len())).unwrap_or_default();
+    let page = sorted
+        .get(..page_size.min(sorted.len()))
+        .unwrap_or_default();
     let next_marker = (sorted.len() > page_size).then(|| page.last().map(|last| last.name.clone()));
     let page: Vec<_> = page
         .iter()

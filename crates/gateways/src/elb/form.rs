@@ -48,8 +48,7 @@ impl Form {
             .ok_or_else(|| ElbError::invalid(format!("{name} is missing")))
     }
 
-    /// Returns whether `name` or a parameter under it is present. An empty value counts, because it encodes an empty
-    /// list.
+    /// Returns whether `name` or a parameter under it is present. An empty value counts: it encodes an empty list.
     pub(super) fn has(&self, name: &str) -> bool {
         let prefix = format!("{name}.");
         self.0

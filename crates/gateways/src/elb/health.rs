@@ -1,5 +1,4 @@
-//! `DescribeInstanceHealth`: derives instance states from HAProxy, the spec and EC2 (ELB API Reference,
-//! `InstanceState`).
+//! `DescribeInstanceHealth`: derives each `InstanceState` (ELB API Reference) from HAProxy, the spec and EC2.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -141,6 +140,7 @@ impl<'a> ServerStats<'a> {
         let mut worst_first = ServerState::ALL.into_iter().rev();
         match worst_first.find(|state| is_reported(state) && !is_serving(*state)) {
             Some(state) => InstanceHealth::from_server_state(state),
+            // Some node has not added the server yet.
             None if servers.len() < self.expected_entries => InstanceHealth::registering(),
             None => InstanceHealth::from_server_state(ServerState::Up),
         }
@@ -157,8 +157,7 @@ fn is_excluded(fleet: &FleetSnapshot, balancer: &LoadBalancer, instance: &str) -
     endpoints.any(|endpoint| endpoint.name == instance && balancer.excludes(endpoint))
 }
 
-/// Explains why an instance is out of service, given its EC2 state (`None` if unlisted). Returns `None` if it is
-/// running.
+/// Explains why an instance is out of service, from its EC2 state (`None` if not listed), unless it is running.
 fn from_ec2_state(state: Option<&str>) -> Option<InstanceHealth> {
     let name = match state {
         Some("running") => return None,
@@ -206,6 +205,7 @@ pub(super) async fn describe(
                 "Instance is not currently registered with the LoadBalancer.",
             ),
             None if !is_excluded(fleet, balancer, &id) => stats.state(&id),
+            // The remaining cases are instances in a disabled zone or a detached subnet.
             None if is_still_in_use => {
                 InstanceHealth::draining("Disable Availability Zone is currently in progress.")
             }

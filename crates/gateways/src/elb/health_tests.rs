@@ -24,8 +24,7 @@ load_balancers:
   except_zones: [z1]
 ";
 
-/// An agent with fixed HAProxy statistics. `ec2` lists instance IDs with their states, or is `None` if EC2 is
-/// unreachable.
+/// An agent with fixed HAProxy statistics. `ec2` has each instance's ID and state, or is `None` if EC2 is unreachable.
 struct MockAgent {
     rows: &'static str,
     ec2: Option<&'static [(&'static str, &'static str)]>,

@@ -107,8 +107,7 @@ fn explain_conflict(fleet: &FleetSnapshot, name: &str, error: ElbError) -> ElbEr
     }
 }
 
-/// Converts `failure` to an IAM error. Errors caused by the request get the IAM error `code`; others keep their ELB
-/// code.
+/// Converts `failure` to an IAM error. Errors caused by the request get `code`; other errors keep their ELB code.
 fn iam_error(failure: Failure, code: &'static str) -> ElbError {
     let error = ElbError::from(failure);
     match error.code {
@@ -131,6 +130,6 @@ fn metadata(name: &str, uploaded_at: Option<Timestamp>) -> Value {
         "ServerCertificateName": name,
         "ServerCertificateId": format!("ASCA{}", id.to_ascii_uppercase()),
         "Arn": arn(name),
-        "UploadDate": uploaded_at.map(|at| at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
+        "UploadDate": uploaded_at.map(|time| time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()),
     })
 }

@@ -79,9 +79,9 @@ pub(super) fn register(
     // `instances` would keep it registered after it leaves the group.
     let group_members = fleet.group_instances(balancer);
     let excluded = std::mem::take(&mut balancer.except_instances);
-    let (restored, excluded) = excluded.into_iter().partition(|id| ids.contains(id));
-    let restored: Vec<String> = restored;
-    balancer.except_instances = excluded;
+    let (restored, still_excluded): (Vec<String>, Vec<String>) =
+        excluded.into_iter().partition(|id| ids.contains(id));
+    balancer.except_instances = still_excluded;
     ids.retain(|id| !(restored.contains(id) && group_members.contains(id)));
     add_unique(&mut balancer.instances, ids);
     if balancer.instances.len() > account_limit("classic-registered-instances") {
@@ -191,9 +191,9 @@ pub(super) fn check_addresses(
         ..fleet.spec().clone()
     });
     // An unresolved hostname receives no traffic, so it is allowed.
-    let mut new_violations = after
-        .iter()
-        .filter(|violation| violation.error != InstanceAddressError::Unresolved && !before.contains(violation));
+    let mut new_violations = after.iter().filter(|violation| {
+        violation.error != InstanceAddressError::Unresolved && !before.contains(violation)
+    });
     match new_violations.next() {
         Some(violation) => Err(ElbError::new(400, "InvalidInstance", violation.to_string())),
         None => Ok(()),

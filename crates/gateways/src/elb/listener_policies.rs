@@ -142,7 +142,8 @@ pub(super) fn set_for_listener(
     let names = requested_policies(form, balancer)?;
     let sticky_policies = names.iter().filter_map(|name| balancer.policy(name));
     let cookie_policy_types = [Policy::APP_COOKIE, Policy::LB_COOKIE];
-    let sticky_policies = sticky_policies.filter(|policy| cookie_policy_types.contains(&policy.policy_type.as_str()));
+    let sticky_policies =
+        sticky_policies.filter(|policy| cookie_policy_types.contains(&policy.policy_type.as_str()));
     if sticky_policies.count() > 1 {
         return Err(ElbError::invalid_configuration(
             "a listener can follow one cookie",

@@ -6,44 +6,44 @@ use serde_json::{Value, json};
 use super::response::ElbError;
 use super::security;
 
-/// A policy type's name, description and attributes. Each attribute has a name, a type and a cardinality.
-type PolicyType = (
-    &'static str,
-    &'static str,
-    &'static [(&'static str, &'static str, &'static str)],
-);
+struct PolicyType {
+    name: &'static str,
+    description: &'static str,
+    /// Each attribute's name, value type and cardinality.
+    attributes: &'static [(&'static str, &'static str, &'static str)],
+}
 
 const TYPES: [PolicyType; 6] = [
-    (
-        Policy::SSL_NEGOTIATION,
-        "Listener policy that defines the ciphers and protocols that will be accepted by the load balancer.",
-        &[(Policy::REFERENCE, "String", "ZERO_OR_ONE")],
-    ),
-    (
-        Policy::LB_COOKIE,
-        "Stickiness policy with session lifetimes controlled by the browser or a specified expiration period.",
-        &[("CookieExpirationPeriod", "Long", "ZERO_OR_ONE")],
-    ),
-    (
-        Policy::APP_COOKIE,
-        "Stickiness policy with session lifetimes controlled by the lifetime of the application-generated cookie.",
-        &[("CookieName", "String", "ONE")],
-    ),
-    (
-        Policy::PROXY_PROTOCOL,
-        "Policy that controls whether to include the IP address and port of the originating request for TCP messages.",
-        &[("ProxyProtocol", "Boolean", "ONE")],
-    ),
-    (
-        PUBLIC_KEY,
-        "Policy containing a list of public keys to accept when authenticating the back-end server(s).",
-        &[("PublicKey", "String", "ONE")],
-    ),
-    (
-        AUTHENTICATION,
-        "Policy that controls authentication to back-end server(s) and contains one or more policies.",
-        &[("PublicKeyPolicyName", "PolicyName", "ONE_OR_MORE")],
-    ),
+    PolicyType {
+        name: Policy::SSL_NEGOTIATION,
+        description: "Listener policy that defines the ciphers and protocols that will be accepted by the load balancer.",
+        attributes: &[(Policy::REFERENCE, "String", "ZERO_OR_ONE")],
+    },
+    PolicyType {
+        name: Policy::LB_COOKIE,
+        description: "Stickiness policy with session lifetimes controlled by the browser or a specified expiration period.",
+        attributes: &[("CookieExpirationPeriod", "Long", "ZERO_OR_ONE")],
+    },
+    PolicyType {
+        name: Policy::APP_COOKIE,
+        description: "Stickiness policy with session lifetimes controlled by the lifetime of the application-generated cookie.",
+        attributes: &[("CookieName", "String", "ONE")],
+    },
+    PolicyType {
+        name: Policy::PROXY_PROTOCOL,
+        description: "Policy that controls whether to include the IP address and port of the originating request for TCP messages.",
+        attributes: &[("ProxyProtocol", "Boolean", "ONE")],
+    },
+    PolicyType {
+        name: PUBLIC_KEY,
+        description: "Policy containing a list of public keys to accept when authenticating the back-end server(s).",
+        attributes: &[("PublicKey", "String", "ONE")],
+    },
+    PolicyType {
+        name: AUTHENTICATION,
+        description: "Policy that controls authentication to back-end server(s) and contains one or more policies.",
+        attributes: &[("PublicKeyPolicyName", "PolicyName", "ONE_OR_MORE")],
+    },
 ];
 
 const PUBLIC_KEY: &str = "PublicKeyPolicyType";
@@ -55,15 +55,21 @@ pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
         return Err(type_not_found(unknown));
     }
     let selected = TYPES.iter();
-    let selected = selected
-        .filter(|(name, ..)| names.is_empty() || names.iter().any(|requested| requested == name));
-    let descriptions = selected.map(|(name, description, attributes)| {
+    let selected = selected.filter(|policy_type| {
+        names.is_empty() || names.iter().any(|requested| requested == policy_type.name)
+    });
+    let descriptions = selected.map(|policy_type| {
+        let PolicyType {
+            name,
+            description,
+            attributes,
+        } = policy_type;
         let tls_attributes = security::ATTRIBUTES.iter();
         let tls_attributes = tls_attributes.filter(|_| *name == Policy::SSL_NEGOTIATION);
         let tls_attributes = tls_attributes.map(|name| (*name, "Boolean", "ZERO_OR_ONE"));
         let attributes = attributes.iter().copied().chain(tls_attributes);
-        let attributes = attributes.map(|(name, kind, cardinality)| {
-            json!({"AttributeName": name, "AttributeType": kind, "Cardinality": cardinality})
+        let attributes = attributes.map(|(name, value_type, cardinality)| {
+            json!({"AttributeName": name, "AttributeType": value_type, "Cardinality": cardinality})
         });
         json!({
             "PolicyTypeName": name,
@@ -75,7 +81,7 @@ pub(super) fn describe_types(names: &[String]) -> Result<Value, ElbError> {
 }
 
 pub(super) fn is_type(name: &str) -> bool {
-    TYPES.iter().any(|(type_name, ..)| *type_name == name)
+    TYPES.iter().any(|policy_type| policy_type.name == name)
 }
 
 pub(super) fn type_not_found(name: &str) -> ElbError {

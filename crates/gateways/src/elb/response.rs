@@ -85,8 +85,7 @@ impl ElbError {
             "<ErrorResponse xmlns=\"{NAMESPACE}\"><Error><Type>{faulty_party}</Type><Code>{code}</Code><Message>{message}</Message></Error><RequestId>{id}</RequestId></ErrorResponse>"
         );
         let mut response = xml_response(self.status, text, &id);
-        // These two authentication failures have status 400, so close the connection explicitly, as happens for 401 and
-        // 403.
+        // Authentication failures close the connection. That is automatic for 401 and 403, but these have status 400.
         if ["IncompleteSignature", "RequestExpired"].contains(&code) {
             let close = header::HeaderValue::from_static("close");
             response.headers_mut().insert(header::CONNECTION, close);

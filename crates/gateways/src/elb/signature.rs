@@ -56,7 +56,11 @@ impl RequestSignature {
                 let components: BTreeMap<_, _> = components
                     .map(|(name, value)| (name.to_owned(), value.to_owned()))
                     .collect();
-                (components, header_text("x-amz-date").map(str::to_owned), None)
+                (
+                    components,
+                    header_text("x-amz-date").map(str::to_owned),
+                    None,
+                )
             }
             None => {
                 let query = head.uri.query().unwrap_or_default();
@@ -128,9 +132,9 @@ impl RequestSignature {
             ElbError::new(400, "IncompleteSignature", message)
         })?;
         let age = now.as_second() - signed_at.timestamp().as_second();
-        let (max_age, code) = match self.expires {
-            Some(expires) => (expires.clamp(0, MAX_EXPIRY), "RequestExpired"),
-            None => (MAX_SKEW, "SignatureDoesNotMatch"),
+        let (max_age, status, code) = match self.expires {
+            Some(expires) => (expires.clamp(0, MAX_EXPIRY), 400, "RequestExpired"),
+            None => (MAX_SKEW, 403, "SignatureDoesNotMatch"),
         };
         if (-MAX_SKEW..=max_age).contains(&age) {
             return Ok(());
@@ -140,11 +144,7 @@ impl RequestSignature {
             signed_at.timestamp(),
             now.strftime("%Y-%m-%dT%H:%M:%SZ")
         );
-        Err(ElbError::new(
-            if self.expires.is_some() { 400 } else { 403 },
-            code,
-            message,
-        ))
+        Err(ElbError::new(status, code, message))
     }
 
     fn signing_key(&self, secret: &str) -> hmac::Key {
@@ -159,7 +159,7 @@ impl RequestSignature {
         let mut canonical_request = format!(
             "{}\n{}\n{}\n",
             head.method,
-            encode(head.uri.path(), true),
+            encode(head.uri.path(), UriPart::Path),
             self.canonical_query(head)
         );
         for name in &self.headers {
@@ -186,7 +186,12 @@ impl RequestSignature {
         let pairs = form_urlencoded::parse(query.as_bytes());
         let pairs = pairs.filter(|(name, _)| name != "X-Amz-Signature");
         let mut pairs: Vec<_> = pairs
-            .map(|(name, value)| (encode(&name, false), encode(&value, false)))
+            .map(|(name, value)| {
+                (
+                    encode(&name, UriPart::Query),
+                    encode(&value, UriPart::Query),
+                )
+            })
             .collect();
         // Sort by name, then by value. Sorting the joined strings would put `a.10=` before `a.1=`.
         pairs.sort();
@@ -195,15 +200,21 @@ impl RequestSignature {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum UriPart {
+    Path,
+    Query,
+}
+
 /// Percent-encodes all but the unreserved characters (RFC 3986, section 2.3). Slashes are kept in a path.
-fn encode(text: &str, is_path: bool) -> String {
+fn encode(text: &str, part: UriPart) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => {
                 encoded.push(char::from(byte));
             }
-            b'/' if is_path => encoded.push('/'),
+            b'/' if part == UriPart::Path => encoded.push('/'),
             // Writing to a `String` cannot fail.
             _ => drop(write!(encoded, "%{byte:02X}")),
         }
@@ -251,9 +262,11 @@ mod tests {
         assert_eq!(signature.access_key_id, "AKIDEXAMPLE");
         let now: Timestamp = "2015-08-30T12:38:00Z".parse().unwrap();
         signature.verify(SECRET, &head, b"", now).unwrap();
-        let error = signature.verify("wrong-secret", &head, b"", now).unwrap_err();
+        let error = signature
+            .verify("wrong-secret", &head, b"", now)
+            .unwrap_err();
         assert_eq!(error.code, "SignatureDoesNotMatch");
-        assert!(signature.verify(SECRET, &head, "added body", now).is_err());
+        assert!(signature.verify(SECRET, &head, b"added body", now).is_err());
         let late: Timestamp = "2015-08-30T12:48:00Z".parse().unwrap();
         let error = signature.verify(SECRET, &head, b"", late).unwrap_err();
         assert!(error.message.contains("12:48:00"), "{}", error.message);

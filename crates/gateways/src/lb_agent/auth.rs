@@ -88,8 +88,8 @@ impl Authenticator {
         }
     }
 
-    /// Checks that an authenticated caller may make changes. Returns a loopback user's label, such as `deploy, uid
-    /// 1001`, or `None` if the caller presented a token or certificate.
+    /// Checks that an authenticated caller may make changes. Returns a loopback user's label for the audit log, such as
+    /// `deploy, uid 1001`, or `None` if the caller presented a token or certificate.
     pub(super) fn authorize_change(
         &self,
         peer: &HttpPeer,

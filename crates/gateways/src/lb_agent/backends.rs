@@ -209,7 +209,10 @@ fn merge_reports(name: &str, nodes: &[NodeReport<'_>], state_format: StateFormat
             .get(name)
             .cloned()
             .unwrap_or_else(ServerReport::absent);
-        match nodes_by_report.iter_mut().find(|(existing, _)| *existing == report) {
+        match nodes_by_report
+            .iter_mut()
+            .find(|(existing, _)| *existing == report)
+        {
             Some((_, node_ids)) => node_ids.push(node.node_id),
             None => nodes_by_report.push((report, vec![node.node_id])),
         }

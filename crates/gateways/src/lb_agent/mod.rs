@@ -46,6 +46,7 @@ pub use users::LocalUsers;
 
 /// Maximum number of configurations being uploaded or applied concurrently.
 const MAX_RELOADS: usize = 4;
+
 /// The operations that the agent provides to the lb-agent listener.
 #[async_trait]
 pub trait LbAgent: Send + Sync + 'static {
@@ -276,7 +277,9 @@ impl Shared {
             ));
         }
         let form_content_type = "application/x-www-form-urlencoded";
-        let is_form = headers.get(header::CONTENT_TYPE).is_some_and(|value| value == form_content_type);
+        let is_form = headers
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|value| value == form_content_type);
         if is_form && !text.trim_end().contains('\n') {
             return Err(RequestError::bad_body(
                 "it is one line: curl takes line ends out with --data and -d, and leaves them with --data-binary",

@@ -66,16 +66,16 @@ pub(super) async fn instances(
     };
     // Omit instances that were launched less than `delay` ago. A second query, filtered by launch time, finds them.
     if !settings.delay.is_zero()
-        && let Ok(query_result) = &mut query_result
+        && let Ok(found) = &mut query_result
     {
         let launch_times = launched_since(Timestamp::now(), settings.delay);
         query.filters = [("launch-time".to_owned(), launch_times)].into();
         let recent = ec2.instances(&query).await;
         let recent = recent.map_err(|error| source_error(&error))?;
-        query_result.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
+        found.retain(|instance| recent.iter().all(|recent| recent.id != instance.id));
     }
-    let query_result = query_result.map_err(|error| source_error(&error))?;
-    let instances: Vec<_> = query_result.into_iter().filter(Instance::is_in_service).collect();
+    let found = query_result.map_err(|error| source_error(&error))?;
+    let instances: Vec<_> = found.into_iter().filter(Instance::is_in_service).collect();
     let groups = settings
         .security_groups
         .iter()
@@ -112,6 +112,7 @@ async fn query_all_regions(
     };
     let regions = match ec2.regions(BOOTSTRAP_REGION).await {
         Ok(Some(regions)) => regions,
+        // Listing the regions is denied, so fall back to the region that this machine is in.
         Ok(None) => {
             let warning = "only the region of this instance is asked, since ec2:DescribeRegions is not allowed: allow it, or \
                         name the regions with --region";
@@ -259,8 +260,7 @@ mod tests {
         ] {
             assert!(last_32_seconds.contains(value), "{last_32_seconds:?}");
         }
-        // The longest allowed delay is 30 days. Even an unaligned delay near that length stays within EC2's 200 filter
-        // values.
+        // An unaligned delay just above the maximum (28 days) stays within EC2's limit of 200 filter values.
         assert!(filter_values(30 * 24 * 3600 - 86_399).len() <= 200);
         assert!(filter_values(90).contains("2026-02-28T23:59:*"));
     }

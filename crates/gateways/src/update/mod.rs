@@ -145,8 +145,7 @@ impl Updater {
                            (use --template, or --allow-empty)";
             return Err(UpdateError::new(UpdateErrorKind::Rejected, message));
         }
-        // The `.regions` file is created only after a query of all regions. Once it exists, every update keeps it
-        // current.
+        // The `.regions` file is created only by a query of all regions. After that, every update keeps it current.
         let record_regions = || {
             let regions = inventory.regions();
             let is_outdated = match &recorded_regions {
@@ -182,7 +181,8 @@ impl Updater {
             target.replace(candidate)?;
         }
         record_regions()?;
-        let process_change = reload::reload(&run_mode, &binary.path, target.path(), &settings.pid_file);
+        let process_change =
+            reload::reload(&run_mode, &binary.path, target.path(), &settings.pid_file);
         let process_change = process_change.await?;
         target.mark_loaded()?;
         Ok(outcome(inventory, &target, changed, process_change))

@@ -119,7 +119,9 @@ async fn start_daemon(
         return Err(combined_output(&output));
     }
     let processes = running::in_pid_file(pid_file, binary).map_err(|error| error.to_string())?;
-    let new_process = processes.iter().find(|process| !previous.contains(&process.id));
+    let new_process = processes
+        .iter()
+        .find(|process| !previous.contains(&process.id));
     match new_process.map(|process| process.id.pid) {
         Some(pid) if previous.is_empty() => Ok(ProcessChange::Started { pid }),
         Some(pid) => Ok(ProcessChange::Reloaded { pid }),
@@ -138,7 +140,10 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
     fn new(list_workers: F) -> Self {
         let listening = |process: ProcessId| (process, process.listeners());
         let old_workers = list_workers().into_iter().map(listening).collect();
-        Self { find: list_workers, before: old_workers }
+        Self {
+            find: list_workers,
+            before: old_workers,
+        }
     }
 
     /// Waits until a new worker is serving and the old ones have exited or released their sockets. Fails if a new
@@ -157,7 +162,9 @@ impl<F: Fn() -> Vec<ProcessId>> WorkerWatch<F> {
             let is_old = |process: &ProcessId| self.before.iter().any(|(old, _)| old == process);
             let current = (self.find)().into_iter().find(|process| !is_old(process));
             new_worker = match (current, new_worker) {
-                (Some(current), Some((tracked, first_seen))) if current == tracked => Some((tracked, first_seen)),
+                (Some(current), Some((tracked, first_seen))) if current == tracked => {
+                    Some((tracked, first_seen))
+                }
                 (Some(current), _) => Some((current, Instant::now())),
                 (None, Some(_)) => return Err(load_failed_message.to_owned()),
                 (None, None) => None,

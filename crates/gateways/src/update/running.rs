@@ -1,6 +1,5 @@
-//! Finds the HAProxy process that must load the configuration file, before anything is written. A supervisor would
-//! restart a process that a new daemon replaces, so a supervised process is reloaded through its supervisor or not at
-//! all.
+//! Finds the HAProxy process that must load the configuration file, before anything is written. A supervised process
+//! is reloaded through its supervisor or not at all: if a new daemon replaced it, the supervisor would restart it.
 
 use std::ffi::OsStr;
 use std::fs;

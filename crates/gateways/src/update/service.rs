@@ -110,7 +110,7 @@ impl Unit {
         let text = run("systemctl", &args).await?;
         let property = |name: &str| {
             let mut pairs = text.lines().filter_map(|line| line.split_once('='));
-            pairs.find(|(key, _)| *key == name).map(|(_, property)| property)
+            pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
         };
         let main = property("MainPID").and_then(|pid| pid.parse().ok());
         Ok(Self {

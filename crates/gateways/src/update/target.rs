@@ -169,8 +169,7 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
 }
 
 impl Candidate {
-    /// Validates the candidate with `haproxy -c`. Error messages show the target's `path` instead of the temporary
-    /// file's.
+    /// Validates the candidate with `haproxy -c`. Errors show the target's `path` instead of the temporary path.
     pub(super) async fn check(&self, binary: &Path, path: &Path) -> Result<(), UpdateError> {
         let output = Command::new(binary)
             .arg("-c")

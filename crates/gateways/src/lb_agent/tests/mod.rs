@@ -76,7 +76,12 @@ impl LbAgent for MockAgent {
             }
         };
         GatheredParts {
-            parts: self.stats_by_node.iter().take(node_count).map(part).collect(),
+            parts: self
+                .stats_by_node
+                .iter()
+                .take(node_count)
+                .map(part)
+                .collect(),
             missing: self.missing.clone(),
             ..GatheredParts::default()
         }
@@ -365,8 +370,8 @@ async fn token_has_role_of_its_user() {
     let denied = fixture
         .audit_records()
         .into_iter()
-        .filter(|record| record.2 == Outcome::Denied);
-    let denied: Vec<_> = denied.map(|record| record.0).collect();
+        .filter(|(_, _, outcome)| *outcome == Outcome::Denied);
+    let denied: Vec<_> = denied.map(|(caller, ..)| caller).collect();
     assert_eq!(denied[..2], ["a-operator (operator)", "nobody known"]);
 }
 
@@ -499,6 +504,7 @@ async fn only_root_and_listed_users_can_reload_without_token() {
     assert_eq!(response, (StatusCode::OK, up_to_date()));
     let audit = fixture.audit.0.lock().unwrap();
     let audited_users: Vec<_> = audit.iter().map(|record| record.user.as_str()).collect();
+    // The three rejected requests are recorded without a local user.
     assert_eq!(audited_users, ["", "", "", "deploy, uid 1001"]);
 }
 

@@ -2,8 +2,7 @@
 
 use super::*;
 
-/// Statistics rows: backend, server, type (1 for a backend, 2 for a server), status, weight, check description and
-/// result.
+/// Statistics rows: backend, server, type (1 = backend, 2 = server), status, weight, check description, check result.
 const ALL_UP: &str =
     "app,BACKEND,1,UP,2,,\napp,i-1,2,UP,1,Layer7 check passed,OK\napp,web,2,no check,1,,\n";
 
@@ -56,7 +55,10 @@ async fn every_haproxy_status_maps_to_elb_state() {
         assert!(haproxy_state.starts_with(status), "{haproxy_response}");
         let (_, response) = backends_with_format(StateFormat::Elb, agent, "", "/getBackends").await;
         let server = &response["message"][0];
-        assert_eq!(server["state"], expected_state, "{status} at {weight}: {response}");
+        assert_eq!(
+            server["state"], expected_state,
+            "{status} at {weight}: {response}"
+        );
         let description = server["description"].as_str().unwrap();
         assert!(description.starts_with(status), "{response}");
     }

@@ -25,6 +25,9 @@ const INSTANCE_ATTRIBUTES: [Field; 14] = [
     ("auto_scaling_group", "auto_scaling_group", ValueType::Text),
 ];
 
+/// The number of leading entries in `INSTANCE_ATTRIBUTES` that are boto's names. Error messages list only these.
+const BOTO_ATTRIBUTE_COUNT: usize = 10;
+
 /// The attributes of `loop` and their translations. The index starts at 0 (Mako, "The Loop Context").
 const LOOP_ATTRIBUTES: [(&str, &str); 6] = [
     ("index", "loop.index0"),
@@ -43,11 +46,10 @@ pub(super) fn attribute(base: &Expr, name: &str) -> Result<Expr, String> {
                 .iter()
                 .find(|(candidate, ..)| *candidate == name);
             let Some((_, field, kind)) = entry else {
-                // List only the first ten, which are boto's names.
                 let supported: Vec<_> = INSTANCE_ATTRIBUTES
                     .iter()
                     .map(|(candidate, ..)| *candidate)
-                    .take(10)
+                    .take(BOTO_ATTRIBUTE_COUNT)
                     .collect();
                 return Err(format!(
                     "nothing is known of an instance's {name}: there are {}; give the instances a tag that says it, and write instance.tags['…']",

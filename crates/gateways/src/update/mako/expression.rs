@@ -237,10 +237,12 @@ impl Parser<'_> {
     fn sum(&mut self) -> Result<Expr, String> {
         let mut left = self.product()?;
         loop {
-            let operator = match () {
-                () if self.eat_punct("+") => "+",
-                () if self.eat_punct("-") => "-",
-                () => return Ok(left),
+            let operator = if self.eat_punct("+") {
+                "+"
+            } else if self.eat_punct("-") {
+                "-"
+            } else {
+                return Ok(left);
             };
             let right = self.product()?;
             let kind = if left.kind == right.kind {
@@ -257,6 +259,7 @@ impl Parser<'_> {
         let mut left = self.unary()?;
         loop {
             if self.eat_punct("%") {
+                // In Python, `%` formats a string if its left operand is one, and is the remainder otherwise.
                 if starts_with_string_literal || left.kind == ValueType::Text {
                     let values = self.format_arguments()?;
                     left = Expr::new(
@@ -486,7 +489,7 @@ fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
         base.kind,
         ValueType::Groups | ValueType::Tags | ValueType::Other
     );
-    let expr = match (name, arguments) {
+    let (translation, kind) = match (name, arguments) {
         ("get", [key]) if is_mapping => (
             format!("({text}[{0}] if {0} in {text} else none)", key.text),
             ValueType::Other,
@@ -536,5 +539,5 @@ fn method(base: &Expr, name: &str, arguments: &[Expr]) -> Result<Expr, String> {
             ));
         }
     };
-    Ok(Expr::new(expr.0, expr.1))
+    Ok(Expr::new(translation, kind))
 }

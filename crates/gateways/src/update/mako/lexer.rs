@@ -69,7 +69,11 @@ fn string_literal(text: &str) -> Result<Option<(String, usize)>, String> {
     let is_prefix = |c: char| matches!(c, 'u' | 'U' | 'r' | 'R');
     let prefix_length = usize::from(text.starts_with(is_prefix));
     let is_raw = text.starts_with(['r', 'R']);
-    let Some(quote) = text[prefix_length..].chars().next().filter(|c| "'\"".contains(*c)) else {
+    let Some(quote) = text[prefix_length..]
+        .chars()
+        .next()
+        .filter(|c| "'\"".contains(*c))
+    else {
         return Ok(None);
     };
     if text[prefix_length..].starts_with(&quote.to_string().repeat(3)) {
@@ -100,8 +104,12 @@ mod tests {
 
     #[test]
     fn terminators_in_brackets_and_strings_are_ignored() {
-        let (tokens, terminator, consumed_bytes) = tokenize(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
-        assert_eq!((tokens.len(), terminator, consumed_bytes), (4, Some("|"), 9));
+        let (tokens, terminator, consumed_bytes) =
+            tokenize(r#" a["}"] | n}"#, &["|", "}"]).unwrap();
+        assert_eq!(
+            (tokens.len(), terminator, consumed_bytes),
+            (4, Some("|"), 9)
+        );
         let (tokens, terminator, _) = tokenize(r"u'it\'s' 10", &["}"]).unwrap();
         assert_eq!(
             tokens,

@@ -129,7 +129,9 @@ impl<'a> Translator<'a> {
                     .filter_map(|delimiter| rest.find(delimiter))
                     .min();
                 let next_delimiter = next_delimiter.unwrap_or(rest.len());
-                let end = rest.find('\n').map_or(next_delimiter, |end| next_delimiter.min(end + 1));
+                let end = rest
+                    .find('\n')
+                    .map_or(next_delimiter, |end| next_delimiter.min(end + 1));
                 self.emit_text(&rest[..end]);
                 self.advance(end);
                 is_line_start = rest[..end].ends_with('\n');
@@ -144,8 +146,7 @@ impl<'a> Translator<'a> {
         self.rest = rest;
     }
 
-    /// Emits literal text. Escapes the engine's delimiters, and also a final `{`, which could combine with the next
-    /// tag.
+    /// Emits literal text. Escapes the engine's delimiters, and a final `{`, which could merge with the next tag.
     fn emit_text(&mut self, text: &str) {
         let mut chars = text.chars().peekable();
         while let Some(c) = chars.next() {
