@@ -112,30 +112,34 @@ impl Renderer {
         let render = |spec| self.compose(&loaded, spec, overrides);
         let addresses = self.resolver.known();
         let static_spec = self.with_endpoints(&loaded, &Endpoints::default(), &addresses);
-        let without_endpoints = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
+        let static_config = render(static_spec.clone()).map_err(Failure::InvalidSpec)?;
         let discovered = self.fleet.endpoints.newest().readable;
         let has_endpoints = *discovered.endpoints != Endpoints::default();
         let spec_with_endpoints =
             has_endpoints.then(|| self.with_endpoints(&loaded, &discovered.endpoints, &addresses));
         // If the discovered endpoints prevent rendering, fall back to the configuration without them and warn.
-        let (spec, rendered, without_endpoints, endpoints_warning) =
-            match spec_with_endpoints.filter(|spec| *spec != static_spec) {
-                None => (static_spec, without_endpoints, None, None),
-                Some(spec) => match render(spec.clone()) {
-                    Ok(rendered) => (spec, rendered, Some(without_endpoints), None),
-                    Err(diagnostics) => (
-                        spec,
-                        without_endpoints,
-                        None,
-                        Some(endpoints_conflict_warning(&diagnostics)),
-                    ),
-                },
-            };
+        let mut without_endpoints = None;
+        let mut endpoints_warning = None;
+        let (spec, rendered) = match spec_with_endpoints.filter(|spec| *spec != static_spec) {
+            None => (static_spec, static_config),
+            Some(spec) => match render(spec.clone()) {
+                Ok(rendered) => {
+                    without_endpoints = Some(static_config);
+                    (spec, rendered)
+                }
+                Err(diagnostics) => {
+                    endpoints_warning = Some(endpoints_conflict_warning(&diagnostics));
+                    (spec, static_config)
+                }
+            },
+        };
         let mut warnings = addresses.agents.warnings(&loaded.spec);
         warnings.extend(self.shared_limits.warnings(&loaded.spec));
         let invalid_elb_instances =
             invalid_instances(&loaded.spec, &discovered.endpoints, &addresses).into_iter();
-        warnings.extend(invalid_elb_instances.map(|item| Diagnostic::new("load_balancers", item.to_string())));
+        warnings.extend(
+            invalid_elb_instances.map(|item| Diagnostic::new("load_balancers", item.to_string())),
+        );
         let warnings = warnings
             .into_iter()
             .map(|diagnostic| loaded.locate(diagnostic));
@@ -330,7 +334,10 @@ fn lockout_warnings(spec: &Spec, current: Option<&Spec>, view: &View) -> Vec<Dia
             guard.warning(file.text()?)?,
         ))
     };
-    spec.deny_lists().into_iter().filter_map(warning_for_list).collect()
+    spec.deny_lists()
+        .into_iter()
+        .filter_map(warning_for_list)
+        .collect()
 }
 
 /// Builds the warning for discovered endpoints that conflict with the spec. The spec itself remains valid.

@@ -93,12 +93,11 @@ impl Renderer {
         self.shared_limits.divide(&mut spec);
         self.lists.embed_in(&mut spec);
         let mut rendered = self.inspector.render(spec).map_err(|error| {
-            let diagnostics = error
-                .0
-                .0
+            let Diagnostics(errors) = error.0;
+            let located = errors
                 .into_iter()
                 .map(|diagnostic| loaded.locate(diagnostic));
-            Diagnostics(diagnostics.collect())
+            Diagnostics(located.collect())
         })?;
         overrides.apply_states(&mut rendered);
         Ok(rendered)

@@ -94,9 +94,10 @@ impl HostResolver {
 
     /// Returns the addresses of the running HAProxy's servers, by server name.
     async fn running_addresses(&self) -> BTreeMap<String, IpAddr> {
+        let with_info = false;
         let response = self
             .inspector
-            .raw_stats(RowKind::Server.mask(), false)
+            .raw_stats(RowKind::Server.mask(), with_info)
             .await;
         let statistics = response
             .ok()
@@ -121,8 +122,12 @@ pub fn agent_ports(view: &View) -> AgentPorts {
 
 /// Resolves `name` and sorts its addresses with IPv4 first, as HAProxy prefers. Returns no addresses on failure.
 async fn resolve(name: String) -> (String, Vec<IpAddr>) {
-    let result =
-        tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host((name.as_str(), 0))).await;
+    let unused_port = 0;
+    let result = tokio::time::timeout(
+        LOOKUP_TIMEOUT,
+        tokio::net::lookup_host((name.as_str(), unused_port)),
+    )
+    .await;
     let resolved = result.ok().and_then(Result::ok);
     let mut addresses: Vec<_> = resolved
         .into_iter()

@@ -9,7 +9,6 @@ use hafleet_model::{Overrides, Revision, Spec};
 use hafleet_state::Timed;
 use tokio::time::Instant;
 
-/// A snapshot of the overrides that are in effect.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ActiveOverrides {
     pub(crate) revision: Option<Revision>,
@@ -33,13 +32,23 @@ impl From<Timed<Overrides>> for ActiveOverrides {
 /// The overridden state and weight of each server, without authors and comments.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ServerOverrides {
-    by_server: BTreeMap<ServerPath, (Option<AdminState>, Option<u16>)>,
+    by_server: BTreeMap<ServerPath, OverriddenValues>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct OverriddenValues {
+    state: Option<AdminState>,
+    weight: Option<u16>,
 }
 
 impl From<&Overrides> for ServerOverrides {
     fn from(overrides: &Overrides) -> Self {
         let to_entry = |(path, server): (&ServerPath, &ServerOverride)| {
-            (path.clone(), (server.state, server.weight))
+            let values = OverriddenValues {
+                state: server.state,
+                weight: server.weight,
+            };
+            (path.clone(), values)
         };
         Self {
             by_server: overrides.servers.iter().map(to_entry).collect(),
@@ -54,8 +63,10 @@ impl ServerOverrides {
         if spec.template.is_some() {
             return;
         }
-        let weights = self.by_server.iter();
-        for (path, weight) in weights.filter_map(|(path, (_, weight))| Some((path, (*weight)?))) {
+        for (path, values) in &self.by_server {
+            let Some(weight) = values.weight else {
+                continue;
+            };
             let mut backends = spec.backends.iter_mut();
             let backend = backends.find(|backend| backend.name == path.backend);
             let mut servers = backend.into_iter().flat_map(|backend| &mut backend.servers);
@@ -68,21 +79,19 @@ impl ServerOverrides {
     /// Discards the *manual state* of each server that now has a state override. A manual state is one that an operator
     /// set directly in HAProxy, before the agent took it over.
     pub(crate) fn release_manual_states(&self, manual_states: &ManualStates) {
-        for (path, _) in self
-            .by_server
-            .iter()
-            .filter(|(_, (state, _))| state.is_some())
-        {
-            manual_states.release(&path.backend, &path.server);
+        for (path, values) in &self.by_server {
+            if values.state.is_some() {
+                manual_states.release(&path.backend, &path.server);
+            }
         }
     }
 
     /// Applies the state overrides to `rendered`. Overrides of absent servers are kept, because those servers may
     /// return.
     pub(crate) fn apply_states(&self, rendered: &mut RenderedConfig) {
-        for (path, (state, _)) in &self.by_server {
-            if let Some(state) = state {
-                rendered.set_admin(&path.backend, &path.server, *state);
+        for (path, values) in &self.by_server {
+            if let Some(state) = values.state {
+                rendered.set_admin(&path.backend, &path.server, state);
             }
         }
     }

@@ -10,12 +10,15 @@ use hafleet_model::{NodeId, Spec};
 use hafleet_state::{OverridesCache, watch_for};
 use tokio::sync::watch;
 
+/// The value of a remembered count before the first count is taken.
+const NO_COUNT: u32 = 0;
+
 /// Tracks the number of load balancers that share the limits. Cheap to clone.
 #[derive(Clone)]
 pub struct SharedLimits {
     view: watch::Receiver<Arc<View>>,
     overrides: OverridesCache,
-    /// The last count taken while the fleet had a leader, or 0 if it has not had one yet.
+    /// The last count taken while the fleet had a leader, or `NO_COUNT` if it has not had one yet.
     last_count: Arc<AtomicU32>,
     /// The count when [`Self::changed`] last returned.
     notified_count: u32,
@@ -26,8 +29,8 @@ impl SharedLimits {
         Self {
             view: cluster.view(),
             overrides,
-            last_count: Arc::default(),
-            notified_count: 0,
+            last_count: Arc::new(AtomicU32::new(NO_COUNT)),
+            notified_count: NO_COUNT,
         }
     }
 
@@ -93,7 +96,7 @@ fn count_and_remember(view: &View, overrides: &OverridesCache, last_count: &Atom
 
 /// Counts the load balancers in service, always including this one.
 ///
-/// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`previous` is 0),
+/// Without a leader, the view is unreliable, so the `previous` count is returned. If there is none (`NO_COUNT`),
 /// all members and unreached seeds count: an agent that has just started must not claim the whole limit.
 fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous: u32) -> u32 {
     let members = view
@@ -108,7 +111,7 @@ fn count_in_service(view: &View, is_drained: impl Fn(&NodeId) -> bool, previous:
             });
             serving.count()
         }
-        (None, 0) => members.count() + view.unreached_seeds.len(),
+        (None, NO_COUNT) => members.count() + view.unreached_seeds.len(),
         (None, previous) => return previous,
     };
     u32::try_from(total).unwrap_or(u32::MAX).max(1)
@@ -154,6 +157,7 @@ mod tests {
                 term: Term(1),
             },
         };
+        let all_live = |_: u8, _: &mut Member| {};
         let others_dead = |number, member: &mut Member| {
             if number > 1 {
                 let reason = "nothing listens on its port".into();
@@ -163,7 +167,7 @@ mod tests {
         let none_drained = |_: &NodeId| false;
         let with_leader = Some("n1");
         assert_eq!(
-            count_in_service(&view(with_leader, &|_, _| {}), none_drained, 0),
+            count_in_service(&view(with_leader, &all_live), none_drained, NO_COUNT),
             4
         );
         assert_eq!(
@@ -176,11 +180,12 @@ mod tests {
             4
         );
         assert_eq!(
-            count_in_service(&view(None, &others_dead), none_drained, 0),
+            count_in_service(&view(None, &others_dead), none_drained, NO_COUNT),
             5
         );
         let n1_and_n2_drained = |node: &NodeId| ["n1", "n2"].contains(&node.as_str());
-        let sharing_nodes = count_in_service(&view(with_leader, &|_, _| {}), n1_and_n2_drained, 0);
+        let sharing_nodes =
+            count_in_service(&view(with_leader, &all_live), n1_and_n2_drained, NO_COUNT);
         assert_eq!(
             sharing_nodes, 3,
             "n3 and n4 count, and so does this node (n1) although it is drained"
@@ -189,7 +194,7 @@ mod tests {
             Arc::make_mut(&mut member.report).is_witness = number == 4;
         };
         assert_eq!(
-            count_in_service(&view(with_leader, &n4_is_witness), none_drained, 0),
+            count_in_service(&view(with_leader, &n4_is_witness), none_drained, NO_COUNT),
             3
         );
     }

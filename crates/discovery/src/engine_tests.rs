@@ -127,6 +127,6 @@ async fn factory_error_appears_in_status() {
     engine.evaluate(&Endpoints::default());
     engine.changed().await;
     engine.evaluate(&Endpoints::default());
-    let error = engine.status().sources[0].error.clone().unwrap().1;
+    let (_since, error) = engine.status().sources[0].error.clone().unwrap();
     assert!(error.to_string().contains("set discovery.etcd"), "{error}");
 }

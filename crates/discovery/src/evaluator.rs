@@ -27,6 +27,9 @@ use crate::states::{SourceState, SourceStates};
 /// services is guarded like that of servers. It is also the source name of the servers that a service lists.
 pub const SERVICES: &str = "services";
 
+/// A container's source name is this prefix followed by the ID of its node.
+const DOCKER_SOURCE_PREFIX: &str = "docker ";
+
 /// The result of an evaluation: the new endpoints, and everything that was deferred or skipped.
 #[derive(Debug, Clone, Default)]
 pub struct Evaluation {
@@ -118,6 +121,7 @@ impl Evaluator {
         for service in bindings::usable_services(spec, &services) {
             by_backend.entry(service.name.clone()).or_default();
         }
+        // Compute the servers that each backend's sources report, and pass any removals through the guard.
         for (name, bindings) in &by_backend {
             let service = services.iter().find(|service| service.name == *name);
             let stored = previous.for_backend(name);
@@ -164,9 +168,14 @@ impl Evaluator {
                     let queries: Vec<_> = bindings.iter().map(|binding| &binding.query).collect();
                     let (current_names, desired_names) = (names(&current), names(&discovered));
                     let guard = self.guard(name, spec);
-                    let decision = guard.check(states, &queries, &current_names, &desired_names, now);
+                    let decision =
+                        guard.check(states, &queries, &current_names, &desired_names, now);
                     let kept_names = evaluation.record_decision(name, decision);
-                    merge(discovered.into_iter().chain(filter_by_name(current, &kept_names)))
+                    merge(
+                        discovered
+                            .into_iter()
+                            .chain(filter_by_name(current, &kept_names)),
+                    )
                 }
             };
             evaluation.record_loopback(spec, bindings, &servers, &agents);
@@ -209,9 +218,13 @@ impl Evaluator {
         evaluation.record_skipped(&query.to_string(), response.skipped.iter().cloned());
         let names = |list: &[Service]| list.iter().map(|service| service.name.clone()).collect();
         let (current_names, desired_names) = (names(&previous.services), names(&response.services));
-        let decision = self
-            .guard(SERVICES, spec)
-            .check(states, &[&query], &current_names, &desired_names, now);
+        let decision = self.guard(SERVICES, spec).check(
+            states,
+            &[&query],
+            &current_names,
+            &desired_names,
+            now,
+        );
         let kept_names = evaluation.record_decision(SERVICES, decision);
         let mut services = response.services.clone();
         let is_kept = |service: &&Service| kept_names.contains(&service.name);
@@ -258,7 +271,7 @@ impl BackendGuard {
     ) -> crate::guard::GuardDecision<String> {
         let mut is_poll = true;
         for query in queries {
-            let (count, has_failed) = source_progress(states, query);
+            let SourceProgress { count, has_failed } = source_progress(states, query);
             if has_failed {
                 self.removals.reset_polls();
                 is_poll = false;
@@ -271,22 +284,32 @@ impl BackendGuard {
         if is_poll {
             let counts = queries
                 .iter()
-                .map(|query| ((*query).clone(), source_progress(states, query).0));
+                .map(|query| ((*query).clone(), source_progress(states, query).count));
             self.update_counts = counts.collect();
         }
         self.removals.check(current, desired, is_poll, now)
     }
 }
 
+#[derive(Default)]
+struct SourceProgress {
+    count: u64,
+    has_failed: bool,
+}
+
 /// Returns a source's update count and whether its latest update was an error. For Docker, the count is the sum over
 /// all nodes, and an error on any node counts.
-fn source_progress(states: &SourceStates, query: &Query) -> (u64, bool) {
-    let progress = |state: &SourceState| (state.count, state.error.is_some());
+fn source_progress(states: &SourceStates, query: &Query) -> SourceProgress {
+    let progress = |state: &SourceState| SourceProgress {
+        count: state.count,
+        has_failed: state.error.is_some(),
+    };
     if *query == Query::Docker {
-        let per_node = states.containers.values().map(progress);
-        return per_node.fold((0, false), |(total, any_failed), (count, has_failed)| {
-            (total + count, any_failed || has_failed)
-        });
+        let nodes = &states.containers;
+        return SourceProgress {
+            count: nodes.values().map(|state| state.count).sum(),
+            has_failed: nodes.values().any(|state| state.error.is_some()),
+        };
     }
     states.by_query.get(query).map(progress).unwrap_or_default()
 }
@@ -398,7 +421,7 @@ fn static_server_copies(previous: &Endpoints, backend: &Backend) -> Vec<Endpoint
 
 fn is_from(endpoint: &Endpoint, query: &Query) -> bool {
     if *query == Query::Docker {
-        return endpoint.source.starts_with("docker ");
+        return endpoint.source.starts_with(DOCKER_SOURCE_PREFIX);
     }
     endpoint.source == query.to_string()
 }
@@ -489,14 +512,15 @@ fn containers(
     let mut servers = Vec::new();
     let mut reported_sources = BTreeSet::new();
     for (node, state) in &states.containers {
-        let source_name = format!("docker {node}");
+        let source_name = format!("{DOCKER_SOURCE_PREFIX}{node}");
         if let Some(mapped) = map_response(&source_name, state) {
             servers.extend(mapped);
             reported_sources.insert(source_name);
         }
     }
     let is_unreported = |endpoint: &&Endpoint| {
-        endpoint.source.starts_with("docker ") && !reported_sources.contains(&endpoint.source)
+        endpoint.source.starts_with(DOCKER_SOURCE_PREFIX)
+            && !reported_sources.contains(&endpoint.source)
     };
     servers.extend(current.iter().filter(is_unreported).cloned());
     servers

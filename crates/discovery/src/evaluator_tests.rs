@@ -11,6 +11,8 @@ use crate::response::{
 };
 use crate::source::SourceUpdate;
 
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
 const SPEC: &str = "
 version: 1
 frontends:
@@ -113,9 +115,14 @@ impl Leader {
         (servers.join(" "), evaluation.backends["app"].clone())
     }
 
+    fn evaluate_servers(&mut self) -> String {
+        let (servers, _state) = self.evaluate();
+        servers
+    }
+
     /// Advances by one interval, receives these server IDs from `/one` and `/two`, and evaluates them.
     fn poll(&mut self, first_ids: &[u8], second_ids: &[u8]) -> (String, BackendState) {
-        self.now += Duration::from_secs(10);
+        self.now += POLL_INTERVAL;
         self.receive_file("/one", ok_response(first_ids));
         self.receive_file("/two", ok_response(second_ids));
         self.evaluate()
@@ -144,9 +151,9 @@ fn old_servers_are_kept_until_new_sources_respond() {
     leader.poll(&[1], &[2]);
     leader.spec = spec::load(&SPEC.replace("/two", "/three")).unwrap().spec;
     leader.receive_file("/one", ok_response(&[1]));
-    assert_eq!(leader.evaluate().0, "s1 s2");
+    assert_eq!(leader.evaluate_servers(), "s1 s2");
     leader.receive_file("/three", failure());
-    assert_eq!(leader.evaluate().0, "s1 s2");
+    assert_eq!(leader.evaluate_servers(), "s1 s2");
     leader.receive_file("/three", ok_response(&[3]));
     assert_eq!(leader.evaluate(), ("s1 s3".into(), BackendState::InSync));
 }
@@ -158,7 +165,7 @@ fn empty_first_response_of_new_sources_is_deferred() {
     let new_spec = SPEC.replace("/one", "/three").replace("/two", "/four");
     leader.spec = spec::load(&new_spec).unwrap().spec;
     let mut poll = || {
-        leader.now += Duration::from_secs(10);
+        leader.now += POLL_INTERVAL;
         leader.receive_file("/three", ok_response(&[]));
         leader.receive_file("/four", ok_response(&[]));
         leader.evaluate()
@@ -209,10 +216,10 @@ fn errors_never_remove_servers() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     for _ in 0..10 {
-        leader.now += Duration::from_secs(10);
+        leader.now += POLL_INTERVAL;
         leader.receive_file("/one", failure());
         leader.receive_file("/two", ok_response(&[2, 3]));
-        assert_eq!(leader.evaluate().0, "s1 s2 s3");
+        assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
     }
 }
 
@@ -224,7 +231,10 @@ fn empty_response_applies_after_shrink_confirm_polls() {
         leader.poll(&[1], &[]);
         for _ in 1..required_polls {
             let (servers, state) = leader.poll(&[], &[]);
-            assert!(servers == "s1" && is_deferred(&state), "{required_polls}: {state:?}");
+            assert!(
+                servers == "s1" && is_deferred(&state),
+                "{required_polls}: {state:?}"
+            );
         }
         let empty = (String::new(), BackendState::InSync);
         assert_eq!(leader.poll(&[], &[]), empty, "{required_polls}");
@@ -237,9 +247,9 @@ fn errors_between_empty_responses_keep_the_servers() {
     leader.poll(&[1], &[]);
     for _ in 0..5 {
         leader.poll(&[], &[]);
-        leader.now += Duration::from_secs(10);
+        leader.now += POLL_INTERVAL;
         leader.receive_file("/one", failure());
-        assert_eq!(leader.evaluate().0, "s1");
+        assert_eq!(leader.evaluate_servers(), "s1");
     }
 }
 
@@ -247,7 +257,8 @@ fn errors_between_empty_responses_keep_the_servers() {
 fn approval_applies_a_deferred_removal() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1, 2], &[3]);
-    assert!(is_deferred(&leader.poll(&[1], &[]).1));
+    let (_, state) = leader.poll(&[1], &[]);
+    assert!(is_deferred(&state));
     leader.evaluator.approve("app");
     assert_eq!(leader.evaluate(), ("s1".into(), BackendState::InSync));
 }
@@ -257,9 +268,9 @@ fn new_leader_starts_from_the_stored_endpoints() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1], &[2]);
     let mut leader = leader.successor();
-    assert_eq!(leader.evaluate().0, "s1 s2");
+    assert_eq!(leader.evaluate_servers(), "s1 s2");
     leader.receive_file("/one", failure());
-    assert_eq!(leader.evaluate().0, "s1 s2");
+    assert_eq!(leader.evaluate_servers(), "s1 s2");
     leader.receive_file("/two", ok_response(&[2, 3]));
     assert_eq!(leader.evaluate(), ("s1 s2 s3".into(), BackendState::InSync));
 }
@@ -269,7 +280,7 @@ fn removing_a_source_removes_its_servers_immediately() {
     let mut leader = Leader::new(SPEC);
     leader.poll(&[1, 2, 3], &[4]);
     leader.spec.backends[0].sources.remove(0);
-    assert_eq!(leader.evaluate().0, "s4");
+    assert_eq!(leader.evaluate_servers(), "s4");
 }
 
 #[test]
@@ -298,13 +309,13 @@ fn containers_are_kept_until_their_node_publishes_again() {
     leader.receive_file("/one", ok_response(&[1]));
     publish(&mut leader, "a", ok_response(&[2]).unwrap());
     publish(&mut leader, "b", ok_response(&[3]).unwrap());
-    assert_eq!(leader.evaluate().0, "s1 s2 s3");
+    assert_eq!(leader.evaluate_servers(), "s1 s2 s3");
     let mut leader = leader.successor();
     leader.receive_file("/one", ok_response(&[1]));
     publish(&mut leader, "b", ok_response(&[3, 4]).unwrap());
-    assert_eq!(leader.evaluate().0, "s1 s2 s3 s4");
+    assert_eq!(leader.evaluate_servers(), "s1 s2 s3 s4");
     publish(&mut leader, "a", SourceResponse::default());
-    assert_eq!(leader.evaluate().0, "s1 s3 s4");
+    assert_eq!(leader.evaluate_servers(), "s1 s3 s4");
 }
 
 #[test]
@@ -353,12 +364,12 @@ fn services_become_backends_and_their_removal_is_guarded() {
     );
     // The first two empty responses are deferred, and the third takes effect.
     for _ in 0..2 {
-        leader.now += Duration::from_secs(10);
+        leader.now += POLL_INTERVAL;
         leader.receive(query.clone(), services_response(Vec::new()));
         leader.evaluate();
         assert_eq!(leader.document.services.len(), 3);
     }
-    leader.now += Duration::from_secs(10);
+    leader.now += POLL_INTERVAL;
     leader.receive(query, services_response(Vec::new()));
     leader.evaluate();
     assert!(leader.document.services.is_empty() && leader.document.for_backend("shop").is_empty());
@@ -403,7 +414,7 @@ fn leader_with_agent(source: &str) -> Leader {
 
 /// Advances by one interval, receives `result` from the spec's first source, and evaluates it.
 fn evaluate_result(leader: &mut Leader, result: Result<SourceResponse, SourceError>) -> Evaluation {
-    leader.now += Duration::from_secs(10);
+    leader.now += POLL_INTERVAL;
     let binding = bindings::source_bindings(&leader.spec, &[], "shop").remove(0);
     if binding.query == Query::Docker {
         let state = leader.states.containers.entry("lb1".parse().unwrap());
@@ -430,19 +441,18 @@ fn names(evaluation: &Evaluation) -> Vec<&str> {
 
 #[test]
 fn every_source_skips_only_the_servers_at_agent_ports() {
-    for (source, port) in [
-        ("file: {path: /x", ""),
-        ("etcd: {port: 1", ""),
-        ("docker: {port: 1", ""),
-        ("dns: {name: app.test, record: srv", ""),
-        ("ec2: {vpc: vpc-1", ", port: 6666"),
+    for source in [
+        "{file: {path: /x}}",
+        "{etcd: {port: 1}}",
+        "{docker: {port: 1}}",
+        "{dns: {name: app.test, record: srv}}",
+        "{ec2: {vpc: vpc-1, port: 6666}}",
     ] {
-        // Each `source` is an unclosed YAML map, which `port` extends.
-        let mut leader = leader_with_agent(&format!("{{{source}{port}}}}}"));
+        let mut leader = leader_with_agent(source);
         let addresses = [
-            ("bad", "192.0.2.11:6666"),
-            ("own", "127.0.0.11:6666"),
-            ("fine", "192.0.2.7:6666"),
+            ("agent-port", "192.0.2.11:6666"),
+            ("agent-port-on-loopback", "127.0.0.11:6666"),
+            ("external", "192.0.2.7:6666"),
         ];
         let evaluation = evaluate_result(&mut leader, response_at(&addresses));
         assert_eq!(names(&evaluation).len(), 1, "{source}: {evaluation:?}");
@@ -461,18 +471,18 @@ fn every_source_skips_only_the_servers_at_agent_ports() {
 
 #[test]
 fn loopback_requires_opt_in_but_existing_servers_are_kept() {
-    let addresses = [("here", "127.0.0.5:80"), ("fine", "192.0.2.7:80")];
+    let addresses = [("loopback", "127.0.0.5:80"), ("external", "192.0.2.7:80")];
     let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
-    assert_eq!(names(&evaluation), ["fine", "here"]);
+    assert_eq!(names(&evaluation), ["external", "loopback"]);
     assert!(evaluation.rejected.is_empty() && evaluation.on_loopback.is_empty());
 
     let mut leader = leader_with_agent("{file: {path: /x}}");
     let evaluation = evaluate_result(&mut leader, response_at(&addresses));
-    assert_eq!(names(&evaluation), ["fine"]);
+    assert_eq!(names(&evaluation), ["external"]);
     let rejected = evaluation.rejected.first().unwrap();
     assert!(
-        rejected.name == "here" && rejected.reason.contains("127.0.0.5:80"),
+        rejected.name == "loopback" && rejected.reason.contains("127.0.0.5:80"),
         "{rejected:?}"
     );
     assert!(rejected.reason.contains("`loopback: true`"), "{rejected:?}");
@@ -482,8 +492,8 @@ fn loopback_requires_opt_in_but_existing_servers_are_kept() {
     leader.document = legacy_endpoints(&addresses);
     let extended = [addresses.as_slice(), &[("new", "127.0.0.6:80")]].concat();
     let evaluation = evaluate_result(&mut leader, response_at(&extended));
-    assert_eq!(names(&evaluation), ["fine", "here"]);
-    assert_eq!(evaluation.on_loopback.first().unwrap().name, "here");
+    assert_eq!(names(&evaluation), ["external", "loopback"]);
+    assert_eq!(evaluation.on_loopback.first().unwrap().name, "loopback");
     assert_eq!(evaluation.rejected.first().unwrap().name, "new");
 }
 
@@ -508,11 +518,14 @@ fn legacy_endpoints(addresses: &[(&str, &str)]) -> Endpoints {
 
 #[test]
 fn stored_server_at_an_agent_port_is_always_removed() {
-    let addresses = [("bad", "127.0.0.11:6666"), ("here", "127.0.0.5:80")];
+    let addresses = [
+        ("agent-port", "127.0.0.11:6666"),
+        ("loopback", "127.0.0.5:80"),
+    ];
     for result in [response_at(&addresses), failure()] {
         let mut leader = leader_with_agent("{file: {path: /x, loopback: true}}");
         leader.document = legacy_endpoints(&addresses);
-        assert_eq!(names(&evaluate_result(&mut leader, result)), ["here"]);
+        assert_eq!(names(&evaluate_result(&mut leader, result)), ["loopback"]);
     }
 }
 
@@ -520,7 +533,7 @@ fn stored_server_at_an_agent_port_is_always_removed() {
 fn servers_that_share_a_name_are_never_renamed() {
     let mut leader = Leader::new(SPEC);
     let mut poll = |last_octets: &[u8]| {
-        leader.now += Duration::from_secs(10);
+        leader.now += POLL_INTERVAL;
         let servers = last_octets
             .iter()
             .map(|last_octet| discovered_server("web", *last_octet))
@@ -531,7 +544,7 @@ fn servers_that_share_a_name_are_never_renamed() {
         };
         leader.receive_file("/one", Ok(shared));
         leader.receive_file("/two", ok_response(&[9]));
-        leader.evaluate().0
+        leader.evaluate_servers()
     };
     assert_eq!(poll(&[2]), "s9 web");
     // A new server does not take over the name `web`, even though its address sorts first.

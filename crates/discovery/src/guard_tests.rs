@@ -35,7 +35,8 @@ impl Fixture {
     /// Applies the response `desired` without advancing the clock. Returns the resulting items and the deferral reason.
     fn respond(&mut self, desired: &str) -> (String, Option<DeferralReason>) {
         let desired = set(desired);
-        let decision = self.guard.check(&self.current, &desired, true, self.now);
+        let is_poll = true;
+        let decision = self.guard.check(&self.current, &desired, is_poll, self.now);
         self.current = desired.union(&decision.kept).copied().collect();
         let items = self.current.iter().collect();
         (items, decision.deferred.map(|deferred| deferred.reason))
@@ -132,8 +133,10 @@ fn burst_of_responses_counts_as_one_poll() {
 fn removals_within_an_interval_add_up() {
     let mut fixture = Fixture::new("abcdef");
     fixture.poll("abcdef");
-    assert_eq!(fixture.respond("abcd").0, "abcd");
-    assert_eq!(fixture.respond("abc").0, "abc");
+    let (items, _) = fixture.respond("abcd");
+    assert_eq!(items, "abcd");
+    let (items, _) = fixture.respond("abc");
+    assert_eq!(items, "abc");
     let (items, reason) = fixture.respond("ab");
     assert_eq!(items, "abc");
     assert_eq!(
@@ -143,9 +146,9 @@ fn removals_within_an_interval_add_up() {
             total: 6
         })
     );
+    let (items, _) = fixture.poll("ab");
     assert_eq!(
-        fixture.poll("ab").0,
-        "ab",
+        items, "ab",
         "in the next interval, only one of three items is removed"
     );
 }
@@ -157,8 +160,9 @@ fn approval_applies_a_deferred_removal() {
     fixture.guard.approve();
     assert_eq!(fixture.respond(""), (String::new(), None));
     fixture.poll("abc");
+    let (_, reason) = fixture.poll("");
     assert_eq!(
-        fixture.poll("").1,
+        reason,
         Some(DeferralReason::Empty),
         "an approval applies only once"
     );
@@ -180,7 +184,8 @@ fn approval_is_discarded_if_the_items_reappear() {
 fn removal_of_a_flapping_item_is_deferred() {
     let mut fixture = Fixture::new("abcd");
     for _ in 0..3 {
-        assert_eq!(fixture.poll("abc").1, None);
+        let (_, reason) = fixture.poll("abc");
+        assert_eq!(reason, None);
         fixture.poll("abcd");
     }
     assert_eq!(

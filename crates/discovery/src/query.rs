@@ -22,7 +22,6 @@ pub enum Query {
     Services(EtcdQuery),
     /// The containers of all nodes. The nodes publish the results; the leader does not run this query.
     Docker,
-    /// The JSON file at this path.
     File(String),
 }
 

@@ -29,7 +29,6 @@ use crate::source::{ResponseSender, Source, SourceSettings};
 /// The minimum delay between polls, regardless of the TTL. A shorter poll interval takes precedence.
 const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// The number of SRV targets that are resolved concurrently.
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 /// A source that polls one DNS name and record type.
@@ -149,37 +148,43 @@ async fn resolve_srv(name_servers: &NameServers, name: &Name) -> Result<Lookup, 
             Ok((target, addresses))
         })
         .buffer_unordered(MAX_CONCURRENT_LOOKUPS);
-    let addresses_by_target: BTreeMap<_, _> = lookups.try_collect().await?;
-    let ttls = addresses_by_target.values().map(|(_, ttl)| *ttl);
+    let addresses_by_target: BTreeMap<Name, TargetAddresses> = lookups.try_collect().await?;
+    let ttls = addresses_by_target.values().map(|addresses| addresses.ttl);
     let ttl = ttls.chain([records.ttl]).flatten().min();
     let mut response = SourceResponse::default();
     for srv_target in &selected {
         let ips = addresses_by_target
             .get(&srv_target.target)
-            .map(|(ips, _)| ips);
+            .map(|addresses| &addresses.ips);
         add_target(&mut response, srv_target, ips.unwrap_or(&BTreeSet::new()));
     }
     Ok(Lookup { response, ttl })
 }
 
-/// The addresses of a target and their TTL.
-type Addresses = (BTreeSet<IpAddr>, Option<Duration>);
+struct TargetAddresses {
+    ips: BTreeSet<IpAddr>,
+    ttl: Option<Duration>,
+}
 
 /// Returns the IPv4 addresses of `target`, or its IPv6 addresses if it has none.
 async fn resolve_target(
     name_servers: &NameServers,
     target: &Name,
-) -> Result<Addresses, SourceError> {
+) -> Result<TargetAddresses, SourceError> {
     let mut ttls = Vec::new();
     for record_type in [RecordType::A, RecordType::AAAA] {
         let records = name_servers.resolve(target, record_type).await?;
         ttls.push(records.ttl);
         let ips: BTreeSet<_> = records.data.iter().filter_map(RData::ip_addr).collect();
         if !ips.is_empty() {
-            return Ok((ips, ttls.into_iter().flatten().min()));
+            let ttl = ttls.into_iter().flatten().min();
+            return Ok(TargetAddresses { ips, ttl });
         }
     }
-    Ok((BTreeSet::new(), ttls.into_iter().flatten().min()))
+    Ok(TargetAddresses {
+        ips: BTreeSet::new(),
+        ttl: ttls.into_iter().flatten().min(),
+    })
 }
 
 /// Adds a server for each address of an SRV target. If the target has a single address, the server's ID omits it, so

@@ -20,6 +20,8 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use super::reply::{self, MAX_CNAME_CHAIN, Records, Reply};
 use crate::response::SourceError;
 
+const DNS_PORT: u16 = 53;
+
 /// The upper bound of the timeout for one name server.
 const MAX_SERVER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -149,11 +151,15 @@ fn name_server_config(address: SocketAddr) -> NameServerConfig {
         connection.port = address.port();
         connection
     });
-    NameServerConfig::new(address.ip(), true, connections.into())
+    let trust_negative_responses = true;
+    NameServerConfig::new(address.ip(), trust_negative_responses, connections.into())
 }
 
 fn name_server(config: NameServerConfig, timeout: Duration) -> Result<NameServer, NetError> {
-    let port = config.connections.first().map_or(53, |first| first.port);
+    let port = config
+        .connections
+        .first()
+        .map_or(DNS_PORT, |first| first.port);
     let address = SocketAddr::new(config.ip, port);
     let mut options = ResolverOpts::default();
     options.timeout = timeout;

@@ -91,7 +91,7 @@ impl DockerSource {
                 // An event arrived, or the next poll is due.
                 Ok(Ok(())) | Err(_) => {}
                 // The engine, or a proxy in front of it, rejects the event stream.
-                Ok(Err(Some(error @ Error::DockerResponseServerError { .. }))) => {
+                Ok(Err(StreamEnd::Failed(error @ Error::DockerResponseServerError { .. }))) => {
                     warn!(%error, "cannot watch events of {}; falling back to polling", self.engine);
                     events = stream::pending().boxed();
                     sleep_until(next_poll).await;
@@ -149,11 +149,13 @@ fn events(docker: &Docker) -> impl Stream<Item = Result<EventMessage, Error>> + 
     docker.events(Some(options))
 }
 
-/// Waits for an event, and then for the stream to become idle.
-///
-/// # Errors
-/// Fails when the stream ends, with the stream's error if there is one.
-async fn next_change<S>(events: &mut S) -> Result<(), Option<Error>>
+enum StreamEnd {
+    Closed,
+    Failed(Error),
+}
+
+/// Waits for an event, and then for the stream to become idle. Fails when the stream ends.
+async fn next_change<S>(events: &mut S) -> Result<(), StreamEnd>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
@@ -168,14 +170,14 @@ where
     Ok(())
 }
 
-async fn next_event<S>(events: &mut S) -> Result<(), Option<Error>>
+async fn next_event<S>(events: &mut S) -> Result<(), StreamEnd>
 where
     S: Stream<Item = Result<EventMessage, Error>> + Unpin,
 {
     match events.next().await {
         Some(Ok(_)) => Ok(()),
-        Some(Err(error)) => Err(Some(error)),
-        None => Err(None),
+        Some(Err(error)) => Err(StreamEnd::Failed(error)),
+        None => Err(StreamEnd::Closed),
     }
 }
 
@@ -201,6 +203,7 @@ async fn list_servers(docker: &Docker) -> Result<SourceResponse, Error> {
     let mut response = SourceResponse::default();
     for container in inspected.drain(..).flatten() {
         match container::to_server(container) {
+            // The container is not running.
             None => {}
             Some(Ok(server)) => response.servers.push(server),
             Some(Err(skipped)) => response.skipped.push(skipped),

@@ -44,6 +44,13 @@ enum Event {
     KeyCount(Result<(usize, i64), SourceError>),
 }
 
+/// Whether to send a response that equals the previous one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Repeat {
+    Send,
+    Skip,
+}
+
 /// The response sender, with the state that is needed to skip repeated responses and to limit the rate of parsing.
 struct Publisher<'a> {
     sender: &'a ResponseSender,
@@ -113,7 +120,7 @@ impl PrefixSource {
                 .watch_v2_keys(member, publisher, retry, keys.revision(), v2_keys)
                 .await;
         }
-        self.publish(publisher, &keys, true);
+        self.publish(publisher, &keys, Repeat::Send);
         let mut watch = member
             .with_timeout(self.watch(member, keys.revision()))
             .await?;
@@ -141,7 +148,7 @@ impl PrefixSource {
                 }
                 Event::BatchDue => {
                     has_unsent_changes = false;
-                    if !self.publish(publisher, &keys, false) {
+                    if !self.publish(publisher, &keys, Repeat::Skip) {
                         continue;
                     }
                 }
@@ -153,7 +160,7 @@ impl PrefixSource {
                     }
                     retry.reset();
                     has_unsent_changes = false;
-                    self.publish(publisher, &keys, true);
+                    self.publish(publisher, &keys, Repeat::Send);
                 }
             }
             // A response was sent, so restart the timer of the idle check.
@@ -193,7 +200,7 @@ impl PrefixSource {
         mut keys: Keys,
     ) -> Result<(), SourceError> {
         let prefix = self.prefix.as_str();
-        self.publish(publisher, &keys, true);
+        self.publish(publisher, &keys, Repeat::Send);
         let mut v3_watch = member.with_timeout(self.watch(member, revision)).await?;
         loop {
             retry.reset();
@@ -219,7 +226,13 @@ impl PrefixSource {
             };
             read::check_key_limit(member, prefix, new_keys.len())?;
             keys = new_keys;
-            self.publish(publisher, &keys, Instant::now() >= refresh_at);
+            let is_refresh_due = Instant::now() >= refresh_at;
+            let repeat = if is_refresh_due {
+                Repeat::Send
+            } else {
+                Repeat::Skip
+            };
+            self.publish(publisher, &keys, repeat);
         }
     }
 
@@ -249,12 +262,12 @@ impl PrefixSource {
     }
 
     /// Parses `keys` and sends the response, unless `repeat` suppresses an unchanged one. Returns whether it was sent.
-    fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, even_if_unchanged: bool) -> bool {
+    fn publish(&self, publisher: &mut Publisher<'_>, keys: &Keys, repeat: Repeat) -> bool {
         let start = Instant::now();
         let response = (self.parser)(&self.prefix, keys);
         publisher.parsed_at = Instant::now();
         publisher.parse_duration = publisher.parsed_at - start;
-        if !even_if_unchanged && publisher.last_response.as_ref() == Some(&response) {
+        if repeat == Repeat::Skip && publisher.last_response.as_ref() == Some(&response) {
             return false;
         }
         publisher.sender.send(Ok(response.clone()));
@@ -334,7 +347,6 @@ fn watch_closed_error(member: &Member) -> SourceError {
     }
 }
 
-/// The backoff after the first round in which every member failed.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
 /// The failover state. A *round* tries each member once, without delay. Only when all members have failed does the

@@ -11,6 +11,7 @@ use crate::response::{
 };
 
 const MAX_ZONE_BYTES: usize = 128;
+const MAX_EXCERPT_CHARS: usize = 80;
 
 /// The JSON form of a server. Unknown fields are ignored, because other tools may add their own.
 #[derive(Debug, Default, Deserialize)]
@@ -107,7 +108,7 @@ pub(crate) fn parse_address(text: &str) -> Result<(IpAddr, Option<u16>), String>
 
 /// Truncates `text` for use in an error message.
 pub(crate) fn excerpt(text: &str) -> String {
-    text.chars().take(80).collect()
+    text.chars().take(MAX_EXCERPT_CHARS).collect()
 }
 
 #[cfg(test)]

@@ -38,10 +38,8 @@ fn password_excludes_trailing_newline() {
         ..EtcdSettings::default()
     };
     let credentials = settings.load().unwrap();
-    assert_eq!(
-        credentials.user.as_ref().unwrap().1.expose(),
-        "secret word "
-    );
+    let (_username, password) = credentials.login().unwrap();
+    assert_eq!(password.expose(), "secret word ");
     assert!(!format!("{credentials:?}").contains("secret word"));
 }
 

@@ -44,7 +44,6 @@ pub(super) struct V2Client {
     authorization: Option<HeaderValue>,
 }
 
-/// The JSON body of a successful or failed request.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct V2Response {

@@ -1,5 +1,4 @@
-//! Parses *services*, which are backends with a route or port that are defined in etcd, as for confd's HAProxy
-//! templates.
+//! Parses *services*: backends that are defined in etcd with their route or port, in the key layout used with confd.
 //!
 //! Under a prefix such as `/haproxy-prod/`, the keys are:
 //!

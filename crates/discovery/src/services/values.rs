@@ -8,6 +8,8 @@ use crate::etcd::servers::{excerpt, parse_address};
 const MAX_DOMAIN_BYTES: usize = 253;
 
 const MAX_PATH_BYTES: usize = 255;
+const MAX_BALANCE_NUMBER_DIGITS: usize = 4;
+const MAX_BALANCE_NAME_BYTES: usize = 64;
 
 /// The maximum length of a service name. It leaves room for the longer names of its certificate and frontend.
 const MAX_NAME_BYTES: usize = 110;
@@ -72,10 +74,11 @@ pub(super) fn path(text: &str) -> Result<String, String> {
 pub(super) fn http_balance(text: &str) -> Result<String, String> {
     let tokens: Vec<_> = text.split_ascii_whitespace().collect();
     let is_positive_number = |token: &str| {
-        (1..=4).contains(&token.len()) && token.parse().is_ok_and(|number: u16| number > 0)
+        (1..=MAX_BALANCE_NUMBER_DIGITS).contains(&token.len())
+            && token.parse().is_ok_and(|number: u16| number > 0)
     };
     let is_name = |token: &str| {
-        (1..=64).contains(&token.len())
+        (1..=MAX_BALANCE_NAME_BYTES).contains(&token.len())
             && token
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
