@@ -56,7 +56,11 @@ pub(crate) fn queries(spec: &Spec, services: &[Service], fleet: &str) -> BTreeSe
 /// Returns the services that become backends. Others are skipped, for example if the spec has a backend of that name.
 pub(crate) fn usable_services<'s>(spec: &Spec, services: &'s [Service]) -> Vec<&'s Service> {
     let skipped = skipped_services(spec, services);
-    let is_usable = |name: &str| skipped.iter().all(|skipped_service| skipped_service.service != name);
+    let is_usable = |name: &str| {
+        skipped
+            .iter()
+            .all(|skipped_service| skipped_service.service != name)
+    };
     services
         .iter()
         .filter(|service| is_usable(&service.name))

@@ -56,7 +56,11 @@ fn container_with_an_invalid_label_is_skipped() {
         labels[label] = value.into();
         let skipped = container(&labels, &running()).unwrap().unwrap_err();
         assert_eq!(skipped.name, "web-1");
-        assert!(skipped.reason.contains(expected_in_reason), "{}", skipped.reason);
+        assert!(
+            skipped.reason.contains(expected_in_reason),
+            "{}",
+            skipped.reason
+        );
     }
 }
 

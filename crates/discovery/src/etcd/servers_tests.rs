@@ -77,7 +77,10 @@ fn invalid_keys_do_not_affect_valid_keys() {
         b"/hafleet/prod/backends/webs/z".to_vec(),
         b"192.0.2.9:80".to_vec(),
     );
-    let response = parse_keys(PREFIX, &Keys::from_iter([valid, invalid_utf8, nested_key, outside_prefix]));
+    let response = parse_keys(
+        PREFIX,
+        &Keys::from_iter([valid, invalid_utf8, nested_key, outside_prefix]),
+    );
     assert_eq!(response.servers.len(), 1);
     assert_eq!(response.servers[0].id, "good");
     assert_eq!(response.skipped.len(), 2);
