@@ -2,8 +2,7 @@
 //!
 //! Nodes reject a peer whose certificate is revoked. A node that is new, or was down at the time of the revocation,
 //! does not know of it. That node could accept a revision from the revoked peer, and the whole fleet would then fetch
-//! the revision as the newest. The agent fetches and applies the lists; this module only decides when the check is
-//! complete.
+//! the revision as the newest. The agent fetches the lists; this module decides when the check is complete.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -71,7 +70,7 @@ pub struct RevocationQuery {
 impl RevocationQuery {
     /// Starts the query. With `may_time_out`, the timeout starts now, so the check finishes even if no peer responds.
     /// This suits a node that already has the fleet's documents, or received a list with its certificate. Otherwise the
-    /// first response starts it.
+    /// first response starts the timeout.
     pub fn new(may_time_out: bool, now: Instant) -> Self {
         Self {
             responded: BTreeSet::new(),
@@ -97,8 +96,7 @@ impl RevocationQuery {
 
     /// Returns the maximum remaining wait, or `None` if the check cannot finish until some peer responds.
     pub fn remaining(&self, view: &View, now: Instant) -> Option<Duration> {
-        // Wait for every peer unless connecting to it has failed. Even a peer that is known only from the store may
-        // connect soon.
+        // Wait for a peer unless connecting has failed: even one known only from the store may connect soon.
         let is_awaited = |peer: &Member| {
             let is_unreachable = matches!(
                 peer.link,

@@ -36,7 +36,8 @@ fn view(peers: &[&str], unreached_seeds: &[&str]) -> View {
 #[test]
 fn check_finishes_once_all_peers_have_responded() {
     let now = Instant::now();
-    let mut query = RevocationQuery::new(false, now);
+    let may_time_out = false;
+    let mut query = RevocationQuery::new(may_time_out, now);
     assert_eq!(
         query.remaining(&view(&[], &[]), now),
         None,
@@ -54,28 +55,34 @@ fn check_finishes_once_all_peers_have_responded() {
 #[test]
 fn check_waits_for_peers_that_are_still_connecting() {
     let now = Instant::now();
-    let mut query = RevocationQuery::new(false, now);
+    let may_time_out = false;
+    let mut query = RevocationQuery::new(may_time_out, now);
     let mut two_peers = view(&["a", "b"], &[]);
     query.record_response(id("a"), now);
+    let is_peer_b = |member: &Member| member.report.id == id("b");
+    let peer_b = two_peers.members.iter().position(is_peer_b).unwrap();
     for link in [None, Some(LinkState::Connecting)] {
-        // Index 2 is peer `b`, after this node and `a`.
-        two_peers.members[2].link = link;
-        two_peers.members[2].liveness = Liveness::Dead {
+        two_peers.members[peer_b].link = link;
+        two_peers.members[peer_b].liveness = Liveness::Dead {
             reason: "not seen since this agent started".to_owned(),
         };
         assert!(query.pending_peers(&two_peers).is_empty());
         assert_eq!(query.remaining(&two_peers, now), Some(RESPONSE_TIMEOUT));
     }
-    two_peers.members[2].link = Some(LinkState::Refused { since: now });
+    two_peers.members[peer_b].link = Some(LinkState::Refused { since: now });
     assert_eq!(query.remaining(&two_peers, now), Some(Duration::ZERO));
 }
 
 #[test]
 fn wait_for_unreached_seeds_is_bounded() {
     let now = Instant::now();
-    let mut query = RevocationQuery::new(false, now);
+    let may_time_out = false;
+    let mut query = RevocationQuery::new(may_time_out, now);
     let with_unreached_seed = view(&["a"], &["seed:7400"]);
-    assert_eq!(query.remaining(&with_unreached_seed, now + 60 * SECOND), None);
+    assert_eq!(
+        query.remaining(&with_unreached_seed, now + 60 * SECOND),
+        None
+    );
     query.record_response(id("a"), now);
     assert_eq!(
         query.remaining(&with_unreached_seed, now + SECOND),
@@ -90,7 +97,8 @@ fn wait_for_unreached_seeds_is_bounded() {
 #[test]
 fn existing_list_suffices_if_no_peer_responds() {
     let now = Instant::now();
-    let query = RevocationQuery::new(true, now);
+    let may_time_out = true;
+    let query = RevocationQuery::new(may_time_out, now);
     let without_peers = view(&[], &["seed:7400"]);
     assert_eq!(query.remaining(&without_peers, now), Some(RESPONSE_TIMEOUT));
     assert_eq!(

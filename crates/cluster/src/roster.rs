@@ -20,7 +20,9 @@ use crate::view::{LinkState, PeerObservation};
 /// How often a live member's last-seen time is persisted.
 const LAST_SEEN_PERSIST_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A snapshot of the peers in gossip.
+/// The value of `Roster::refusal_precedence`, in gossip intervals. Gossip detects a failure in about five.
+const REFUSAL_PRECEDENCE_INTERVALS: u32 = 10;
+
 #[derive(Debug, Default)]
 pub struct GossipState {
     /// The newest generation of each node.
@@ -48,9 +50,7 @@ impl GossipState {
             self.nodes.insert(node.facts.report.id.clone(), node);
         }
     }
-}
 
-impl GossipState {
     /// Returns the live and eligible node that claims the highest term.
     pub(crate) fn leader(&self) -> Option<(&NodeId, Term)> {
         let alive = self.nodes.iter().filter(|(_, node)| node.is_alive);
@@ -110,7 +110,7 @@ impl Roster {
             storage,
             clock,
             retention,
-            refusal_precedence: gossip_interval * 10,
+            refusal_precedence: gossip_interval * REFUSAL_PRECEDENCE_INTERVALS,
             known: stored_members,
             live_at_ms: BTreeMap::new(),
             is_established,
@@ -209,8 +209,7 @@ impl Roster {
                 .map_or_else(|| self.clock.now_ms(), |member| member.last_seen_ms),
         };
         if observation.liveness().is_live() {
-            // For a live peer, report the rarely updated stored time, so that the view does not change on every
-            // refresh.
+            // A live peer keeps the rarely updated stored time, so that not every refresh changes the view.
             return observation;
         }
         let last_seen_ms = self.last_seen_ms(id).unwrap_or(observation.last_seen_ms);
@@ -253,7 +252,6 @@ impl Roster {
             removed.contains(*id) && is_old(known.last_seen_ms, self.retention)
         });
         let expired: Vec<_> = expired
-            .into_iter()
             .map(|(id, _)| id.clone())
             .filter(|id| !contains_member(&updated, id))
             .collect();
@@ -281,8 +279,7 @@ fn contains_member(members: &[KnownMember], id: &NodeId) -> bool {
     members.iter().any(|member| member.report.id == *id)
 }
 
-/// Returns the state of the connection to node `id`. If another node responds at its address, `id` counts as
-/// unreachable.
+/// Returns the state of the connection to node `id`. If another node responds at its address, `id` is unreachable.
 fn link_state_for(id: &NodeId, status: Option<&LinkStatus>, now: Instant) -> Option<LinkState> {
     let status = status?;
     match (&status.state, &status.peer) {

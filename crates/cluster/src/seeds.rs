@@ -97,17 +97,16 @@ impl Seeds {
                 self.resolve(name, &mut warned_at).await;
             }
             changed.notify_one();
-            let interval = if self.resolved().all_match(|_| true) {
+            let are_all_resolved = self.resolved().all_match(|_| true);
+            let interval = if are_all_resolved {
                 REFRESH_INTERVAL
             } else {
                 RETRY_INTERVAL
             };
-            // The timeout serves as a sleep that cancellation interrupts.
-            if tokio::time::timeout(interval, stop.cancelled())
-                .await
-                .is_ok()
-            {
-                return;
+            tokio::select! {
+                biased;
+                () = stop.cancelled() => return,
+                () = tokio::time::sleep(interval) => {}
             }
         }
     }
@@ -143,17 +142,17 @@ mod tests {
         let known: SocketAddr = "10.0.0.1:1".parse().unwrap();
         let other: SocketAddr = "10.0.0.2:1".parse().unwrap();
         let seeds = Seeds {
-            names: ["met", "unresolved", "unmet", "unmet"]
+            names: ["matching", "unresolved", "other", "other"]
                 .map(String::from)
                 .into(),
             addresses: Mutex::new(HashMap::from([
-                ("met".to_owned(), vec![other, known]),
-                ("unmet".to_owned(), vec![other]),
+                ("matching".to_owned(), vec![other, known]),
+                ("other".to_owned(), vec![other]),
             ])),
         };
         assert_eq!(
             seeds.resolved().unmatched(|address| address == known),
-            ["unmet", "unresolved"]
+            ["other", "unresolved"]
         );
     }
 }

@@ -47,6 +47,8 @@ const HEARTBEAT_SAMPLES: usize = 100;
 /// that a crash-looping agent does not fill gossip messages with its old generations.
 const DEAD_NODE_GRACE_PERIOD: Duration = Duration::from_secs(300);
 
+const DELETED_KEY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+
 pub(crate) async fn start(
     config: ClusterConfig,
     store: Arc<Store>,
@@ -143,12 +145,14 @@ impl Components {
         let key_provider = config.key_provider.clone();
         let (inbox, inbox_receiver) = Inbox::new(rules.clone(), self.stop.clone());
         self.links.set_inbox(inbox.clone());
+
         let report = initial_report(&config, self.generation);
         let local_report = LocalReport::new(report, Arc::clone(&self.wake));
         let membership = self.load_membership(&config, &local_report).await?;
         let first_view = membership.initial_view()?;
         let membership = Arc::new(parking_lot::Mutex::new(membership));
         let (view_sender, view) = watch::channel(Arc::new(first_view));
+
         let chitchat = self.start_gossip(&config, inbox_receiver.frames).await?;
         let seeds = Seeds::start(
             config.seeds.clone(),
@@ -157,6 +161,7 @@ impl Components {
         );
         tokio::spawn(self.repairer(&config, view.clone()).run());
         tokio::spawn(self.gatherer(&config, view.clone()).run());
+
         let writer = self.writer(&config, view.clone());
         let succession_runner = SuccessionRunner {
             local_id: config.node_id.clone(),
@@ -173,6 +178,7 @@ impl Components {
             key_provider,
             &membership,
         );
+
         let driver = Driver {
             local_id: config.node_id,
             gossip_interval: config.timing.gossip_interval,
@@ -195,6 +201,7 @@ impl Components {
         };
         let (failure_sender, failure) = watch::channel(None);
         let driver = spawn_supervised(driver, chitchat, failure_sender, self.stop.clone());
+
         let shared = Shared {
             documents: self.documents,
             writer,
@@ -370,7 +377,7 @@ fn chitchat_config(config: &ClusterConfig, generation: u64) -> ChitchatConfig {
             dead_node_grace_period: DEAD_NODE_GRACE_PERIOD,
             sampling_window_size: HEARTBEAT_SAMPLES,
         },
-        marked_for_deletion_grace_period: DEAD_NODE_GRACE_PERIOD * 12,
+        marked_for_deletion_grace_period: DELETED_KEY_GRACE_PERIOD,
         catchup_callback: None,
         // chitchat copies the state of every node that passes this predicate on each change, for its watchers. Nothing
         // watches here, so rejecting all nodes avoids the copies. Failure detection is unaffected.

@@ -50,8 +50,7 @@ pub trait Storage: Debug + Send + Sync + 'static {
 
     /// Promises to accept writes in `term` only from `leader`, and to reject writes from all earlier terms.
     ///
-    /// Returns `term` on success. If a later term or another promise prevents this one, returns a term higher than
-    /// `term`.
+    /// Returns `term` on success. If a later term or another promise prevents it, returns a higher term.
     fn promise(&self, term: Term, leader: &NodeId) -> Result<Term, StoreError>;
 
     /// Returns the fleet ID, if a quorum is known to have stored it.
@@ -131,8 +130,7 @@ impl Promises {
             Some((promised, promised_to)) if *promised == term && promised_to == leader => {
                 Some(term)
             }
-            // Another leader has the promise for this term. Rejecting the request ensures that only one of them gets a
-            // quorum.
+            // This term is promised to another leader. Only one leader per term may get a quorum.
             Some((promised, _)) if *promised >= term => Some(promised.next()),
             _ => None,
         }

@@ -63,9 +63,9 @@ mod tests {
     fn single_node_cannot_forge_the_majority_term() {
         let majority_of =
             |terms: &[u64]| majority_term(terms.iter().copied().map(Term).collect()).0;
-        assert_eq!(majority_of(&[5, 1 << 50, 4]), 5);
+        assert_eq!(majority_of(&[5, IMPLAUSIBLE_TERM.0, 4]), 5);
         assert_eq!(
-            majority_of(&[5, 1 << 50]),
+            majority_of(&[5, IMPLAUSIBLE_TERM.0]),
             5,
             "a majority of two nodes is both"
         );

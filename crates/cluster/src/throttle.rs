@@ -8,7 +8,13 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(crate) struct LogThrottle {
-    last_logged: BTreeMap<&'static str, (Instant, String)>,
+    last_logged: BTreeMap<&'static str, LoggedError>,
+}
+
+#[derive(Debug)]
+struct LoggedError {
+    message: String,
+    logged_at: Instant,
 }
 
 impl LogThrottle {
@@ -20,13 +26,17 @@ impl LogThrottle {
         operation: &'static str,
         error: &str,
     ) -> bool {
-        let is_repeat = |(logged_at, message): &(Instant, String)| {
-            message == error && now.saturating_duration_since(*logged_at) < REPEAT_INTERVAL
+        let is_repeat = |last: &LoggedError| {
+            last.message == error && now.saturating_duration_since(last.logged_at) < REPEAT_INTERVAL
         };
         if self.last_logged.get(operation).is_some_and(is_repeat) {
             return false;
         }
-        self.last_logged.insert(operation, (now, error.to_owned()));
+        let logged = LoggedError {
+            message: error.to_owned(),
+            logged_at: now,
+        };
+        self.last_logged.insert(operation, logged);
         true
     }
 }
@@ -39,12 +49,13 @@ mod tests {
     fn repeated_error_is_throttled_but_a_new_one_is_not() {
         let mut throttle = LogThrottle::default();
         let start = Instant::now();
-        let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let logged =
-            (0..600).filter(|tenths| throttle.should_log(at(*tenths), "term", "read-only"));
-        assert_eq!(logged.collect::<Vec<_>>(), [0, 300]);
-        assert!(throttle.should_log(at(600), "members", "read-only"));
-        assert!(throttle.should_log(at(600), "term", "full"));
-        assert!(!throttle.should_log(at(601), "term", "full"));
+        let at_tick = |tick: u64| start + Duration::from_millis(100 * tick);
+        // An error that recurs every 100 ms for a minute is logged after 0 s and 30 s.
+        let logged_ticks =
+            (0..600).filter(|tick| throttle.should_log(at_tick(*tick), "store term", "read-only"));
+        assert_eq!(logged_ticks.collect::<Vec<_>>(), [0, 300]);
+        assert!(throttle.should_log(at_tick(600), "store members", "read-only"));
+        assert!(throttle.should_log(at_tick(600), "store term", "disk full"));
+        assert!(!throttle.should_log(at_tick(601), "store term", "disk full"));
     }
 }

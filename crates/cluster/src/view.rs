@@ -3,8 +3,7 @@
 //! Gossip declares a node dead only after a long silence. A connection gives faster evidence: a refused connection
 //! proves that the process has exited, and an open one proves that it is running. This module performs no I/O.
 //!
-//! A node is *new* until it has founded a fleet together with most of its seeds, or a leader has *admitted* it as a
-//! member.
+//! A node is *new* until it founds a fleet together with most of its seeds, or a leader *admits* it as a member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -89,8 +88,7 @@ pub struct Member {
     pub link: Option<LinkState>,
     /// A digest of the conflict IDs for each document that has conflicts.
     pub conflict_digests: BTreeMap<DocumentKind, Digest>,
-    /// Whether the member counts towards the quorum. A node that was removed from the fleet does not, until it is
-    /// readmitted.
+    /// Whether the member counts towards the quorum. A node removed from the fleet does not, until readmitted.
     pub is_counted: bool,
 }
 
@@ -231,8 +229,7 @@ impl View {
             && !self.has_quorum()
     }
 
-    /// Returns `(live, total)` for the group that lacks a majority: the seeds, the admitted members, or by default all
-    /// members.
+    /// Returns `(live, total)` for the group that lacks a majority: the seeds, the admitted members, or else all.
     pub fn quorum_counts(&self) -> (usize, usize) {
         let (live, known) = (self.live_count(), self.known_count());
         match &self.seed_shortfall {
@@ -490,7 +487,8 @@ pub(crate) fn held_by_peers(
             if fleet_id.is_none() && documents.is_foreign_conflict(*kind, *revision_id) {
                 continue;
             }
-            holders.entry(*kind)
+            holders
+                .entry(*kind)
                 .or_default()
                 .entry(*revision_id)
                 .or_default()
@@ -581,8 +579,13 @@ mod tests {
             member
         };
         let id = |name: &str| NodeId::new(name).unwrap();
+        let (counted, removed) = (true, false);
         let view = View {
-            members: vec![member("a", true), member("b", true), member("c", false)],
+            members: vec![
+                member("a", counted),
+                member("b", counted),
+                member("c", removed),
+            ],
             unreached_seeds: Vec::new(),
             seed_shortfall: None,
             leadership: LeadershipStatus::from_role(&Role::Leader(Term(1)), &id("a"), Term(1)),

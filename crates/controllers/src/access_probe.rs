@@ -24,8 +24,7 @@ use crate::virtual_ip::elastic::read::check_access;
 
 /// The shortest interval between two probes of a resource by one node.
 const MIN_INTERVAL: Duration = Duration::from_secs(30);
-/// The probe interval grows by this much per live node, above [`MIN_INTERVAL`], because AWS rate-limits the whole
-/// account.
+/// In a large fleet, the probe interval is this times the number of live nodes, because AWS rate-limits the account.
 const INTERVAL_PER_NODE: Duration = Duration::from_secs(3);
 /// The delay between the first probes of consecutive nodes.
 const STAGGER: Duration = Duration::from_millis(200);
@@ -38,10 +37,15 @@ pub struct AccessLoop {
     required: RequiredResources,
     ec2: Arc<dyn Ec2Api>,
     zones: Arc<dyn ZoneLookup>,
-    /// The keys of the resources that the leader could not access in the last round, or `None` if this node was the
-    /// leader.
+    /// The keys of the resources that the leader could not access in the last round. `None` if this node was leader.
     requested: Option<BTreeSet<String>>,
-    results: BTreeMap<String, (Option<bool>, Instant)>,
+    results: BTreeMap<String, ProbeState>,
+}
+
+struct ProbeState {
+    /// The result of the last probe, or `None` before the first.
+    has_access: Option<bool>,
+    next_probe_at: Instant,
 }
 
 impl AccessLoop {
@@ -86,16 +90,26 @@ impl AccessLoop {
         for (resource, probe) in self.required.current() {
             let key = resource.key();
             if keys.contains(&key) {
-                let unprobed = (None, now + STAGGER * to_u32(position));
-                let result = self.results.remove(&key).unwrap_or(unprobed);
-                due.extend((result.1 <= now).then(|| (key.clone(), probe.clone())));
-                results.insert(key, result);
+                let unprobed = ProbeState {
+                    has_access: None,
+                    next_probe_at: now + STAGGER * to_u32(position),
+                };
+                let state = self.results.remove(&key).unwrap_or(unprobed);
+                if state.next_probe_at <= now {
+                    due.push((key.clone(), probe.clone()));
+                }
+                results.insert(key, state);
             }
         }
         let outcomes = join_all(due.iter().map(|(_, probe)| self.probe(probe, view))).await;
-        let next = Instant::now() + MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
+        let interval = MIN_INTERVAL.max(INTERVAL_PER_NODE * to_u32(view.live_count()));
+        let next_probe_at = Instant::now() + interval;
         for ((key, _), has_access) in due.into_iter().zip(outcomes) {
-            results.insert(key, (Some(has_access), next));
+            let state = ProbeState {
+                has_access: Some(has_access),
+                next_probe_at,
+            };
+            results.insert(key, state);
         }
         self.results = results;
     }
@@ -145,9 +159,9 @@ impl Reconcile for AccessLoop {
         let denied = faults.keys().filter_map(Job::resource);
         let denied = denied.map(|resource| (resource.key(), false));
         let results = self.results.iter();
-        let probed = results.filter_map(|(key, (result, _))| Some((key.clone(), (*result)?)));
+        let probed = results.filter_map(|(key, state)| Some((key.clone(), state.has_access?)));
         self.publish(&view, denied.chain(probed));
-        match self.results.values().map(|(_, due)| *due).min() {
+        match self.results.values().map(|state| state.next_probe_at).min() {
             Some(until) => Outcome::Deferred {
                 until,
                 reason: "the leader cannot access a resource",

@@ -23,7 +23,12 @@ pub(crate) struct ConditionReporter {
     cluster: Cluster,
     kinds: &'static [NodeCondition],
     first_seen: BTreeMap<NodeCondition, Instant>,
-    reported: BTreeMap<NodeCondition, (String, Instant)>,
+    reported: BTreeMap<NodeCondition, ReportedCondition>,
+}
+
+struct ReportedCondition {
+    message: String,
+    updated_at: Instant,
 }
 
 impl ConditionReporter {
@@ -50,12 +55,17 @@ impl ConditionReporter {
             let since = *self.first_seen.entry(*kind).or_insert(now);
             let is_due = match self.reported.get(kind) {
                 None => now.saturating_duration_since(since) >= REPORT_DELAY,
-                Some((reported, at)) => {
-                    reported != message && now.saturating_duration_since(*at) >= MIN_UPDATE_INTERVAL
+                Some(reported) => {
+                    let age = now.saturating_duration_since(reported.updated_at);
+                    reported.message != *message && age >= MIN_UPDATE_INTERVAL
                 }
             };
             if is_due {
-                self.reported.insert(*kind, (message.clone(), now));
+                let condition = ReportedCondition {
+                    message: message.clone(),
+                    updated_at: now,
+                };
+                self.reported.insert(*kind, condition);
                 has_changed = true;
             }
         }
@@ -67,14 +77,14 @@ impl ConditionReporter {
             report.troubles.retain(|kind, _| !kinds.contains(kind));
             let reported = reported
                 .iter()
-                .map(|(kind, (message, _))| (*kind, message.clone()));
+                .map(|(kind, condition)| (*kind, condition.message.clone()));
             report.troubles.extend(reported);
         });
     }
 }
 
-/// Builds one message per kind of condition, such as `a and 2 more: timed out`. Each kind comes with the `(name,
-/// reason)` of every affected item. Only the first reason is shown, and a kind without affected items gets no message.
+/// Builds one message per kind of condition, such as `a and 2 more: timed out`. Each kind comes with the name and
+/// reason of every affected item. Only the first reason is shown, and a kind without affected items gets no message.
 pub(crate) fn with_reasons<T: AsRef<str>>(
     kinds: [(NodeCondition, &[(T, T)]); 2],
 ) -> BTreeMap<NodeCondition, String> {

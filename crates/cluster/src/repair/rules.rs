@@ -85,12 +85,19 @@ fn error_rank(failure: &RepairError) -> u8 {
 pub struct RepairState {
     kind: DocumentKind,
     grace: Duration,
-    target: Option<(RevisionId, Instant)>,
+    target: Option<RepairTarget>,
     retry_at: Option<Instant>,
     backoff: Backoff,
     backfill_peers: Vec<NodeId>,
     /// The missing revisions that none of `backfill_peers` has any more.
     unobtainable: HashSet<RevisionId>,
+}
+
+/// The peer revision that this node needs in order to catch up.
+#[derive(Debug, Clone, Copy)]
+struct RepairTarget {
+    revision_id: RevisionId,
+    first_seen_at: Instant,
 }
 
 impl RepairState {
@@ -115,16 +122,21 @@ impl RepairState {
             }
             return self.backfill(view, documents);
         };
-        let since = self
+        let first_seen_at = self
             .target
-            .filter(|(target, _)| *target == revision_id)
-            .map_or(now, |(_, since)| since);
-        self.target = Some((revision_id, since));
-        let due = (since + self.grace).max(retry_at.unwrap_or(since));
+            .filter(|target| target.revision_id == revision_id)
+            .map_or(now, |target| target.first_seen_at);
+        self.target = Some(RepairTarget {
+            revision_id,
+            first_seen_at,
+        });
+        // Give the leader's push time to arrive before fetching the revision.
+        let due = (first_seen_at + self.grace).max(retry_at.unwrap_or(first_seen_at));
         if now < due {
             return RepairAction::Wait(Some(due - now));
         }
-        RepairAction::Fetch(self.fetch(revision_id, holders, false))
+        let is_backfill = false;
+        RepairAction::Fetch(self.fetch(revision_id, holders, is_backfill))
     }
 
     /// Returns the highest revision on a peer that is newer than this node's newest revision (its head) or diverges
@@ -146,7 +158,8 @@ impl RepairState {
             }
             Some(local_head) => *revision_id > local_head,
         };
-        holders_by_revision.into_iter()
+        holders_by_revision
+            .into_iter()
             .rev()
             .find(|(revision_id, _)| is_needed(revision_id))
     }
@@ -162,7 +175,8 @@ impl RepairState {
         missing.retain(|revision_id| !self.unobtainable.contains(revision_id));
         match missing.pop() {
             Some(newest) if !holders.is_empty() => {
-                RepairAction::Fetch(self.fetch(newest, holders, true))
+                let is_backfill = true;
+                RepairAction::Fetch(self.fetch(newest, holders, is_backfill))
             }
             _ => {
                 self.retry_at = None;
@@ -218,8 +232,9 @@ pub fn adopt_fetched(
     ancestry: &[RevisionId],
 ) -> Result<(), RepairError> {
     let (kind, revision_id) = (document.kind(), document.revision_id());
+    let is_full_ancestry = true;
     let outcome = documents
-        .adopt(document, ancestry, true)
+        .adopt(document, ancestry, is_full_ancestry)
         .map_err(|error| match error {
             AdoptError::Store(error) => RepairError::Store(error),
             other => RepairError::Adopt(other),

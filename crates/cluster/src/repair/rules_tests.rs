@@ -14,6 +14,7 @@ use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
 
 const KIND: DocumentKind = DocumentKind::Spec;
+const HISTORY_LIMIT: usize = 10;
 
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
@@ -61,10 +62,11 @@ fn document(sequence: u64, parent: Option<RevisionId>) -> Document {
 /// Returns a node's documents with a gap to backfill: revision 2 is stored, but revision 1 is known only by its ID.
 fn documents_with_gap(directory: &TempDir) -> Documents {
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
+    let documents = Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap();
     let first = document(1, None).revision_id();
     let second = document(2, Some(first));
-    documents.adopt(second, &[first], false).unwrap();
+    let is_full_ancestry = false;
+    documents.adopt(second, &[first], is_full_ancestry).unwrap();
     assert_eq!(documents.missing(KIND).unwrap(), [first]);
     documents
 }
@@ -99,7 +101,8 @@ fn revision_missing_on_all_peers_is_not_retried() {
     while fetch.next_holder(|holder| Some(holder.clone())).is_some() {
         fetch.record_failure(not_found());
     }
-    state.on_fetch_finished(fetch, false, now);
+    let is_fetched = false;
+    state.on_fetch_finished(fetch, is_fetched, now);
     let later = now + MAX_BACKOFF;
     let action = state.next(&initial_view, &documents, later);
     assert!(matches!(action, RepairAction::Wait(None)), "{action:?}");
@@ -120,7 +123,8 @@ fn fetch_is_retried_if_a_peer_was_unreachable() {
         while fetch.next_holder(connect).is_some() {
             fetch.record_failure(not_found());
         }
-        state.on_fetch_finished(fetch, false, now);
+        let is_fetched = false;
+        state.on_fetch_finished(fetch, is_fetched, now);
         let action = state.next(&view, &documents, now);
         assert!(matches!(action, RepairAction::Wait(Some(_))), "{action:?}");
         let fetch = expect_fetch(&mut state, &view, &documents, now + MAX_BACKOFF);

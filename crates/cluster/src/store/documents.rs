@@ -1,9 +1,9 @@
 //! The tables that hold each document's history, conflicts and bodies.
 //!
-//! A revision is stored in two parts: its metadata (the *header*) in the history or the conflicts, and its text (the
-//! *body*).
+//! A revision's metadata (its *header*) is in the history or the conflicts. Its text (the *body*) is stored separately.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use hafleet_model::{Digest, Document, DocumentKind, FleetId, Header, Revision, RevisionId, Term};
 use redb::{ReadableTable, Table, TableDefinition, WriteTransaction};
@@ -29,8 +29,7 @@ pub(super) const CONFLICTS: TableDefinition<'_, RevisionIdKey, &str> =
 pub struct HistoryRecord {
     /// The revision ID. `stamp` is its name in the stored format, here and in [`Header`].
     pub stamp: RevisionId,
-    /// `None` if only the ID is known, from a later revision's list of ancestors, and the revision has yet to be
-    /// fetched.
+    /// `None` if the revision has yet to be fetched, and is known only as an ancestor of a later revision.
     pub header: Option<Header>,
 }
 
@@ -72,8 +71,7 @@ pub struct StoreChange {
     pub between: Vec<RevisionId>,
     /// Revisions that move from the history to the conflicts.
     pub lost: Vec<(RevisionId, ConflictReason)>,
-    /// The fleet ID to record in the headers of the `lost` revisions. Set only when this node switches to another
-    /// fleet.
+    /// The fleet ID to record in the headers of the `lost` revisions. Set only when this node switches fleets.
     pub lost_fleet_id: Option<FleetId>,
     /// Revisions to delete from the history.
     pub trimmed: Vec<RevisionId>,
@@ -99,8 +97,22 @@ fn history_key(kind: DocumentKind, revision: Revision) -> HistoryKey {
     (kind_code(kind), revision.term.0, revision.sequence)
 }
 
-fn revision_id_key(kind: DocumentKind, revision: Revision, hex_digest: &str) -> (u8, u64, u64, &str) {
-    (kind_code(kind), revision.term.0, revision.sequence, hex_digest)
+fn revision_id_key(
+    kind: DocumentKind,
+    revision: Revision,
+    hex_digest: &str,
+) -> (u8, u64, u64, &str) {
+    (
+        kind_code(kind),
+        revision.term.0,
+        revision.sequence,
+        hex_digest,
+    )
+}
+
+/// Returns the range that covers every [`RevisionIdKey`] of one document kind.
+fn all_keys_of(kind_code: u8) -> Range<RevisionIdKey> {
+    (kind_code, 0, 0, "")..(kind_code + 1, 0, 0, "")
 }
 
 impl Store {
@@ -111,7 +123,8 @@ impl Store {
             let table = transaction.open_table(HISTORY)?;
             let mut records = Vec::new();
             for entry in table.range(first..=end)? {
-                records.push(serde_json::from_str(entry?.1.value())?);
+                let (_key, json) = entry?;
+                records.push(serde_json::from_str(json.value())?);
             }
             Ok(records)
         })
@@ -146,11 +159,10 @@ impl Store {
         &self,
         kind: DocumentKind,
     ) -> Result<BTreeMap<RevisionId, usize>, StoreError> {
-        let (first, end) = (kind_code(kind), kind_code(kind) + 1);
         self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut lengths = BTreeMap::new();
-            for entry in table.range((first, 0, 0, "")..(end, 0, 0, ""))? {
+            for entry in table.range(all_keys_of(kind_code(kind)))? {
                 let (key, body) = entry?;
                 let (_, term, sequence, digest) = key.value();
                 let digest = digest.parse::<Digest>()?;
@@ -174,13 +186,12 @@ impl Store {
         newest: RevisionId,
         should_erase: fn(&str) -> bool,
     ) -> Result<usize, StoreError> {
-        let (first, end) = (kind_code(kind), kind_code(kind) + 1);
         let digest = newest.digest.to_string();
         let newest_key = revision_id_key(kind, newest.revision, &digest);
         let matching = self.read(|transaction| {
             let table = transaction.open_table(BODIES)?;
             let mut matching = Vec::new();
-            for entry in table.range((first, 0, 0, "")..(end, 0, 0, ""))? {
+            for entry in table.range(all_keys_of(kind_code(kind)))? {
                 let (key, body) = entry?;
                 if key.value() != newest_key && should_erase(body.value()) {
                     let (kind, term, sequence, digest) = key.value();
@@ -251,8 +262,9 @@ fn read_conflicts(
     table: &impl ReadableTable<RevisionIdKey, &'static str>,
 ) -> Result<Vec<Conflict>, TransactionError> {
     let mut conflicts = Vec::new();
-    for entry in table.range((kind, 0, 0, "")..(kind + 1, 0, 0, ""))? {
-        conflicts.push(serde_json::from_str(entry?.1.value())?);
+    for entry in table.range(all_keys_of(kind))? {
+        let (_key, json) = entry?;
+        conflicts.push(serde_json::from_str(json.value())?);
     }
     Ok(conflicts)
 }
@@ -287,7 +299,8 @@ impl<'t> Tables<'t> {
         let Some(newest) = history.next_back() else {
             return Ok(Vec::new());
         };
-        let newest: HistoryRecord = serde_json::from_str(newest?.1.value())?;
+        let (_key, json) = newest?;
+        let newest: HistoryRecord = serde_json::from_str(json.value())?;
         Ok(newest.header.map(|header| header.kept).unwrap_or_default())
     }
 

@@ -10,7 +10,6 @@ use super::{Store, StoreError};
 /// Node id → JSON of [`KnownMember`].
 pub(super) const MEMBERS: TableDefinition<'_, &str, &str> = TableDefinition::new("members");
 
-/// A peer's persisted state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KnownMember {
     /// The peer's report when the entry was last written.
@@ -25,7 +24,8 @@ impl Store {
             let table = transaction.open_table(MEMBERS)?;
             let mut members = Vec::new();
             for entry in table.iter()? {
-                members.push(serde_json::from_str(entry?.1.value())?);
+                let (_id, json) = entry?;
+                members.push(serde_json::from_str(json.value())?);
             }
             Ok(members)
         })

@@ -30,8 +30,7 @@ pub use members::KnownMember;
 use crate::storage::Promises;
 use reopen_guard::ReopenGuard;
 
-/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set). See
-/// [`Storage`](crate::storage::Storage).
+/// Integer metadata: `format`, `generation`, `term`, `promised_term` and `established` (1 once set).
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 /// String metadata: `node` (the store's owner), `promised_to` (the leader to which this node promised `promised_term`)
 /// and `origin` (the fleet ID).

@@ -12,8 +12,7 @@ use redb::{Database, ReadableDatabase as _, TableError};
 
 use super::{GENERATION, META, META_TEXT, NODE, StoreError, TERM, TransactionError};
 
-/// Remembers what this agent has stored, to compare it with a reopened store. Also serves as the cache of the highest
-/// term.
+/// Remembers what this agent has stored, to compare it with a reopened store. Also caches the highest term.
 #[derive(Debug, Default)]
 pub(super) struct ReopenGuard {
     state: Mutex<ExpectedState>,
@@ -21,12 +20,17 @@ pub(super) struct ReopenGuard {
 
 #[derive(Debug, Default)]
 struct ExpectedState {
-    /// The node ID and generation of this run.
-    run: Option<(NodeId, u64)>,
+    run: Option<AgentRun>,
     /// The highest term that was read or successfully written.
     term: Option<Term>,
     /// The highest term whose write was attempted. It may be durable even if the write failed.
     attempted_term: Term,
+}
+
+#[derive(Debug)]
+struct AgentRun {
+    node: NodeId,
+    generation: u64,
 }
 
 #[derive(Debug, Default)]
@@ -38,7 +42,10 @@ struct StoredState {
 
 impl ReopenGuard {
     pub(super) fn record_run(&self, node: &NodeId, generation: u64) {
-        self.state.lock().run = Some((node.clone(), generation));
+        self.state.lock().run = Some(AgentRun {
+            node: node.clone(),
+            generation,
+        });
     }
 
     /// Returns the cached highest term, or `None` if there is none or a failed write may have stored a higher term.
@@ -77,7 +84,7 @@ impl ReopenGuard {
 impl ExpectedState {
     /// Returns the reason why `stored` cannot be this agent's store, if any.
     fn mismatch(&self, stored: &StoredState) -> Option<String> {
-        let (node, generation) = self.run.as_ref()?;
+        let AgentRun { node, generation } = self.run.as_ref()?;
         if stored.node.as_deref() != Some(node.as_str()) {
             let owner = stored.node.as_deref().unwrap_or("no node");
             return Some(format!("it belongs to {owner}"));
@@ -85,7 +92,9 @@ impl ExpectedState {
         if stored.generation < *generation {
             return Some("it predates the start of this agent".to_owned());
         }
-        let expected_term = self.term.filter(|expected_term| stored.term < *expected_term)?;
+        let expected_term = self
+            .term
+            .filter(|expected_term| stored.term < *expected_term)?;
         Some(format!(
             "its term is {}, but term {expected_term} was already stored",
             stored.term

@@ -18,8 +18,7 @@ use super::texts::{ATTACHMENTS, is_attachments_table};
 use super::{META, META_TEXT, OpenMode, Store, StoreError, TransactionError, open_database};
 
 impl Store {
-    /// Copies the store to a new file and atomically replaces the old file, so that `kill -9` leaves one of them
-    /// intact.
+    /// Copies the store to a new file and atomically replaces the old file, which is safe against `kill -9`.
     ///
     /// # Errors
     /// Fails if a file cannot be read or written. The stored data is then unchanged.
@@ -42,7 +41,8 @@ impl Store {
             return Ok(());
         };
         let new_database = open_database(&temp_path, OpenMode::CreateIfMissing)?;
-        let copied = copy(old_database, &new_database).map_err(|failure| failure.with_path(&self.path));
+        let copied =
+            copy(old_database, &new_database).map_err(|failure| failure.with_path(&self.path));
         let replaced =
             copied.and_then(|()| file::rename(&temp_path, &self.path).map_err(file_error));
         if let Err(error) = replaced {
@@ -65,23 +65,25 @@ fn temp_path_for(path: &Path) -> PathBuf {
 
 fn copy(from: &Database, to: &Database) -> Result<(), TransactionError> {
     let (read, write) = (from.begin_read()?, to.begin_write()?);
-    let mut copied = Vec::new();
-    let mut record = |name: String| copied.push(name);
-    record(copy_table(&read, &write, META)?);
-    record(copy_table(&read, &write, META_TEXT)?);
-    record(copy_table(&read, &write, HISTORY)?);
-    record(copy_table(&read, &write, BODIES)?);
-    record(copy_table(&read, &write, CONFLICTS)?);
-    record(copy_table(&read, &write, MEMBERS)?);
+    let mut copied_tables = vec![
+        copy_table(&read, &write, META)?,
+        copy_table(&read, &write, META_TEXT)?,
+        copy_table(&read, &write, HISTORY)?,
+        copy_table(&read, &write, BODIES)?,
+        copy_table(&read, &write, CONFLICTS)?,
+        copy_table(&read, &write, MEMBERS)?,
+    ];
     if read
         .list_tables()?
         .any(|table| is_attachments_table(&table))
     {
-        record(copy_table(&read, &write, ATTACHMENTS)?);
+        copied_tables.push(copy_table(&read, &write, ATTACHMENTS)?);
     }
     // Fail rather than lose a table that was added to the store but not to this list.
     let mut tables = read.list_tables()?;
-    if let Some(uncopied) = tables.find(|table| !copied.iter().any(|name| name == table.name())) {
+    if let Some(uncopied) =
+        tables.find(|table| !copied_tables.iter().any(|name| name == table.name()))
+    {
         let reason = format!("rewriting the store would lose table {}", uncopied.name());
         return Err(TransactionError::Disk(reason));
     }

@@ -8,6 +8,9 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
+/// A clock reading of zero, with which the generations count up from 1.
+const EPOCH_MS: i64 = 0;
+
 fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -44,12 +47,12 @@ fn data_survives_reopening() {
     let document = document(1, 1, "body");
     {
         let store = Store::open(&path).unwrap();
-        assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 1);
+        assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 1);
         assert_eq!(store.raise_term(Term(7)).unwrap(), Term(7));
         store.apply(DocumentKind::Spec, &put(&document)).unwrap();
     }
     let store = Store::open(&path).unwrap();
-    assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
+    assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
     assert_eq!(store.highest_term().unwrap(), Term(7));
     assert_eq!(
         store.raise_term(Term(3)).unwrap(),
@@ -204,7 +207,7 @@ fn damaged_store_never_returns_corrupt_data() {
         .collect();
     {
         let store = Store::open(&path).unwrap();
-        store.begin_generation(&node("a"), 0).unwrap();
+        store.begin_generation(&node("a"), EPOCH_MS).unwrap();
         for (number, body) in bodies.iter().enumerate() {
             let document = document(1, number as u64 + 1, body);
             store.apply(DocumentKind::Spec, &put(&document)).unwrap();
@@ -239,7 +242,8 @@ fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
         bytes.truncate(random.random_range(0..bytes.len()));
         return bytes;
     }
-    for _ in 0..1 << random.random_range(0..12) {
+    let flip_count = 1 << random.random_range(0..12);
+    for _ in 0..flip_count {
         let index = random.random_range(0..bytes.len());
         bytes[index] ^= 1 << random.random_range(0..8);
     }
@@ -250,10 +254,10 @@ fn damage(mut bytes: Vec<u8>, seed: u64) -> Vec<u8> {
 fn store_of_another_node_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
-    let error = store.begin_generation(&node("b"), 0).unwrap_err();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
+    let error = store.begin_generation(&node("b"), EPOCH_MS).unwrap_err();
     assert!(matches!(error, StoreError::OtherNode { .. }), "{error}");
-    assert_eq!(store.begin_generation(&node("a"), 0).unwrap(), 2);
+    assert_eq!(store.begin_generation(&node("a"), EPOCH_MS).unwrap(), 2);
 }
 
 /// The clock keeps generations increasing if the store is lost, and the store does if the clock is set back.
@@ -362,14 +366,8 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     let kind = DocumentKind::Spec;
     let file_count = |store: &Store| store.attachment_lengths().unwrap().len();
     assert_eq!(file_count(&store), 0);
-    let digests = |names: &[&str]| {
-        names
-            .iter()
-            .map(|name| Digest::of(name.as_bytes()))
-            .collect()
-    };
-    let (old_digests, new_digests): (Vec<_>, Vec<_>) =
-        (digests(&["map", "page"]), digests(&["map", "new"]));
+    let page_digest = Digest::of(b"page");
+    let third_revision_digests = [Digest::of(b"map"), Digest::of(b"new")];
     let (first, second, third) = (
         with_attachments(1, &["map", "page"]),
         with_attachments(2, &["map", "page"]),
@@ -380,7 +378,7 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
     }
     assert_eq!(file_count(&store), 3);
     assert_eq!(
-        store.attachment(old_digests[1]).unwrap().as_deref(),
+        store.attachment(page_digest).unwrap().as_deref(),
         Some("page")
     );
 
@@ -406,11 +404,11 @@ fn attached_files_are_deduplicated_and_garbage_collected() {
         ..StoreChange::default()
     };
     store.apply(kind, &evict).unwrap();
-    assert_eq!(store.attachment(old_digests[1]).unwrap(), None);
+    assert_eq!(store.attachment(page_digest).unwrap(), None);
     store.rewrite().unwrap();
     drop(store);
     let store = Store::open(&path).unwrap();
-    for digest in new_digests {
+    for digest in third_revision_digests {
         assert!(store.attachment(digest).unwrap().is_some(), "{digest}");
     }
     assert_eq!(file_count(&store), 2);
@@ -429,7 +427,7 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         directory.path().join("aside"),
     );
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     store.promise(Term(4), &node("b")).unwrap();
     simulate_disk_error(&store);
     // Simulate an unmounted disk.
@@ -444,11 +442,12 @@ fn missing_store_is_not_recreated_after_a_disk_error() {
         Term(4),
         "the cached term remains available"
     );
-    // Another store appears at the path: first one without an owner, as beneath a mount point, then the store of node
-    // `c`.
+    // Other stores appear at the path: one without an owner, as beneath a mount point, then that of node `c`.
     for owner in [None, Some("c")] {
         let other = Store::open(&path).unwrap();
-        owner.map(|owner| other.begin_generation(&node(owner), 9).unwrap());
+        if let Some(owner) = owner {
+            other.begin_generation(&node(owner), 9).unwrap();
+        }
         drop(other);
         let error = store.promise(Term(4), &node("c")).unwrap_err();
         assert!(matches!(&error, StoreError::Replaced { .. }), "{error}");
@@ -472,11 +471,11 @@ fn outdated_copy_is_rejected_on_reopening() {
         copy
     };
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     drop(store);
     let earlier_run = copy("earlier run");
     let store = Store::open(&path).unwrap();
-    store.begin_generation(&node("a"), 0).unwrap();
+    store.begin_generation(&node("a"), EPOCH_MS).unwrap();
     simulate_disk_error(&store);
     let earlier_term = copy("earlier term");
     store.raise_term(Term(2)).unwrap();

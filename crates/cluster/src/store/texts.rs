@@ -95,13 +95,15 @@ pub(super) fn sweep(
     for entry in transaction.open_table(HISTORY)?.iter()? {
         let (key, record) = entry?;
         if let Some(header) = serde_json::from_str::<HistoryRecord>(record.value())?.header {
-            spare_referenced(key.value().0, &header)?;
+            let (kind, ..) = key.value();
+            spare_referenced(kind, &header)?;
         }
     }
     for entry in transaction.open_table(CONFLICTS)?.iter()? {
         let (key, conflict) = entry?;
         let conflict: Conflict = serde_json::from_str(conflict.value())?;
-        spare_referenced(key.value().0, &conflict.header)?;
+        let (kind, ..) = key.value();
+        spare_referenced(kind, &conflict.header)?;
     }
     let mut table = transaction.open_table(ATTACHMENTS)?;
     for digest in candidates {

@@ -2,8 +2,8 @@
 //!
 //! A node considers its leader unreachable if the leader's port refuses connections, or if the connection is down and
 //! no heartbeats arrive through other nodes. The node then asks its peers which leader they can reach. If a quorum can
-//! reach no leader and promises the next term to the node, the node claims that term. Otherwise it keeps following the
-//! old leader.
+//! reach no leader and promises the next term to the node, the node claims that term. A node that alone has lost the
+//! leader keeps following it.
 //!
 //! Agents up to 0.2.0 do not support the query. Without enough responses, the election delay in [`crate::leadership`]
 //! applies.
@@ -28,7 +28,13 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 pub(crate) struct SuccessionTimer {
     leaderless_since: Option<Instant>,
     is_attempt_running: bool,
-    retry: Option<(Instant, Backoff)>,
+    retry: Option<Retry>,
+}
+
+#[derive(Debug)]
+struct Retry {
+    not_before: Instant,
+    backoff: Backoff,
 }
 
 impl SuccessionTimer {
@@ -45,10 +51,9 @@ impl SuccessionTimer {
     pub(crate) fn should_start(&mut self, now: Instant, nodes_ahead: u32, timing: &Timing) -> bool {
         let since = *self.leaderless_since.get_or_insert(now);
         let staggered_start = since + timing.succession_stagger.saturating_mul(nodes_ahead);
-        let earliest = self
-            .retry
-            .as_ref()
-            .map_or(staggered_start, |(retry_at, _)| staggered_start.max(*retry_at));
+        let earliest = self.retry.as_ref().map_or(staggered_start, |retry| {
+            staggered_start.max(retry.not_before)
+        });
         if self.is_attempt_running || now < earliest {
             return false;
         }
@@ -59,15 +64,16 @@ impl SuccessionTimer {
     /// Records the end of an attempt, and returns the backoff before the next one.
     pub(crate) fn on_attempt_finished(&mut self, now: Instant, timing: &Timing) -> Duration {
         self.is_attempt_running = false;
-        let first = (now, Backoff::new(INITIAL_BACKOFF, timing.election_delay));
-        let (retry_at, backoff) = self.retry.get_or_insert(first);
-        let delay = backoff.next_delay();
-        *retry_at = now + delay;
+        let retry = self.retry.get_or_insert_with(|| Retry {
+            not_before: now,
+            backoff: Backoff::new(INITIAL_BACKOFF, timing.election_delay),
+        });
+        let delay = retry.backoff.next_delay();
+        retry.not_before = now + delay;
         delay
     }
 
-    /// Returns whether the leader has been unreachable for so long that, if it had really failed, peers would have
-    /// noticed.
+    /// Returns whether the leader has been unreachable for so long that peers would have noticed a real failure.
     pub(crate) fn is_persistent(&self, now: Instant, timing: &Timing) -> bool {
         self.leaderless_since
             .is_some_and(|since| now.saturating_duration_since(since) >= timing.succession_stagger)

@@ -120,10 +120,14 @@ impl Succession {
         let Some(vote) = &mut self.vote else {
             return SuccessionAction::Wait;
         };
-        match vote.record(from, has_promised).then(|| vote.outcome()) {
-            Some(Some(true)) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
-            Some(Some(false)) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),
-            Some(None) | None => SuccessionAction::Wait,
+        let was_pending = vote.record(from, has_promised);
+        if !was_pending {
+            return SuccessionAction::Wait;
+        }
+        match vote.outcome() {
+            Some(true) => SuccessionAction::Finish(SuccessionOutcome::Elected(vote.term())),
+            Some(false) => SuccessionAction::Finish(SuccessionOutcome::NoQuorum),
+            None => SuccessionAction::Wait,
         }
     }
 }

@@ -12,6 +12,11 @@ use crate::leadership::Role;
 use crate::store::Store;
 use crate::view::{LeadershipStatus, Liveness, Member};
 
+const HISTORY_LIMIT: usize = 10;
+const PROMISED: bool = true;
+const REJECTED: bool = false;
+const NO_LEADER: Option<NodeId> = None;
+
 fn id(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -44,7 +49,7 @@ fn view() -> Arc<View> {
 fn documents() -> (TempDir, Documents) {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
+    let documents = Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap();
     documents.raise_term(Term(4)).unwrap();
     (directory, documents)
 }
@@ -55,10 +60,10 @@ fn leaderless_quorum_elects_the_candidate() {
     let mut succession = Succession::begin(&id("a"), &view());
     assert_eq!(succession.peers(), ["b", "c", "d"].map(id));
     assert_eq!(
-        succession.on_leader_response(&id("b"), Ok(None)),
+        succession.on_leader_response(&id("b"), Ok(NO_LEADER)),
         SuccessionAction::Wait
     );
-    let action = succession.on_leader_response(&id("d"), Ok(None));
+    let action = succession.on_leader_response(&id("d"), Ok(NO_LEADER));
     assert_eq!(
         action,
         SuccessionAction::RequestPromises(vec![id("b"), id("d")])
@@ -70,20 +75,19 @@ fn leaderless_quorum_elects_the_candidate() {
         "responses are ignored once the vote has started"
     );
     assert_eq!(
-        succession.on_promise(&id("b"), true),
+        succession.on_promise(&id("b"), PROMISED),
         SuccessionAction::Wait
     );
     assert_eq!(
-        succession.on_promise(&id("b"), true),
+        succession.on_promise(&id("b"), PROMISED),
         SuccessionAction::Wait,
         "a duplicate promise is ignored"
     );
     assert_eq!(
-        succession.on_promise(&id("d"), true),
+        succession.on_promise(&id("d"), PROMISED),
         SuccessionAction::Finish(SuccessionOutcome::Elected(Term(5)))
     );
-    // Term 5 is now promised to `a` itself, so the `heads` handler rejects a rival's request for it and returns a
-    // higher term.
+    // Node `a` has promised term 5 to itself, so it rejects a rival's request (the `heads` RPC) with a higher term.
     let rival = handlers::heads(&documents, &id("b"), Term(5));
     assert!(
         matches!(rival, Err(HandlerError::LaterTerm(Term(6)))),
@@ -99,7 +103,7 @@ fn isolated_node_learns_that_the_leader_is_reachable() {
         SuccessionAction::Wait
     );
     assert_eq!(
-        succession.on_leader_response(&id("c"), Ok(None)),
+        succession.on_leader_response(&id("c"), Ok(NO_LEADER)),
         SuccessionAction::Wait
     );
     let old_agent_response = Err(PeerCallError::Failed("Unimplemented".to_owned()));
@@ -113,15 +117,15 @@ fn isolated_node_learns_that_the_leader_is_reachable() {
 fn attempt_fails_without_enough_promises() {
     let (_directory, documents) = documents();
     let mut succession = Succession::begin(&id("a"), &view());
-    succession.on_leader_response(&id("b"), Ok(None));
-    succession.on_leader_response(&id("c"), Ok(None));
+    succession.on_leader_response(&id("b"), Ok(NO_LEADER));
+    succession.on_leader_response(&id("c"), Ok(NO_LEADER));
     succession.start_vote(&documents).unwrap();
     assert_eq!(
-        succession.on_promise(&id("b"), true),
+        succession.on_promise(&id("b"), PROMISED),
         SuccessionAction::Wait
     );
     assert_eq!(
-        succession.on_promise(&id("c"), false),
+        succession.on_promise(&id("c"), REJECTED),
         SuccessionAction::Finish(SuccessionOutcome::NoQuorum)
     );
 }

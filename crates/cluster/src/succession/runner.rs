@@ -29,8 +29,7 @@ pub(crate) struct SuccessionRunner {
 }
 
 impl SuccessionRunner {
-    /// Runs one attempt, waits for the backoff if it failed, and then wakes the cluster's main loop to act on the
-    /// outcome.
+    /// Runs one attempt, waits for the backoff if it failed, and then wakes the cluster's main loop.
     pub(crate) async fn attempt(self, view: Arc<View>) {
         let outcome = self
             .query_leaders(Succession::begin(&self.local_id, &view))

@@ -1,5 +1,4 @@
-//! The state machine of one write. Each [`WriteStep`] names the caller's next action and the method that receives its
-//! result.
+//! The state machine of one write. Each [`WriteStep`] names the next action and the method that takes its result.
 //!
 //! Before its first write in a term, the leader asks a quorum for their newest revisions (their *heads*), and for their
 //! promises to reject other leaders of the same or earlier terms. It fetches any newer revision, appends its own, and
@@ -104,8 +103,7 @@ impl PendingWrite {
         self.request.kind
     }
 
-    /// Decides the next step from the peers' responses to [`WriteStep::RequestHeads`]. Other fleets' revisions are
-    /// ignored.
+    /// Decides the next step from the responses to [`WriteStep::RequestHeads`], ignoring other fleets' revisions.
     pub fn on_heads(
         &self,
         documents: &Documents,
@@ -201,8 +199,7 @@ impl PendingWrite {
                 self.build_revision(newest, fleet_id)
             })
         };
-        // Check the promise again: this node may have promised a later term to another leader since its view was
-        // refreshed.
+        // Check again, because this node may have made a promise to another leader since its view was refreshed.
         match documents.with_promise((&self.local_id, self.term), append)? {
             Ok(appended) => appended,
             Err(later) => {
@@ -274,8 +271,7 @@ impl PendingWrite {
         }
     }
 
-    /// Persists the fleet ID from the header of the written spec as this node's own, once a quorum has stored that
-    /// spec.
+    /// Persists the written spec's fleet ID as this node's own, once a quorum has stored that spec.
     ///
     /// # Errors
     /// Fails if the store cannot be written. The next spec write retries.

@@ -13,6 +13,14 @@ use crate::view::{LeadershipStatus, Liveness, Member};
 /// An arbitrary random number, from which a write may generate the fleet ID.
 const ENTROPY: u128 = 1 << 64;
 
+const HISTORY_LIMIT: usize = 10;
+const FORCED: bool = true;
+const UNFORCED: bool = false;
+
+fn still_leads(_: Term) -> bool {
+    true
+}
+
 fn local_id() -> NodeId {
     NodeId::new("a").unwrap()
 }
@@ -58,27 +66,28 @@ fn begin_as(leader: &NodeId, view: &Arc<View>) -> PendingWrite {
         force: false,
         attachments: Attachments::default(),
     };
-    PendingWrite::begin(leader, request, view, None, 0)
-        .unwrap()
-        .0
+    let (prepared_term, now_ms) = (None, 0);
+    let (write, _first_step) =
+        PendingWrite::begin(leader, request, view, prepared_term, now_ms).unwrap();
+    write
 }
 
 #[test]
 fn leader_cannot_write_after_promising_a_later_term() {
     let directory = tempfile::tempdir().unwrap();
     let store = Store::open(directory.path().join("state.redb")).unwrap();
-    let documents = Documents::load(store, Clock::system(), 10, Arc::default()).unwrap();
+    let documents = Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap();
     documents.raise_term(Term(5)).unwrap();
     let view = single_node_view(Term(5));
     let other = NodeId::new("n9").unwrap();
     let (first, second) = (begin(&view), begin(&view));
-    assert!(first.append(&documents, ENTROPY, |_| true).is_ok());
+    assert!(first.append(&documents, ENTROPY, still_leads).is_ok());
     // This node promises term 6 to another leader, which sees the first write and will build on it.
     assert_eq!(
         handlers::heads(&documents, &other, Term(6)).unwrap().len(),
         1
     );
-    let late = second.append(&documents, ENTROPY, |_| true);
+    let late = second.append(&documents, ENTROPY, still_leads);
     assert!(matches!(late, Err(WriteError::Superseded)), "{late:?}");
     assert_eq!(documents.history(DocumentKind::Spec).unwrap().len(), 1);
     let stale = handlers::heads(&documents, &local_id(), Term(5));
@@ -92,14 +101,14 @@ fn term_is_promised_to_one_leader_across_restarts() {
     let other = NodeId::new("n9").unwrap();
     let load = || {
         let store = Store::open(&path).unwrap();
-        Documents::load(store, Clock::system(), 10, Arc::default()).unwrap()
+        Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap()
     };
     let documents = load();
     assert!(handlers::heads(&documents, &other, Term(5)).is_ok());
     drop(documents);
     let documents = load();
     let write = begin(&single_node_view(Term(5)));
-    let result = write.append(&documents, ENTROPY, |_| true);
+    let result = write.append(&documents, ENTROPY, still_leads);
     assert!(matches!(result, Err(WriteError::Superseded)), "{result:?}");
     // Term 5 belongs to the other leader, so this node raises its term and can lead only a later one.
     assert_eq!(documents.highest_term().unwrap(), Term(6));
@@ -121,7 +130,7 @@ fn leader_of(id: &NodeId, term: Term) -> Leader<'_> {
 
 fn open(directory: &tempfile::TempDir, name: &str) -> Documents {
     let store = Store::open(directory.path().join(name)).unwrap();
-    Documents::load(store, Clock::system(), 10, Arc::default()).unwrap()
+    Documents::load(store, Clock::system(), HISTORY_LIMIT, Arc::default()).unwrap()
 }
 
 #[test]
@@ -132,7 +141,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     let names = ["a", "b", "c"];
     // The leader of term 1 writes, but its push reaches no peer.
     let first_view = fleet_view(&names, Term(1));
-    let first = begin(&first_view).append(&a, ENTROPY, |_| true).unwrap();
+    let first = begin(&first_view).append(&a, ENTROPY, still_leads).unwrap();
     // `b` and `c` promise term 2 to `b`. Only afterwards does `c` fetch the write from `a`, so `b` never sees it.
     for documents in [&b, &c] {
         assert!(
@@ -149,7 +158,7 @@ fn revision_fetched_by_a_majority_is_not_committed() {
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
     // The later leader's write wins, and the first write becomes a conflict on the nodes that have it.
     let later = begin_as(&id("b"), &fleet_view(&names, Term(2)));
-    let later = later.append(&b, ENTROPY, |_| true).unwrap();
+    let later = later.append(&b, ENTROPY, still_leads).unwrap();
     let stored = handlers::store(&c, leader_of(&id("b"), Term(2)), (*later).clone(), &[]).unwrap();
     assert_eq!(stored, crate::documents::AdoptOutcome::Adopted { lost: 1 });
     assert!(c.is_conflict(DocumentKind::Spec, first.revision_id()));
@@ -163,10 +172,13 @@ fn revision_in_history_is_served_with_the_nodes_current_fleet_id() {
     let directory = tempfile::tempdir().unwrap();
     let [a, b] = ["a", "b"].map(|name| open(&directory, name));
     let (local_fleet_id, foreign_fleet_id) = (FleetId::generate(3, 0), FleetId::generate(1, 0));
-    let foreign = begin(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, |_| true);
+    let foreign = begin(&fleet_view(&["a", "b"], Term(1))).append(&a, ENTROPY, still_leads);
     let foreign = (*foreign.unwrap()).clone().with_fleet_id(foreign_fleet_id);
     let serving_node = open(&directory, "other");
-    serving_node.adopt(foreign.clone(), &[], true).unwrap();
+    let is_full_ancestry = true;
+    serving_node
+        .adopt(foreign.clone(), &[], is_full_ancestry)
+        .unwrap();
     for documents in [&serving_node, &b] {
         documents.set_fleet_id(Some(local_fleet_id)).unwrap();
     }
@@ -186,7 +198,7 @@ fn implausible_term_is_neither_promised_nor_learned() {
         matches!(promised, Err(HandlerError::Invalid(_))),
         "{promised:?}"
     );
-    let pushed = begin(&single_node_view(Term(8))).append(&documents, 0, |_| true);
+    let pushed = begin(&single_node_view(Term(8))).append(&documents, 0, still_leads);
     let document = (*pushed.unwrap()).clone();
     let stored = handlers::store(&documents, leader_of(&forger, implausible), document, &[]);
     assert!(
@@ -226,26 +238,34 @@ fn fleet_id_is_committed_by_a_quorum_write() {
     let write = |view: &Arc<View>, force| {
         let mut write = begin(view);
         write.request.force = force;
-        let document = write.append(&documents, ENTROPY, |_| true).unwrap();
+        let document = write.append(&documents, ENTROPY, still_leads).unwrap();
         (write, document)
+    };
+    let fleet_id_of_write = |view: &Arc<View>, force| {
+        let (_, document) = write(view, force);
+        document.header().origin
     };
     let (upgraded, mixed) = (
         with_fleet_id_support(&names, &[]),
         with_fleet_id_support(&names, &["c"]),
     );
-    assert_eq!(write(&mixed, false).1.header().origin, None);
-    assert_eq!(write(&upgraded, true).1.header().origin, None, "a forced write does not generate a fleet ID");
-    let (first, document) = write(&upgraded, false);
+    assert_eq!(fleet_id_of_write(&mixed, UNFORCED), None);
+    assert_eq!(
+        fleet_id_of_write(&upgraded, FORCED),
+        None,
+        "a forced write does not generate a fleet ID"
+    );
+    let (first, document) = write(&upgraded, UNFORCED);
     let generated = document.header().origin;
     assert!(generated.is_some());
     // The ID takes effect once a quorum has it, and no other ID is generated in the meantime.
     let uncommitted = first.finish(&document, &upgraded, Vec::new());
     first.commit_fleet_id(&documents, &uncommitted).unwrap();
     assert_eq!(documents.fleet_id(), None);
-    let (second, document) = write(&upgraded, false);
+    let (second, document) = write(&upgraded, UNFORCED);
     assert_eq!(document.header().origin, generated);
     let committed = second.finish(&document, &upgraded, vec![NodeId::new("b").unwrap()]);
     second.commit_fleet_id(&documents, &committed).unwrap();
     assert_eq!(documents.fleet_id(), generated);
-    assert_eq!(write(&mixed, true).1.header().origin, generated);
+    assert_eq!(fleet_id_of_write(&mixed, FORCED), generated);
 }

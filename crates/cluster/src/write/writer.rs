@@ -37,11 +37,16 @@ pub(crate) struct Writer {
     pub(crate) links: Arc<Links>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) push_timeout: Duration,
-    /// For each document, the term in which a quorum's promises were last collected. The lock also serializes its
-    /// writes.
+    /// For each document, the term in which promises were last collected. The lock also serializes its writes.
     pub(crate) prepared_terms: [Mutex<Option<Term>>; DocumentKind::ALL.len()],
-    /// For each document, the last revision written by this node and the nodes that acknowledged it.
-    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, (RevisionId, Vec<NodeId>)>>,
+    pub(crate) acknowledged: parking_lot::Mutex<BTreeMap<DocumentKind, LastWrite>>,
+}
+
+/// The last revision of a document that this node wrote, and the nodes that acknowledged it.
+#[derive(Debug)]
+pub(crate) struct LastWrite {
+    revision_id: RevisionId,
+    stored_by: Vec<NodeId>,
 }
 
 impl Writer {
@@ -184,8 +189,10 @@ impl Writer {
         let acknowledged = self.acknowledged.lock();
         let acknowledged = acknowledged
             .get(&kind)
-            .filter(|(last, _)| *last == revision_id);
-        let nodes = acknowledged.iter().flat_map(|(_, nodes)| nodes);
+            .filter(|last_write| last_write.revision_id == revision_id);
+        let nodes = acknowledged
+            .iter()
+            .flat_map(|last_write| &last_write.stored_by);
         let nodes = nodes.filter(|id| view.member(id).is_some()).cloned();
         replication_status(&view, &nodes.collect(), &head_holders)
     }
@@ -263,8 +270,11 @@ impl Writer {
             .filter_map(|id| {
                 let (peer, document) = (self.peer(&id)?, Arc::clone(document));
                 let push = Push::new(Arc::clone(&ancestry));
-                let leader = (write.term(), self.documents.fleet_id());
-                Some(async move { (push_to(peer, &id, leader, &document, push).await, id) })
+                let (term, fleet_id) = (write.term(), self.documents.fleet_id());
+                Some(async move {
+                    let status = push_to(peer, &id, term, fleet_id, &document, push).await;
+                    (status, id)
+                })
             })
             .collect();
         let mut stored = Vec::new();
@@ -280,7 +290,10 @@ impl Writer {
         let receipt = write.finish(document, &view, stored);
         self.acknowledged.lock().insert(
             document.kind(),
-            (document.revision_id(), receipt.stored_by.clone()),
+            LastWrite {
+                revision_id: document.revision_id(),
+                stored_by: receipt.stored_by.clone(),
+            },
         );
         receipt
     }
@@ -289,12 +302,15 @@ impl Writer {
 async fn push_to(
     mut peer: PeerHandle,
     id: &NodeId,
-    leader: (Term, Option<FleetId>),
+    term: Term,
+    fleet_id: Option<FleetId>,
     document: &Document,
     mut push: Push,
 ) -> PushStatus {
     loop {
-        let response = peer.store(leader, document, push.ancestry()).await;
+        let response = peer
+            .store((term, fleet_id), document, push.ancestry())
+            .await;
         match push.on_response(&response) {
             PushStatus::Retry => {}
             status => {

@@ -7,6 +7,8 @@ use hafleet_model::{Digest, DocumentKind, NodeId};
 
 use crate::support::{Fleet, Node, spec_request};
 
+const MIB: usize = 1024 * 1024;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_on_one_leader_and_store_its_writes() {
     let fleet = Fleet::launch(3).await;
@@ -130,8 +132,7 @@ async fn write_without_quorum_requires_force() {
         .await;
     let status = status_of(&survivor.cluster, short_wait).await;
     assert_eq!((status.nodes.len(), status.is_committed), (2, false));
-    // `ensure_committed` writes the same body again. A quorum acknowledges the new revision, which also commits its
-    // parent.
+    // `ensure_committed` writes the same body again. Committing the new revision also commits its parent.
     let confirmed = survivor
         .cluster
         .ensure_committed(&newest, "ada", short_wait)
@@ -159,8 +160,7 @@ fn forced(body: &str) -> WriteRequest {
     }
 }
 
-/// Forks the history: `left` writes "left" and is killed, then `right` starts and writes "right". `left` is then
-/// restarted.
+/// Forks the history: `left` writes "left" and is killed, `right` starts and writes "right", and `left` restarts.
 async fn write_divergently(
     fleet: &mut Fleet,
     [left, right]: [&NodeId; 2],
@@ -228,7 +228,7 @@ async fn divergent_writes_converge_with_one_conflict() {
 async fn large_document_replicates_and_oversized_one_is_rejected() {
     let fleet = Fleet::launch(2).await;
     let leader = fleet.wait_for_leader().await;
-    let receipt = leader.write(&"x".repeat(8 * 1024 * 1024)).await;
+    let receipt = leader.write(&"x".repeat(8 * MIB)).await;
     assert_eq!(receipt.stored_by.len(), 2);
     let too_large = "x".repeat(hafleet_cluster::MAX_BODY_LEN + 1);
     let receipt = leader.cluster.write(spec_request(&too_large, Expect::Any));
@@ -252,7 +252,8 @@ fn write_with_attachments(body: &str, contents: &[&str]) -> WriteRequest {
 async fn attached_files_replicate_with_the_spec() {
     let mut fleet = Fleet::launch(3).await;
     let (leader, followers) = fleet.wait_for_leader_and_followers().await;
-    let (map, page) = ("a b\n".repeat(1 << 18), "x".repeat(1 << 20));
+    let map = "a b\n".repeat(MIB / 4);
+    let page = "x".repeat(MIB);
     let offline = &followers[0];
     let leader_cluster = &fleet.node(&leader).cluster;
     let receipt = leader_cluster
@@ -281,14 +282,14 @@ async fn attached_files_replicate_with_the_spec() {
     let restarted = fleet.node(offline);
     restarted.wait_for_spec("two").await;
     assert!(has_attachments(restarted, &[&map, "new"]));
-    let first = restarted.cluster.history(DocumentKind::Spec).unwrap();
-    let first = first.last().unwrap().stamp.revision;
-    let first = restarted
+    let newest_first = restarted.cluster.history(DocumentKind::Spec).unwrap();
+    let oldest_revision = newest_first.last().unwrap().stamp.revision;
+    let oldest = restarted
         .cluster
-        .revision(DocumentKind::Spec, first)
+        .revision(DocumentKind::Spec, oldest_revision)
         .unwrap();
     assert_eq!(
-        first.unwrap().missing_attachments(),
+        oldest.unwrap().missing_attachments(),
         [],
         "the older revision has its files too"
     );

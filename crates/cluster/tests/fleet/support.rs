@@ -179,7 +179,8 @@ impl Fleet {
     /// Prepares `count` nodes that use each other as seeds, without starting them.
     pub(crate) async fn stopped(count: usize) -> Self {
         let timing = Timing::from_interval(Duration::from_millis(100));
-        Self::prepare(count, timing).await.0
+        let (fleet, _listeners) = Self::prepare(count, timing).await;
+        fleet
     }
 
     async fn prepare(count: usize, timing: Timing) -> (Self, Vec<(NodeId, TcpListener)>) {

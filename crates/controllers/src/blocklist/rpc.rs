@@ -73,7 +73,8 @@ pub async fn block(
                     .iter()
                     .map(|network| (*network, provenance.clone())),
             );
-            Ok(true)
+            let has_changed = true;
+            Ok(has_changed)
         })
         .await
 }
@@ -95,8 +96,7 @@ pub async fn unblock(
             }
             // Fail if another block still covers some of the unblocked addresses.
             let mut overlapping = networks.iter().filter_map(|network| {
-                // Networks are sorted by their first address, so a narrower block within `network` would be the next
-                // entry.
+                // Blocks are sorted by first address, so a narrower block within `network` would come next.
                 let narrower = blocked.range(network..).next().map(|(other, _)| *other);
                 let narrower = narrower.filter(|other| other.overlaps(network));
                 let wider = network
@@ -208,7 +208,8 @@ impl BlocklistHandle {
                 .map_err(|error| too_many_blocks(&error))?;
             Ok(Some(Draft::new(blocks.body(), comment.clone())))
         };
-        let (lock, mut latest) = (cache.lock().await, None);
+        let lock = cache.lock().await;
+        let mut latest = None;
         let written = cache.update(Author::from_intent(intent), |current| {
             latest = current;
             ready(draft(latest.as_deref()))

@@ -9,6 +9,9 @@ use hafleet_discovery::{
     Address, AddressKind, DiscoveredServer, Readiness, SkippedItem, SourceError, SourceResponse,
 };
 
+/// The number of characters of a container ID that an error message shows.
+const MAX_SHOWN_ID_CHARS: usize = 80;
+
 /// An invalid field in a node's container report.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {field} in container {id:?}")]
@@ -36,13 +39,16 @@ pub(super) fn encode_skipped(item: SkippedItem) -> v1::LeftOut {
 }
 
 fn encode_server(server: DiscoveredServer) -> v1::FoundServer {
-    let addresses = server.addresses.into_iter().map(|address| v1::FoundAddress {
-        ip: address.ip.to_string(),
-        network: match address.kind {
-            AddressKind::Network(network) => network,
-            AddressKind::Private | AddressKind::Public | AddressKind::Ipv6 => String::new(),
-        },
-    });
+    let addresses = server
+        .addresses
+        .into_iter()
+        .map(|address| v1::FoundAddress {
+            ip: address.ip.to_string(),
+            network: match address.kind {
+                AddressKind::Network(network) => network,
+                AddressKind::Private | AddressKind::Public | AddressKind::Ipv6 => String::new(),
+            },
+        });
     v1::FoundServer {
         id: server.id,
         addresses: addresses.collect(),
@@ -82,7 +88,7 @@ pub fn decode_report(
 fn decode_server(server: v1::FoundServer) -> Result<DiscoveredServer, InvalidContainerError> {
     let invalid = |field| InvalidContainerError {
         field,
-        id: server.id.chars().take(80).collect(),
+        id: server.id.chars().take(MAX_SHOWN_ID_CHARS).collect(),
     };
     let to_u16 = |field, number: Option<u32>| {
         let converted = number.map(u16::try_from).transpose();
@@ -138,10 +144,10 @@ mod tests {
         };
         let decoded = decode_report(encode_report(Ok(response.clone())), "n1").unwrap();
         assert_eq!(decoded, Ok(response));
-        let error = decode_report(Said::Error("it is down".into()), "n1").unwrap();
+        let error = decode_report(Said::Error("connection refused".into()), "n1").unwrap();
         let message = error.unwrap_err().to_string();
         assert!(
-            message.contains("n1") && message.contains("it is down"),
+            message.contains("n1") && message.contains("connection refused"),
             "{message}"
         );
     }
@@ -159,7 +165,7 @@ mod tests {
         };
         assert!(decode(port).unwrap_err().to_string().contains("port"));
         let address = v1::FoundAddress {
-            ip: "here".into(),
+            ip: "not an IP address".into(),
             network: String::new(),
         };
         let addresses = v1::FoundServer {

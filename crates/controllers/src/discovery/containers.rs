@@ -27,12 +27,23 @@ pub struct ContainersLoop {
     handle: DiscoveryHandle,
     view: watch::Receiver<Arc<View>>,
     readings: watch::Receiver<Option<SourceUpdate>>,
-    last_sent: Option<(Leader, u64)>,
+    last_sent: Option<Delivery>,
     /// Stops the Docker source when dropped.
     _stop: DropGuard,
 }
 
-type Leader = (NodeId, Term);
+#[derive(PartialEq, Eq)]
+struct Leader {
+    id: NodeId,
+    term: Term,
+}
+
+/// Identifies a delivered report. A new leader, term or Docker update requires another delivery.
+#[derive(PartialEq, Eq)]
+struct Delivery {
+    leader: Leader,
+    update_number: u64,
+}
 
 impl ContainersLoop {
     /// Starts watching `engine`. Must be called within a tokio runtime.
@@ -54,15 +65,17 @@ impl ContainersLoop {
 }
 
 fn leader(view: &View) -> Option<Leader> {
-    let leader = view.leadership.leader.clone()?;
-    Some((leader, view.leadership.term))
+    Some(Leader {
+        id: view.leadership.leader.clone()?,
+        term: view.leadership.term,
+    })
 }
 
 impl Reconcile for ContainersLoop {
     const NAME: &'static str = "containers";
 
     async fn changed(&mut self) {
-        let last_leader = self.last_sent.as_ref().map(|(leader, _)| leader);
+        let last_leader = self.last_sent.as_ref().map(|delivery| &delivery.leader);
         let view = &mut self.view;
         let leader_changed = async {
             while view.changed().await.is_ok() {
@@ -88,11 +101,14 @@ impl Reconcile for ContainersLoop {
         let Some(update) = update else {
             return Outcome::Idle("no response from the Docker engine yet");
         };
-        let delivery = (leader, update.count);
+        let delivery = Delivery {
+            leader,
+            update_number: update.count,
+        };
         if self.last_sent.as_ref() == Some(&delivery) {
             return Outcome::Done;
         }
-        let (leader, _) = &delivery.0;
+        let leader = &delivery.leader.id;
         if *leader == self.node {
             let (node, result) = (self.node.clone(), update.result);
             self.handle.send(DiscoveryRequest::Publish { node, result });
