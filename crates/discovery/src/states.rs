@@ -65,7 +65,7 @@ impl SourceState {
 }
 
 fn diff(before: &SourceResponse, after: &SourceResponse, at: Instant) -> Option<Change> {
-    let (old, new) = (items(before), items(after));
+    let (old, new) = (items_by_key(before), items_by_key(after));
     let added = new.keys().filter(|key| !old.contains_key(*key)).count();
     let removed = old.keys().filter(|key| !new.contains_key(*key)).count();
     let modified = new
@@ -87,13 +87,23 @@ enum Item<'a> {
     Service(&'a Service),
 }
 
-/// Indexes the items of a response by name.
-fn items(response: &SourceResponse) -> BTreeMap<(bool, &str), Item<'_>> {
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum ItemKey<'a> {
+    Server(&'a str),
+    Service(&'a str),
+}
+
+fn items_by_key(response: &SourceResponse) -> BTreeMap<ItemKey<'_>, Item<'_>> {
     let servers = response.servers.iter();
-    let servers = servers.map(|server| ((false, server.id.as_str()), Item::Server(server)));
+    let servers = servers.map(|server| (ItemKey::Server(server.id.as_str()), Item::Server(server)));
     let mut items: BTreeMap<_, _> = servers.collect();
     let services = response.services.iter();
-    items.extend(services.map(|service| ((true, service.name.as_str()), Item::Service(service))));
+    items.extend(services.map(|service| {
+        (
+            ItemKey::Service(service.name.as_str()),
+            Item::Service(service),
+        )
+    }));
     items
 }
 

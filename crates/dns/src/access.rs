@@ -8,6 +8,8 @@ use crate::fence::Ownership;
 use crate::provider::{Change, ProviderError, ZoneLookup};
 use crate::record::{RecordSet, RecordType};
 
+const ARBITRARY_TTL: u32 = 60;
+
 /// Checks that this node can read the zone of `published` and may write to it.
 ///
 /// No provider has a dry run, so this function tries to delete an ownership record (see `fence`) with a value that
@@ -23,7 +25,7 @@ pub async fn check_access(
     provider.records_at(&BTreeSet::new()).await?;
     let name = Ownership::record_name(&published.name);
     let value = "\"hafleet permission check\"".to_owned();
-    let nonexistent_record = RecordSet::simple(&name, RecordType::Txt, 60, [value]);
+    let nonexistent_record = RecordSet::simple(&name, RecordType::Txt, ARBITRARY_TTL, [value]);
     match provider.change(&[Change::Delete(nonexistent_record)]).await {
         Ok(_) | Err(ProviderError::Rejected { .. }) => Ok(()),
         Err(error) => Err(error),

@@ -17,7 +17,12 @@ pub struct NameCapacity {
 }
 
 /// The scope of one limit. Each address family is counted separately, and so is each record set that nodes share.
-type Bucket = (bool, Option<&'static str>);
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Bucket {
+    is_ipv4: bool,
+    /// The label of the set that nodes share, or `None` if each node has its own set.
+    shared_set: Option<&'static str>,
+}
 
 /// Removes the nodes that exceed `capacity` from `selection` and returns them.
 ///
@@ -42,7 +47,7 @@ pub fn enforce_capacity(
     let mut excluded = Vec::new();
     for id in already_published.into_iter().chain(new).chain(draining) {
         let required = required_capacity(published, nodes, &id);
-        let limit = |bucket: &Bucket| match bucket.1 {
+        let limit = |bucket: &Bucket| match bucket.shared_set {
             Some(_) => capacity.max_values,
             None => capacity.max_sets,
         };
@@ -82,7 +87,11 @@ fn required_capacity(
         .collect();
     let mut required = BTreeMap::new();
     for address in addresses {
-        let count: &mut usize = required.entry((address.is_ipv4(), shared_set)).or_default();
+        let bucket = Bucket {
+            is_ipv4: address.is_ipv4(),
+            shared_set,
+        };
+        let count: &mut usize = required.entry(bucket).or_default();
         *count = match shared_set {
             Some(_) => *count + 1,
             None => 1,

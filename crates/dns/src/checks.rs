@@ -59,7 +59,6 @@ pub struct HttpCheck {
     /// The host name, which selects HAProxy's route and certificate.
     pub host: String,
     pub path: String,
-    /// Whether the request uses HTTPS.
     pub tls: bool,
 }
 

@@ -21,6 +21,8 @@ pub struct HealthCheckIds {
 /// `SetIdentifier`).
 const MAX_IDENTIFIER_LEN: usize = 128;
 
+const DIGEST_LEN: usize = 16;
+
 /// Returns the set identifier, which distinguishes record sets with the same name and type. It starts with the fleet's
 /// prefix, and hafleet never modifies sets whose identifiers lack that prefix.
 ///
@@ -32,8 +34,10 @@ pub fn record_set_identifier(fleet: &FleetName, suffix: &str) -> String {
     }
     let digest = Digest::of(suffix.as_bytes()).to_string();
     let digest = digest.rsplit(':').next().unwrap_or_default();
-    let digest: String = digest.chars().take(16).collect();
-    let truncated = full.chars().take(MAX_IDENTIFIER_LEN - 1 - digest.len());
+    let digest: String = digest.chars().take(DIGEST_LEN).collect();
+    let truncated = full
+        .chars()
+        .take(MAX_IDENTIFIER_LEN - ".".len() - digest.len());
     format!("{}.{digest}", truncated.collect::<String>())
 }
 
@@ -180,7 +184,9 @@ impl RecordSetBuilder<'_> {
         let matches_type = |address: &IpAddr| address.is_ipv4() == (*record_type == RecordType::A);
         let addresses = nodes.filter_map(|id| self.nodes.get(id)).flat_map(|node| {
             let address_kinds = self.published.addresses.iter();
-            address_kinds.filter_map(|kind| node.addresses.get(kind)).copied()
+            address_kinds
+                .filter_map(|kind| node.addresses.get(kind))
+                .copied()
         });
         let values: BTreeSet<_> = addresses
             // `moving` is the spec's name for VIPs.

@@ -17,6 +17,8 @@ const HERITAGE: &str = "heritage=hafleet";
 /// The TTL of ownership records, in seconds. The value is arbitrary, because no client resolves them.
 const TTL: u32 = 60;
 
+const MAX_CHARS_IN_ERROR: usize = 200;
+
 /// The content of an ownership record, which identifies the last writer of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
@@ -60,7 +62,10 @@ impl Ownership {
     /// Fails if the set is not an ownership record. The name then has an unknown owner and must not be modified.
     pub fn from_record(record: &RecordSet) -> Result<Self, OwnershipError> {
         let invalid = || OwnershipError {
-            found: format!("{:?}", record.data).chars().take(200).collect(),
+            found: format!("{:?}", record.data)
+                .chars()
+                .take(MAX_CHARS_IN_ERROR)
+                .collect(),
         };
         let RecordData::Values { values, .. } = &record.data else {
             return Err(invalid());
@@ -112,7 +117,7 @@ impl FromStr for Ownership {
 
     fn from_str(text: &str) -> Result<Self, OwnershipError> {
         parse_ownership(text).ok_or_else(|| OwnershipError {
-            found: text.chars().take(200).collect(),
+            found: text.chars().take(MAX_CHARS_IN_ERROR).collect(),
         })
     }
 }

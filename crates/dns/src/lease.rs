@@ -80,24 +80,22 @@ pub fn evaluate_lease(
     if ownership.leader == claimant.node && ownership.term == claimant.term {
         return Lease::Held;
     }
-    let is_expired = unchanged_for >= lease_ttl;
-    let wait = Lease::Wait(lease_ttl.saturating_sub(unchanged_for));
     if ownership.term > claimant.term {
         return Lease::Superseded {
             term: ownership.term,
             leader: ownership.leader.clone(),
         };
     }
-    match (claimant.has_quorum, ownership.term < claimant.term) {
-        (true, true) => Lease::Acquirable,
-        (true, false) => Lease::Tied {
+    if ownership.term == claimant.term {
+        return Lease::Tied {
             leader: ownership.leader.clone(),
-        },
-        (false, true) if is_expired => Lease::Acquirable,
-        (false, true) => wait,
-        (false, false) => Lease::Tied {
-            leader: ownership.leader.clone(),
-        },
+        };
+    }
+    let is_expired = unchanged_for >= lease_ttl;
+    if claimant.has_quorum || is_expired {
+        Lease::Acquirable
+    } else {
+        Lease::Wait(lease_ttl.saturating_sub(unchanged_for))
     }
 }
 
@@ -106,25 +104,28 @@ mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(60);
+    const LONG_AFTER_EXPIRY_SECS: u64 = 9_999;
+    const WITH_QUORUM: bool = true;
+    const WITHOUT_QUORUM: bool = false;
 
     fn node(id: &str) -> NodeId {
         NodeId::new(id).unwrap()
     }
 
-    fn claimant(term: u64, has_quorum: bool) -> Claimant {
+    fn claimant(term: Term, has_quorum: bool) -> Claimant {
         Claimant {
             fleet: FleetName::new("shop").unwrap(),
             ca_fingerprints: vec!["a1".to_owned(), "a2".to_owned()],
             node: node("a"),
-            term: Term(term),
+            term,
             has_quorum,
         }
     }
 
-    fn written_by(fleet: &str, leader: &str, term: u64) -> Ownership {
+    fn written_by(fleet: &str, leader: &str, term: Term) -> Ownership {
         Ownership {
             fleet: FleetName::new(fleet).unwrap(),
-            term: Term(term),
+            term,
             leader: node(leader),
             sequence: 1,
             nonce: 1,
@@ -144,20 +145,24 @@ mod tests {
     #[test]
     fn higher_term_with_quorum_takes_over_immediately() {
         assert_eq!(
-            lease_after(&claimant(3, true), &written_by("shop", "b", 2), 0),
+            lease_after(
+                &claimant(Term(3), WITH_QUORUM),
+                &written_by("shop", "b", Term(2)),
+                0
+            ),
             Lease::Acquirable
         );
     }
 
     #[test]
     fn takeover_without_quorum_waits_for_expiry() {
-        let minority = claimant(3, false);
+        let minority = claimant(Term(3), WITHOUT_QUORUM);
         assert_eq!(
-            lease_after(&minority, &written_by("shop", "b", 2), 20),
+            lease_after(&minority, &written_by("shop", "b", Term(2)), 20),
             Lease::Wait(Duration::from_secs(40))
         );
         assert_eq!(
-            lease_after(&minority, &written_by("shop", "b", 2), 60),
+            lease_after(&minority, &written_by("shop", "b", Term(2)), 60),
             Lease::Acquirable
         );
     }
@@ -165,11 +170,22 @@ mod tests {
     #[test]
     fn no_takeover_from_higher_or_equal_term() {
         for has_quorum in [true, false] {
-            let claimant = claimant(3, has_quorum);
-            let against_higher_term = lease_after(&claimant, &written_by("shop", "b", 4), 9_999);
-            assert!(matches!(against_higher_term, Lease::Superseded { term: Term(4), .. }));
+            let claimant = claimant(Term(3), has_quorum);
+            let against_higher_term = lease_after(
+                &claimant,
+                &written_by("shop", "b", Term(4)),
+                LONG_AFTER_EXPIRY_SECS,
+            );
             assert!(matches!(
-                lease_after(&claimant, &written_by("shop", "b", 3), 9_999),
+                against_higher_term,
+                Lease::Superseded { term: Term(4), .. }
+            ));
+            assert!(matches!(
+                lease_after(
+                    &claimant,
+                    &written_by("shop", "b", Term(3)),
+                    LONG_AFTER_EXPIRY_SECS
+                ),
                 Lease::Tied { .. }
             ));
         }
@@ -178,25 +194,42 @@ mod tests {
     #[test]
     fn own_lease_is_held_and_unowned_name_is_free() {
         assert_eq!(
-            lease_after(&claimant(3, false), &written_by("shop", "a", 3), 0),
+            lease_after(
+                &claimant(Term(3), WITHOUT_QUORUM),
+                &written_by("shop", "a", Term(3)),
+                0
+            ),
             Lease::Held
         );
         assert_eq!(
-            evaluate_lease(&claimant(3, false), None, Duration::ZERO, TTL),
+            evaluate_lease(
+                &claimant(Term(3), WITHOUT_QUORUM),
+                None,
+                Duration::ZERO,
+                TTL
+            ),
             Lease::Free
         );
         assert_eq!(
-            lease_after(&claimant(4, true), &written_by("shop", "a", 3), 0),
+            lease_after(
+                &claimant(Term(4), WITH_QUORUM),
+                &written_by("shop", "a", Term(3)),
+                0
+            ),
             Lease::Acquirable
         );
     }
 
     #[test]
     fn same_fleet_name_with_another_ca_is_foreign() {
-        let mut ownership = written_by("shop", "a", 3);
+        let mut ownership = written_by("shop", "a", Term(3));
         for (fingerprint, is_own) in [(None, true), (Some("a2"), true), (Some("b1"), false)] {
             ownership.ca_fingerprint = fingerprint.map(str::to_owned);
-            let lease = lease_after(&claimant(3, true), &ownership, 9_999);
+            let lease = lease_after(
+                &claimant(Term(3), WITH_QUORUM),
+                &ownership,
+                LONG_AFTER_EXPIRY_SECS,
+            );
             assert_eq!(lease == Lease::Held, is_own, "{fingerprint:?}");
             assert_eq!(matches!(lease, Lease::Foreign { .. }), !is_own);
         }
@@ -204,7 +237,11 @@ mod tests {
 
     #[test]
     fn name_of_another_fleet_is_never_writable() {
-        let foreign = lease_after(&claimant(9, true), &written_by("other", "a", 1), 9_999);
+        let foreign = lease_after(
+            &claimant(Term(9), WITH_QUORUM),
+            &written_by("other", "a", Term(1)),
+            LONG_AFTER_EXPIRY_SECS,
+        );
         assert!(matches!(foreign, Lease::Foreign { .. }) && !foreign.may_write());
     }
 }

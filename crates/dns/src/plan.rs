@@ -128,7 +128,11 @@ pub fn owned_names(is_own: impl Fn(&Ownership) -> bool, records: &[RecordSet]) -
             .map(|rest| format!("*.{rest}"));
         is_ours.then(|| wildcard.unwrap_or_else(|| name.to_owned()))
     };
-    records.iter().filter(is_txt).filter_map(owned_name).collect()
+    records
+        .iter()
+        .filter(is_txt)
+        .filter_map(owned_name)
+        .collect()
 }
 
 /// Returns the ownership with the highest term among all records that satisfy `is_own`.
@@ -211,8 +215,8 @@ pub fn diff_records(
 
 fn is_managed_by(set: &RecordSet, fleet: &FleetName) -> bool {
     let prefix = identifier_prefix(fleet);
-    let mut identifier = set.key.identifier.iter();
-    identifier.all(|identifier| identifier.starts_with(&prefix))
+    let identifier = set.key.identifier.as_ref();
+    identifier.is_none_or(|identifier| identifier.starts_with(&prefix))
         && set.policy != RoutingPolicy::Other
 }
 
@@ -392,8 +396,13 @@ fn batch_cost(changes: &[Change]) -> (usize, usize) {
         };
         (records * factor, characters * factor)
     };
-    let sum = |sum: (usize, usize), cost: (usize, usize)| (sum.0 + cost.0, sum.1 + cost.1);
-    changes.iter().map(change_cost).fold((0, 0), sum)
+    let costs = changes.iter().map(change_cost);
+    costs.fold(
+        (0, 0),
+        |(total_records, total_characters), (records, characters)| {
+            (total_records + records, total_characters + characters)
+        },
+    )
 }
 
 #[cfg(test)]

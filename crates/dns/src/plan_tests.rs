@@ -160,18 +160,21 @@ fn changes_of_size(index: usize, record_count: usize) -> NameChanges {
     }
 }
 
+const MAX_CHANGES: usize = 50;
+const MAX_CHARACTERS: usize = 700;
+
 proptest! {
     /// Every name is either in one batch or reported as too large, and no batch exceeds the limits.
     #[test]
     fn batches_respect_the_limits(sizes in prop::collection::vec(1usize..40, 0..40)) {
         let names: Vec<_> = sizes.iter().enumerate().map(|(index, size)| changes_of_size(index, *size)).collect();
         let count = names.len();
-        let (batches, too_large) = pack_batches(names, 50, 700);
+        let (batches, too_large) = pack_batches(names, MAX_CHANGES, MAX_CHARACTERS);
         prop_assert_eq!(batches.iter().map(Vec::len).sum::<usize>() + too_large.len(), count);
         for batch in batches {
             let all: Vec<_> = batch.into_iter().flat_map(|name| name.changes).collect();
             let (changes, characters) = batch_cost(&all);
-            prop_assert!(changes <= 50 && characters <= 700);
+            prop_assert!(changes <= MAX_CHANGES && characters <= MAX_CHARACTERS);
         }
     }
 }

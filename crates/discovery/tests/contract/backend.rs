@@ -29,7 +29,10 @@ impl SourceFactory for FixedSource {
 }
 
 /// Asserts that a backend accepts the single server in `servers`, and rejects it once an agent listens at its address.
-pub(crate) async fn assert_agent_port_is_rejected(source_yaml: &str, servers: Vec<DiscoveredServer>) {
+pub(crate) async fn assert_agent_port_is_rejected(
+    source_yaml: &str,
+    servers: Vec<DiscoveredServer>,
+) {
     let response = SourceResponse {
         servers,
         ..SourceResponse::default()

@@ -21,7 +21,10 @@ async fn reports_additions_changes_and_removals() {
         .wait_for_servers(&["a=192.0.2.1:80", "b=192.0.2.2:81"])
         .await;
     let server_b = update.result.unwrap().servers.pop().unwrap();
-    assert_eq!((server_b.weight, server_b.zone.as_deref()), (Some(5), Some("z")));
+    assert_eq!(
+        (server_b.weight, server_b.zone.as_deref()),
+        (Some(5), Some("z"))
+    );
     fixture.change("a", "192.0.2.3:80").await;
     watcher
         .wait_for_servers(&["a=192.0.2.3:80", "b=192.0.2.2:81"])
@@ -127,10 +130,10 @@ async fn handles_five_thousand_servers_and_bulk_deletion() {
     let start = std::time::Instant::now();
     let mut watcher = SourceWatcher::servers(&fixture);
     let update = watcher
-        .wait_for(|update| {
-            update
+        .wait_for(|result| {
+            result
                 .as_ref()
-                .is_ok_and(|update| !update.servers.is_empty())
+                .is_ok_and(|response| !response.servers.is_empty())
         })
         .await;
     eprintln!("5,000 servers after {:?}", start.elapsed());

@@ -124,13 +124,13 @@ impl EtcdFixture {
         self.is_v2_enabled = false;
     }
 
-    /// Writes a v2 key like `etcdctl set`, or creates a directory like `etcdctl mkdir` if `value` is `None`.
-    pub(crate) fn set_v2(&self, key: &str, value: Option<&str>) {
-        let body = match value {
-            Some(value) => format!("value={value}"),
-            None => "dir=true".to_owned(),
-        };
-        self.send_v2_request("PUT", key, &body);
+    /// Writes a v2 key like `etcdctl set`.
+    pub(crate) fn set_v2(&self, key: &str, value: &str) {
+        self.send_v2_request("PUT", key, &format!("value={value}"));
+    }
+
+    pub(crate) fn create_v2_directory(&self, key: &str) {
+        self.send_v2_request("PUT", key, "dir=true");
     }
 
     /// Deletes a v2 key like `etcdctl rm`.

@@ -11,10 +11,10 @@ async fn v2_keys_are_used_until_a_v3_key_exists() {
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.wait_for_servers(&[]).await;
     let key = |name: &str| format!("{PREFIX}{name}");
-    fixture.set_v2(PREFIX.trim_end_matches('/'), None);
-    fixture.set_v2(&key("a"), Some("192.0.2.1:80"));
+    fixture.create_v2_directory(PREFIX.trim_end_matches('/'));
+    fixture.set_v2(&key("a"), "192.0.2.1:80");
     watcher.wait_for_servers(&["a=192.0.2.1:80"]).await;
-    fixture.set_v2(&key("b"), Some("192.0.2.2:80"));
+    fixture.set_v2(&key("b"), "192.0.2.2:80");
     let both = ["a=192.0.2.1:80", "b=192.0.2.2:80"];
     watcher.wait_for_servers(&both).await;
     fixture.remove_v2(&key("a"));
@@ -37,7 +37,7 @@ async fn v2_keys_are_used_until_a_v3_key_exists() {
 #[tokio::test]
 async fn v2_keys_stay_ignored_after_v3_keys_are_deleted() {
     let fixture = EtcdFixture::with_version2().await;
-    fixture.set_v2(&format!("{PREFIX}old"), Some("192.0.2.1:80"));
+    fixture.set_v2(&format!("{PREFIX}old"), "192.0.2.1:80");
     let mut watcher = SourceWatcher::servers(&fixture);
     watcher.wait_for_servers(&["old=192.0.2.1:80"]).await;
     fixture.add("new", "192.0.2.2:80").await;

@@ -136,7 +136,10 @@ impl CheckReconciler {
             .or((!is_complete).then_some(INITIAL_BACKOFF));
         if let Some(delay) = delay {
             let retry_at = Instant::now() + delay;
-            self.not_before = Some(self.not_before.map_or(retry_at, |earlier| earlier.max(retry_at)));
+            self.not_before = Some(
+                self.not_before
+                    .map_or(retry_at, |earlier| earlier.max(retry_at)),
+            );
         }
     }
 

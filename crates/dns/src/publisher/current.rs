@@ -97,6 +97,7 @@ mod tests {
                 ..set
             }
         };
+        // Node a matches by identifier, b has weight 0, c matches by address, and d has no set.
         let sets = [
             weighted_set("hafleet-shop-a", 9, 1),
             weighted_set("hafleet-shop-b", 2, 0),

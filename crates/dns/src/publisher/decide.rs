@@ -42,7 +42,6 @@ pub(super) struct DecisionContext<'a> {
     /// The remaining time of another leader's lease on any name of the fleet.
     pub(super) rival_lease: Option<Duration>,
     pub(super) names: &'a BTreeMap<String, NameState>,
-    /// Names that an operator released.
     pub(super) released: &'a BTreeSet<String>,
     /// The IDs of the existing health checks, or `None` if they are not known.
     pub(super) checks: Option<&'a BTreeMap<CheckKey, String>>,
@@ -151,8 +150,13 @@ impl DecisionContext<'_> {
             previous_nodes = published_nodes(sets, fleet, nodes);
         }
         let mut selection = select_nodes(nodes, &previous_nodes, published.min_published);
-        let excluded =
-            capacity::enforce_capacity(published, nodes, &previous_nodes, &mut selection, self.capacity);
+        let excluded = capacity::enforce_capacity(
+            published,
+            nodes,
+            &previous_nodes,
+            &mut selection,
+            self.capacity,
+        );
         let checks = self.usable_checks(published, &current);
         let wait_reason = self.missing_primary_check(published, &selection, &checks);
         let main_name = crate::record::normalize_name(&published.name);

@@ -10,10 +10,8 @@ use crate::fence::Ownership;
 use crate::provider::{ChangeId, ChangeStatus};
 use crate::record::RecordSet;
 
-/// The maximum number of rejections recorded per name.
-const MAX_REJECTIONS: usize = 8;
+const MAX_REJECTIONS_PER_NAME: usize = 8;
 
-/// The period in which repairs are counted.
 const REPAIR_WINDOW: Duration = Duration::from_secs(3600);
 /// This many repairs within `REPAIR_WINDOW` indicate that another program manages the same records.
 const CONTESTED_REPAIR_COUNT: usize = 3;
@@ -179,7 +177,7 @@ impl NameState {
 
     /// Returns whether the propagation of the change `id` is still being polled.
     pub(super) fn is_polling_change(&self, id: &ChangeId) -> bool {
-        matches!(&self.change, Some((Some(known), _)) if known == id)
+        matches!(&self.change, Some((Some(polled_id), _)) if polled_id == id)
     }
 
     /// Records that the provider rejected `sets`, which are not retried before `until`.
@@ -197,7 +195,10 @@ impl NameState {
             retry_at: until,
         });
         // Drop the oldest entries, which are no longer desired.
-        let surplus = self.rejections.len().saturating_sub(MAX_REJECTIONS);
+        let surplus = self
+            .rejections
+            .len()
+            .saturating_sub(MAX_REJECTIONS_PER_NAME);
         self.rejections.drain(..surplus);
     }
 

@@ -12,6 +12,7 @@ use crate::fixtures::{DnsFixture, ServerMode};
 use crate::watcher::{SourceWatcher, has_servers};
 
 const NAME: &str = "app.test.";
+const TTL_SECS: u32 = 1;
 
 /// A delay that exceeds the source's timeout.
 const EXCESSIVE_DELAY: Duration = SETTINGS.interval.saturating_mul(2);
@@ -35,7 +36,11 @@ async fn missing_records_are_an_empty_response_but_failures_are_errors() {
     let mut watcher = watch_a_records(&fixture);
     assert_eq!(watcher.next().await.result, Ok(SourceResponse::default()));
     // The name now exists but has no A record: NODATA instead of NXDOMAIN.
-    fixture.set_records(NAME, 1, vec![RData::from(std::net::Ipv6Addr::LOCALHOST)]);
+    fixture.set_records(
+        NAME,
+        TTL_SECS,
+        vec![RData::from(std::net::Ipv6Addr::LOCALHOST)],
+    );
     let result = watcher.next().await.result;
     assert_eq!(result, Ok(SourceResponse::default()));
     for code in [
@@ -69,11 +74,11 @@ async fn flapping_records_never_cause_a_partial_response() {
     let fixture = fixture().await;
     let mut watcher = watch_a_records(&fixture);
     for _ in 0..3 {
-        fixture.set_records(NAME, 1, addresses(20));
+        fixture.set_records(NAME, TTL_SECS, addresses(20));
         watcher
             .wait_for(|update| server_count(update) == Some(20))
             .await;
-        fixture.set_records(NAME, 1, Vec::new());
+        fixture.set_records(NAME, TTL_SECS, Vec::new());
         watcher
             .wait_for(|update| server_count(update) == Some(0))
             .await;
@@ -97,7 +102,7 @@ fn server_count(update: &hafleet_discovery::source::SourceUpdate) -> Option<usiz
 #[tokio::test]
 async fn slow_name_server_is_an_error_only_after_the_timeout() {
     let fixture = fixture().await;
-    fixture.set_records(NAME, 1, addresses(3));
+    fixture.set_records(NAME, TTL_SECS, addresses(3));
     fixture.set_mode(ServerMode::Slow(SETTINGS.interval / 5));
     let mut watcher = watch_a_records(&fixture);
     assert_eq!(server_count(&watcher.next().await), Some(3));
@@ -151,8 +156,8 @@ async fn one_failing_srv_target_fails_the_whole_response() {
 #[tokio::test]
 async fn fails_over_to_the_next_name_server() {
     let (first, second) = (fixture().await, fixture().await);
-    first.set_records(NAME, 1, addresses(4));
-    second.set_records(NAME, 1, addresses(4));
+    first.set_records(NAME, TTL_SECS, addresses(4));
+    second.set_records(NAME, TTL_SECS, addresses(4));
     let resolvers = [first.address(), second.address()];
     let source = DnsFixture::source_with_resolvers(&resolvers, NAME, DnsRecord::A, SETTINGS);
     let mut watcher = SourceWatcher::spawn(Box::new(source));
@@ -166,7 +171,9 @@ async fn fails_over_to_the_next_name_server() {
             failing.set_mode(mode);
             let count_before = watcher.next().await.count;
             // Wait for a poll that started after the mode changed.
-            watcher.wait_for(|update| update.count > count_before + 1).await;
+            watcher
+                .wait_for(|update| update.count > count_before + 1)
+                .await;
         }
     }
     for update in &watcher.history {

@@ -14,6 +14,7 @@ use crate::fixtures::DnsFixture;
 use crate::watcher::SourceWatcher;
 
 const NAME: &str = "app.test.";
+const TTL_SECS: u32 = 1;
 
 async fn fixture() -> DnsFixture {
     DnsFixture::start().await.unwrap()
@@ -44,7 +45,7 @@ fn ids(servers: &[DiscoveredServer]) -> Vec<&str> {
 async fn truncated_reply_is_retried_over_tcp() {
     let fixture = fixture().await;
     let records = (0..=255).map(|number| RData::from(IpAddr::from([198, 51, 100, number])));
-    fixture.set_records(NAME, 1, records.collect());
+    fixture.set_records(NAME, TTL_SECS, records.collect());
     let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let response = watcher.next().await.result.unwrap();
     assert_eq!(response.servers.len(), 256);
@@ -55,12 +56,12 @@ async fn truncated_reply_is_retried_over_tcp() {
 #[tokio::test]
 async fn response_is_independent_of_record_order() {
     let fixture = fixture().await;
-    fixture.set_records(NAME, 1, vec![a_record(1), a_record(2), a_record(3)]);
+    fixture.set_records(NAME, TTL_SECS, vec![a_record(1), a_record(2), a_record(3)]);
     let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let first = watcher.next().await.result.unwrap();
     fixture.set_records(
         NAME,
-        1,
+        TTL_SECS,
         vec![a_record(3), a_record(1), a_record(2), a_record(1)],
     );
     // Skip a poll that may have started before the change.
@@ -74,7 +75,8 @@ async fn response_is_independent_of_record_order() {
 #[tokio::test]
 async fn responses_are_never_cached() {
     let fixture = fixture().await;
-    fixture.set_records(NAME, 86_400, vec![a_record(1)]);
+    let one_day_ttl = 86_400;
+    fixture.set_records(NAME, one_day_ttl, vec![a_record(1)]);
     let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     for count in 1..=3 {
         watcher.next().await;
@@ -101,16 +103,17 @@ async fn polls_when_the_ttl_expires_but_at_most_once_per_second() {
 async fn follows_cname_chains() {
     let fixture = fixture().await;
     let alias = |target| vec![RData::CNAME(CNAME(name(target)))];
-    fixture.set_records(NAME, 1, alias("one.test."));
-    fixture.set_records("one.test.", 1, alias("two.test."));
-    fixture.set_records("two.test.", 1, vec![a_record(7)]);
+    fixture.set_records(NAME, TTL_SECS, alias("one.test."));
+    fixture.set_records("one.test.", TTL_SECS, alias("two.test."));
+    fixture.set_records("two.test.", TTL_SECS, vec![a_record(7)]);
     let mut watcher = watch_records(&fixture, DnsRecord::A, SETTINGS);
     let response = watcher.next().await.result.unwrap();
     assert_eq!(ids(&response.servers), ["192.0.2.7"]);
-    fixture.set_records("two.test.", 1, alias("app.test."));
+    // A CNAME loop is an error, whereas a chain that ends at a missing name is an empty response.
+    fixture.set_records("two.test.", TTL_SECS, alias("app.test."));
     let error = watcher.wait_for_error().await;
     assert!(matches!(error, SourceError::Malformed { .. }), "{error}");
-    fixture.set_records("two.test.", 1, Vec::new());
+    fixture.set_records("two.test.", TTL_SECS, Vec::new());
     let empty = watcher.wait_for(|update| update.result.is_ok()).await;
     assert_eq!(empty.result.unwrap().servers, []);
     watcher.stop().await;
@@ -119,7 +122,7 @@ async fn follows_cname_chains() {
 #[tokio::test]
 async fn resolves_aaaa_records() {
     let fixture = fixture().await;
-    fixture.set_records(NAME, 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
+    fixture.set_records(NAME, TTL_SECS, vec![RData::from(Ipv6Addr::LOCALHOST)]);
     let mut watcher = watch_records(&fixture, DnsRecord::Aaaa, SETTINGS);
     let response = watcher.next().await.result.unwrap();
     assert_eq!(ids(&response.servers), ["::1"]);
@@ -137,13 +140,17 @@ async fn srv_targets_are_resolved_to_servers() {
         srv(1, 5, "none.test."),
         srv(2, 9, "later.test."),
     ];
-    fixture.set_records(NAME, 1, records);
-    fixture.set_records("one.test.", 1, vec![a_record(1)]);
+    fixture.set_records(NAME, TTL_SECS, records);
+    fixture.set_records("one.test.", TTL_SECS, vec![a_record(1)]);
     // Adds an AAAA record, which is ignored because the target also has an A record.
-    fixture.set_records("one.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
-    fixture.set_records("two.test.", 1, vec![a_record(3), a_record(2)]);
-    fixture.set_records("v6.test.", 1, vec![RData::from(Ipv6Addr::LOCALHOST)]);
-    fixture.set_records("later.test.", 1, vec![a_record(9)]);
+    fixture.set_records(
+        "one.test.",
+        TTL_SECS,
+        vec![RData::from(Ipv6Addr::LOCALHOST)],
+    );
+    fixture.set_records("two.test.", TTL_SECS, vec![a_record(3), a_record(2)]);
+    fixture.set_records("v6.test.", TTL_SECS, vec![RData::from(Ipv6Addr::LOCALHOST)]);
+    fixture.set_records("later.test.", TTL_SECS, vec![a_record(9)]);
     let mut watcher = watch_records(&fixture, DnsRecord::Srv, SETTINGS);
     let response = watcher.next().await.result.unwrap();
     let servers: Vec<_> = response

@@ -73,10 +73,10 @@ async fn paused_stopped_and_mislabelled_containers_are_not_servers() {
     fixture.docker(&["start", "server-1"]);
     watcher.wait_for_servers::<DockerFixture>(&[1, 2]).await;
     let labels = ["hafleet.backend=web", "hafleet.port=http"];
-    fixture.run("wrong", &labels, &[], "test");
-    fixture.run("another", &["other=1"], &[], "test");
+    fixture.run("invalid-port", &labels, &[], "test");
+    fixture.run("unrelated", &["other=1"], &[], "test");
     let last_update = watcher
-        .wait_for(|update| skipped_names(update) == ["wrong"])
+        .wait_for(|update| skipped_names(update) == ["invalid-port"])
         .await;
     assert!(
         has_servers::<DockerFixture>(&last_update, &[1, 2]),
@@ -94,10 +94,10 @@ async fn reports_each_network_and_skips_host_networking() {
     // `change` connects the container to a second network, named `more`.
     fixture.change(1).await;
     let labels = ["hafleet.backend=web"];
-    fixture.run("hosts", &labels, &["--network=host"], "test");
+    fixture.run("host-network", &labels, &["--network=host"], "test");
     let mut watcher = watch_events(&fixture);
     let first = watcher.next().await;
-    assert_eq!(skipped_names(&first), ["hosts"]);
+    assert_eq!(skipped_names(&first), ["host-network"]);
     let server = first.result.unwrap().servers.remove(0);
     let networks = ["bridge", "more"].map(|name| AddressKind::Network(name.into()));
     let kinds: Vec<_> = server

@@ -213,7 +213,10 @@ async fn standby_instances_are_out_of_service() {
             .collect::<Vec<_>>()
     };
     let ids: Vec<_> = blue.iter().map(String::as_str).collect();
-    assert_eq!(standby_ids(&running.wait_for_ids(&ids).await), [""; 0]);
+    assert_eq!(
+        standby_ids(&running.wait_for_ids(&ids).await),
+        Vec::<String>::new()
+    );
     cloud.enter_standby("blue", &blue[0]);
     let is_on_standby = |result: &Result<SourceResponse, _>| {
         result

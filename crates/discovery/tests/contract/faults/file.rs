@@ -58,7 +58,9 @@ async fn partial_write_never_causes_a_partial_response() {
         file.write_all(tail.as_bytes()).unwrap();
     }
     fixture.remove(30).await;
-    watcher.wait_for_servers::<FileFixture>(&all_numbers[..29]).await;
+    watcher
+        .wait_for_servers::<FileFixture>(&all_numbers[..29])
+        .await;
     for update in &watcher.history {
         let is_complete = has_servers::<FileFixture>(update, &all_numbers)
             || has_servers::<FileFixture>(update, &all_numbers[..29]);
