@@ -203,7 +203,9 @@ impl Store {
     pub(crate) fn raise_generation(&self, generation: u64) -> Result<(), StoreError> {
         self.write(|transaction, _| {
             let mut integer_meta = transaction.open_table(META)?;
-            let stored = integer_meta.get(GENERATION)?.map_or(0, |number| number.value());
+            let stored = integer_meta
+                .get(GENERATION)?
+                .map_or(0, |number| number.value());
             integer_meta.insert(GENERATION, stored.max(generation))?;
             Ok(())
         })

@@ -209,7 +209,10 @@ async fn each_restart_supersedes_the_previous_generation() {
     for _ in 0..3 {
         fleet.restart(&ids[1]).await;
         let generation = fleet.node(&ids[1]).generation();
-        assert!(generation > previous_generation, "{generation} after {previous_generation}");
+        assert!(
+            generation > previous_generation,
+            "{generation} after {previous_generation}"
+        );
         previous_generation = generation;
         let observer = fleet.node(&ids[0]);
         observer
