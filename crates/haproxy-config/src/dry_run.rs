@@ -142,7 +142,7 @@ impl DryRun {
                 "global" => {
                     lines.copy(section.line, header);
                     lines.copy_matching(&section, |words| {
-                        let keyword = words.iter().find(|keyword| **keyword != "no");
+                        let keyword = words.iter().find(|word| **word != "no");
                         !keyword.is_some_and(|keyword| PROCESS_KEYWORDS.contains(keyword))
                     });
                 }
@@ -164,12 +164,12 @@ impl DryRun {
     /// # Errors
     /// Fails if no frontend listens there, or if several do.
     pub fn socket_for(&self, port: u16, to: Option<IpAddr>) -> Result<usize, String> {
-        let listens_on_port = |bind: &&(usize, &DryRunBind)| {
-            let mut listeners = bind.1.listeners.iter();
-            listeners.any(|listener| listener.port == port)
-        };
-        let candidates: Vec<_> = self.binds.iter().enumerate().collect();
-        let candidates: Vec<_> = candidates.iter().filter(listens_on_port).collect();
+        let candidates: Vec<_> = self
+            .binds
+            .iter()
+            .enumerate()
+            .filter(|(_, bind)| bind.listeners.iter().any(|listener| listener.port == port))
+            .collect();
         let find_by_address = |address: Option<IpAddr>| {
             let is_match =
                 |listener: &Listener| (listener.port, listener.address) == (port, address);

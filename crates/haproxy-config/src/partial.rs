@@ -35,7 +35,11 @@ impl UnavailableBinds {
 
     /// Records the binds in `text` that depend on a missing file. `find_missing` gets each path on a bind, and returns
     /// that path if it is missing, or else a missing file that it lists, as a crt-list does.
-    pub fn add_missing_files(&mut self, text: &str, find_missing: impl Fn(&Path) -> Option<PathBuf>) {
+    pub fn add_missing_files(
+        &mut self,
+        text: &str,
+        find_missing: impl Fn(&Path) -> Option<PathBuf>,
+    ) {
         for (index, line) in text.lines().enumerate() {
             let bind_addresses = addresses(line);
             let words = if bind_addresses.is_empty() {
@@ -140,10 +144,15 @@ fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, S
         .and_then(|(_, rest)| rest.split_once(']')?.0.parse::<SocketAddr>().ok());
     let overlaps = |line: &str, address: &str| {
         let listeners = listeners_in_line(&with_addresses(line, &[address]));
-        alert_socket.is_some_and(|alert_socket| listeners.iter().any(|listener| listener.overlaps(alert_socket)))
+        alert_socket.is_some_and(|alert_socket| {
+            listeners
+                .iter()
+                .any(|listener| listener.overlaps(alert_socket))
+        })
     };
     let numbered = lines.iter().enumerate();
-    let candidates = numbered.filter(|(index, _)| alert_line.is_none_or(|alert_line| alert_line == *index));
+    let candidates =
+        numbered.filter(|(index, _)| alert_line.is_none_or(|alert_line| alert_line == *index));
     candidates
         .flat_map(|(index, line)| {
             let line_addresses = addresses(line);
@@ -166,10 +175,8 @@ fn binds_in_alert(message: &str, config: &Path, lines: &[&str]) -> Vec<(usize, S
 /// Returns the error text of an alert, without its location.
 fn alert_reason(message: &str) -> &str {
     let text = message.split_once(") : ").map_or(message, |(_, rest)| rest);
-    let text = match text.split_once("cannot bind") {
-        Some(_) => text
-            .find("cannot bind")
-            .map_or(text, |start| &text[start..]),
+    let text = match text.find("cannot bind") {
+        Some(start) => &text[start..],
         None => text.split_once("' : ").map_or(text, |(_, rest)| rest),
     };
     text.trim().trim_end_matches('.')

@@ -93,7 +93,7 @@ impl Template {
             certificates: None,
         };
         template.expand(sandbox).map_err(|error| {
-            let line_suffix = error.line.map(|line_suffix| format!(":{line_suffix}"));
+            let line_suffix = error.line.map(|line| format!(":{line}"));
             let line_suffix = line_suffix.unwrap_or_default();
             UpdateError::invalid(format_args!("{}{line_suffix}: {error}", self.name))
         })

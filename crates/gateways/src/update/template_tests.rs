@@ -120,7 +120,9 @@ ${HOME} X_Y
     // Mako is translated to Jinja, but errors must still give the line number in the Mako source.
     let with_missing_tag = format!("{template}\n${{instances['web'][0].tags['none']}}");
     let line = with_missing_tag.lines().count();
-    let error = render(&with_missing_tag, instances()).unwrap_err().to_string();
+    let error = render(&with_missing_tag, instances())
+        .unwrap_err()
+        .to_string();
     assert!(error.contains(&format!("x.j2:{line}:")), "{error}");
 }
 

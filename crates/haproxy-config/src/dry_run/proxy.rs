@@ -100,18 +100,12 @@ impl DryRun {
                 }
                 ["bind", ..] => {
                     if let Some(listeners) = listeners.get(number) {
-                        self.rewrite_bind(
-                            lines,
-                            (*number, &words),
-                            section,
-                            listeners,
-                            certificate,
-                        );
+                        self.rewrite_bind(lines, *number, &words, section, listeners, certificate);
                     }
                 }
                 // This rule would test the address of the proxy that sends the PROXY header, and a dry run has none.
                 ["tcp-request", "connection", ..] if accepts_proxy_protocol => {}
-                _ => self.rewrite_line(lines, (*number, line), &words, section, &mut state),
+                _ => self.rewrite_line(lines, *number, line, &words, section, &mut state),
             }
         }
         close_section(lines, section, &mut state);
@@ -120,7 +114,8 @@ impl DryRun {
     fn rewrite_bind(
         &mut self,
         lines: &mut Lines,
-        (number, words): (usize, &[&str]),
+        number: usize,
+        words: &[&str],
         section: &Section<'_>,
         listeners: &[Listener],
         certificate: &str,
@@ -149,7 +144,8 @@ impl DryRun {
     fn rewrite_line(
         &mut self,
         lines: &mut Lines,
-        (number, line): (usize, &str),
+        number: usize,
+        line: &str,
         words: &[&str],
         section: &Section<'_>,
         state: &mut SectionState,
@@ -161,6 +157,7 @@ impl DryRun {
         };
         let is_tracking = |action: &str| action.starts_with("track-sc");
         match words {
+            // The arms that do not copy the line drop it from the dry run.
             [] => {}
             ["no", "log", ..] | ["http-request", "set-log-level", ..] => {}
             [word, ..] if DROPPED_KEYWORDS.contains(word) => {}

@@ -71,7 +71,7 @@ backend app
 "#;
     assert_eq!(run.text, expected);
     // The expected line numbers refer to the input `text`.
-    let deny_line_index = expected.lines().position(|deny_line_index| deny_line_index.contains("deny if"));
+    let deny_line_index = expected.lines().position(|line| line.contains("deny if"));
     assert_eq!(run.lines[deny_line_index.unwrap()], 17);
     assert_eq!(run.default_backend_line("web"), Some(19));
     let differences: Vec<_> = run.differences(["web", "app"]).collect();
@@ -88,11 +88,16 @@ fn conditional_section_is_closed_inside_its_block() {
     let text = run(text).text;
     let text = text.split_once("limits\n").unwrap().1;
     // `timeout tarpit` is the last line that a dry run appends to each section.
-    let section_ends = text.match_indices("timeout tarpit").map(|(offset, _)| offset);
+    let section_ends = text
+        .match_indices("timeout tarpit")
+        .map(|(offset, _)| offset);
     let section_ends: Vec<_> = section_ends.collect();
-    let (else_offset, last_endif_offset) = (text.find(".else").unwrap(), text.rfind(".endif").unwrap());
+    let (else_offset, last_endif_offset) =
+        (text.find(".else").unwrap(), text.rfind(".endif").unwrap());
     assert!(
-        section_ends[0] < else_offset && section_ends[1] < last_endif_offset && section_ends.len() == 2,
+        section_ends[0] < else_offset
+            && section_ends[1] < last_endif_offset
+            && section_ends.len() == 2,
         "{text}"
     );
     assert!(text.find(" .endif").unwrap() < section_ends[1], "{text}");
@@ -103,19 +108,19 @@ fn selects_the_socket_by_port_and_address() {
     let text = "frontend a\n bind :80\n bind 192.0.2.1:443\nfrontend b\n bind 192.0.2.2:443\n bind 192.0.2.2:80\n\
                 frontend c\n bind 192.0.2.1:1\n bind 192.0.2.2:1\n";
     let run = run(text);
-    let socket = |port, to: &str| {
-        let to = (!to.is_empty()).then(|| to.parse().unwrap());
+    let socket = |port, to: Option<&str>| {
+        let to = to.map(|address| address.parse().unwrap());
         run.socket_for(port, to)
     };
-    assert_eq!(socket(80, ""), Ok(0));
-    assert_eq!(socket(80, "192.0.2.2"), Ok(3));
-    assert_eq!(socket(80, "192.0.2.9"), Ok(0));
-    assert_eq!(socket(443, "192.0.2.2"), Ok(2));
-    assert_eq!(socket(1, ""), Ok(4));
+    assert_eq!(socket(80, None), Ok(0));
+    assert_eq!(socket(80, Some("192.0.2.2")), Ok(3));
+    assert_eq!(socket(80, Some("192.0.2.9")), Ok(0));
+    assert_eq!(socket(443, Some("192.0.2.2")), Ok(2));
+    assert_eq!(socket(1, None), Ok(4));
     for (port, to, expected) in [
-        (443, "", "a and b listen on port 443"),
-        (443, "192.0.2.9", "no frontend listens on 192.0.2.9"),
-        (22, "", "no frontend listens on port 22"),
+        (443, None, "a and b listen on port 443"),
+        (443, Some("192.0.2.9"), "no frontend listens on 192.0.2.9"),
+        (22, None, "no frontend listens on port 22"),
     ] {
         let error = socket(port, to).unwrap_err();
         assert!(error.contains(expected), "{error}");

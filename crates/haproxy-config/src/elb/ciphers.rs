@@ -38,7 +38,9 @@ type BalancerListener<'s> = (&'s LoadBalancer, &'s Listener);
 
 /// Returns the oldest TLS version that all `listeners` on a shared port allow.
 pub(super) fn min_version<'s>(listeners: impl Iterator<Item = BalancerListener<'s>>) -> TlsVersion {
-    let versions = listeners.map(|listener| listener_tls_settings(listener).0);
+    let versions = listeners
+        .map(listener_tls_settings)
+        .map(|(version, _)| version);
     versions.max().unwrap_or_default()
 }
 
@@ -48,7 +50,8 @@ pub(super) fn ciphers<'s>(
 ) -> Option<String> {
     let mut cipher_lists = listeners
         .clone()
-        .map(|listener| listener_tls_settings(listener).1)
+        .map(listener_tls_settings)
+        .map(|(_, ciphers)| ciphers)
         .filter(|ciphers| !ciphers.is_empty());
     let mut common = cipher_lists.next()?;
     for others in cipher_lists {
@@ -82,15 +85,19 @@ pub fn policy_tls_settings(policy: &Policy) -> (TlsVersion, Vec<&str>) {
         Some(_) => (TlsVersion::V1_0, all_ciphers()),
         None => {
             let is_enabled = |name| policy.attribute(name) == Some("true");
-            let min_version_enabled = match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {
-                (true, _) => TlsVersion::V1_0,
-                (false, true) => TlsVersion::V1_1,
-                (false, false) => TlsVersion::V1_2,
-            };
+            let min_version_enabled =
+                match (is_enabled("Protocol-TLSv1"), is_enabled("Protocol-TLSv1.1")) {
+                    (true, _) => TlsVersion::V1_0,
+                    (false, true) => TlsVersion::V1_1,
+                    (false, false) => TlsVersion::V1_2,
+                };
             let enabled = policy.attributes.iter();
             let enabled = enabled.filter(|attribute| attribute.value == "true");
             let enabled = enabled.map(|attribute| attribute.name.as_str());
-            (min_version_enabled, enabled.filter(|name| is_cipher(name)).collect())
+            (
+                min_version_enabled,
+                enabled.filter(|name| is_cipher(name)).collect(),
+            )
         }
     }
 }
@@ -100,7 +107,10 @@ fn is_cipher(name: &str) -> bool {
         .iter()
         .any(|prefix| name.starts_with(prefix));
     let is_cipher_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    !is_non_cipher_attribute && !name.is_empty() && !name.starts_with('-') && name.chars().all(is_cipher_char)
+    !is_non_cipher_attribute
+        && !name.is_empty()
+        && !name.starts_with('-')
+        && name.chars().all(is_cipher_char)
 }
 
 #[cfg(test)]
@@ -128,15 +138,19 @@ mod tests {
     }
 
     fn tls_settings(balancers: &[&LoadBalancer]) -> (TlsVersion, Option<String>) {
-        let listeners = balancers.iter().map(|balancer| (*balancer, &balancer.listeners[0]));
+        let listeners = balancers
+            .iter()
+            .map(|balancer| (*balancer, &balancer.listeners[0]));
         (min_version(listeners.clone()), ciphers(listeners))
     }
 
     #[test]
     fn policies_choose_versions_and_ciphers() {
         let reference_attribute = "Reference-Security-Policy";
-        let strict =
-            balancer_with_policy("mine", &[(reference_attribute, "ELBSecurityPolicy-TLS-1-2-2017-01")]);
+        let strict = balancer_with_policy(
+            "mine",
+            &[(reference_attribute, "ELBSecurityPolicy-TLS-1-2-2017-01")],
+        );
         let (version, cipher_string) = tls_settings(&[&strict]);
         assert_eq!(version, TlsVersion::V1_2);
         assert_eq!(cipher_string.unwrap(), TLS_1_2_2017_CIPHERS.join(":"));

@@ -202,7 +202,8 @@ fn frontend(spec: &Spec, port: u16, positions: &[ListenerPosition]) -> Frontend 
         ],
         Mode::Tcp => Vec::new(),
     };
-    let mut access_logs = listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
+    let mut access_logs =
+        listeners().filter_map(|(balancer, _)| balancer.attributes.access_log.as_ref());
     if access_logs.any(|log| log.enabled) {
         raw.extend(log_format::directives(mode == Mode::Http));
     }
@@ -262,11 +263,15 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
     for instance in &balancer.instances {
         match Instance::parse(instance) {
             Some(Instance::Ec2(id)) => ec2_ids.push(id.to_owned()),
-            Some(Instance::Address(address)) => servers.push(Arc::new(static_server(instance, address))),
+            Some(Instance::Address(address)) => {
+                servers.push(Arc::new(static_server(instance, address)))
+            }
             Some(Instance::Named(name)) => {
                 let mut existing = spec.backends.iter().flat_map(|backend| &backend.servers);
                 let existing = existing.find(|existing| existing.name == name);
-                servers.extend(existing.map(|existing| Arc::new(static_server(name, &existing.address))));
+                servers.extend(
+                    existing.map(|existing| Arc::new(static_server(name, &existing.address))),
+                );
             }
             None => {}
         }
@@ -276,8 +281,7 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
             port: Some(listener.instance_port),
             ..source
         };
-        // Instances in `except_subnets` get weight 0. That source is listed first, because the first to find an
-        // instance wins.
+        // Instances in `except_subnets` get weight 0. Their source comes first, because the first match wins.
         let excluded_subnets_source = (!balancer.except_subnets.is_empty()).then(|| {
             let subnets = ("subnet-id".to_owned(), balancer.except_subnets.clone());
             Ec2Source {
@@ -291,12 +295,15 @@ fn backend(spec: &Spec, position: ListenerPosition) -> Backend {
                 ..source.clone()
             }
         });
-        excluded_subnets_source.into_iter().chain([source]).map(Source::Ec2)
+        excluded_subnets_source
+            .into_iter()
+            .chain([source])
+            .map(Source::Ec2)
     };
     ec2_ids.sort();
-    let by_id = ec2_ids.chunks(MAX_FILTER_VALUES).flat_map(|ec2_ids| {
+    let by_id = ec2_ids.chunks(MAX_FILTER_VALUES).flat_map(|chunk| {
         ec2_sources(Ec2Source {
-            filters: [("instance-id".to_owned(), ec2_ids.to_vec())].into(),
+            filters: [("instance-id".to_owned(), chunk.to_vec())].into(),
             ..Ec2Source::default()
         })
     });

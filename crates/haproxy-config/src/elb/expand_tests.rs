@@ -136,7 +136,10 @@ fn excluded_subnets_get_a_leading_zero_weight_source() {
         })
         .collect();
     let subnet_filter_and_weight = [(true, Some(0)), (false, None)];
-    assert_eq!(sources, [subnet_filter_and_weight, subnet_filter_and_weight].concat());
+    assert_eq!(
+        sources,
+        [subnet_filter_and_weight, subnet_filter_and_weight].concat()
+    );
 }
 
 #[test]

@@ -12,6 +12,9 @@ pub(super) fn directives(is_http: bool) -> Vec<String> {
             "capture request header User-Agent len 512".to_owned(),
             format!("log-format '{{{common_fields},{http_fields}}}'"),
         ],
-        false => vec![log_target.to_owned(), format!("log-format '{{{common_fields}}}'")],
+        false => vec![
+            log_target.to_owned(),
+            format!("log-format '{{{common_fields}}}'"),
+        ],
     }
 }

@@ -79,7 +79,9 @@ impl<'t> ImportDraft<'t> {
                 .filter(|(_, line)| plain_words(line).first() == Some(&word))
                 .count()
         };
-        let is_balanced = |section: &Section<'_>| count_directives(section, ".if") == count_directives(section, ".endif");
+        let is_balanced = |section: &Section<'_>| {
+            count_directives(section, ".if") == count_directives(section, ".endif")
+        };
         let extends_base = |(section, defaults_index): (&Section<'_>, &Option<usize>)| {
             section.kind() == "defaults" && defaults_index.is_some() && *defaults_index == base
         };
@@ -111,7 +113,7 @@ impl<'t> ImportDraft<'t> {
         let base = self.base;
         let lines_of = |index: usize| self.sections[index].lines.iter().map(|(_, line)| *line);
         let inherited = InheritedSettings::new(base.into_iter().flat_map(lines_of));
-        let mut proxy_fields: [Vec<Value>; 2] = Default::default();
+        let (mut frontends, mut backends) = (Vec::new(), Vec::new());
         let (mut raw_groups, mut notes) = (BTreeMap::new(), Vec::new());
         let mut has_raw_servers = false;
         for (index, section) in self.sections.iter().enumerate() {
@@ -129,9 +131,12 @@ impl<'t> ImportDraft<'t> {
                 "defaults" if Some(index) == base => continue,
                 "frontend" | "backend" => match self.convert_proxy(index, &inherited) {
                     Ok((fields, explanation)) => {
-                        // Index 0 holds the frontends, and index 1 the backends.
-                        proxy_fields[usize::from(section.kind() == "backend")].push(fields);
-                        has_raw_servers |= section.kind() == "backend" && explanation.is_some();
+                        if section.kind() == "backend" {
+                            backends.push(fields);
+                            has_raw_servers |= explanation.is_some();
+                        } else {
+                            frontends.push(fields);
+                        }
                         notes.extend(explanation.map(to_note));
                         continue;
                     }
@@ -145,15 +150,20 @@ impl<'t> ImportDraft<'t> {
                 .extend(reason.map(|explanation| {
                     to_note(format!("kept as raw text, because {explanation}"))
                 }));
-            // Raw sections are grouped under the index of their `defaults` section. `None` is for the base and
-            // non-proxies.
+            // Group raw sections by their `defaults` section. The key `None` means the base, or no `defaults`.
             let group = match section.kind() {
                 "defaults" => Some(index),
-                "listen" | "frontend" | "backend" => defaults_index.filter(|defaults_index| Some(*defaults_index) != base),
+                "listen" | "frontend" | "backend" => {
+                    defaults_index.filter(|defaults_index| Some(*defaults_index) != base)
+                }
                 _ => None,
             };
             let group = raw_groups.entry(group).or_insert_with(String::new);
-            append_verbatim(group, section, defaults_index.is_some() && defaults_index == base);
+            append_verbatim(
+                group,
+                section,
+                defaults_index.is_some() && defaults_index == base,
+            );
         }
         // `defaults` is converted last, because it depends on which sections remain raw.
         let global = self
@@ -170,10 +180,12 @@ impl<'t> ImportDraft<'t> {
             has_raw_dependents: has_raw_servers || raw_groups.contains_key(&None),
             has_global_log: has_log(&global),
         };
-        let defaults =
-            global_defaults::convert_defaults(base.into_iter().flat_map(lines_of), &defaults_context);
+        let defaults = global_defaults::convert_defaults(
+            base.into_iter().flat_map(lines_of),
+            &defaults_context,
+        );
         let mut spec = Map::from_iter([("version".to_owned(), json!(spec::Spec::VERSION))]);
-        let [frontends, backends] = proxy_fields;
+
         for (name, fields) in [("global", global), ("defaults", defaults)] {
             if !fields.is_empty() {
                 spec.insert(name.into(), Value::Object(fields));

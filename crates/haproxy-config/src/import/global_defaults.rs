@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value, json};
 
 use super::raw::RawLines;
-use super::server::parse_duration;
+use super::server::{MILLISECONDS, parse_duration};
 use super::{as_strs, split_literal};
 
 /// The timeouts that have a spec field.
@@ -38,12 +38,10 @@ pub(super) fn convert_global<'t>(lines: impl Iterator<Item = &'t str>) -> Map<St
                 .map(|number: u16| ("threads", json!(number))),
             ["user", name] => Some(("user", json!(name))),
             ["group", name] => Some(("group", json!(name))),
-            ["hard-stop-after", duration] => {
-                parse_duration(duration, 1).map(|duration| ("hard_stop_after", json!(duration)))
-            }
-            ["close-spread-time", duration] => {
-                parse_duration(duration, 1).map(|duration| ("close_spread_time", json!(duration)))
-            }
+            ["hard-stop-after", duration] => parse_duration(duration, MILLISECONDS)
+                .map(|duration| ("hard_stop_after", json!(duration))),
+            ["close-spread-time", duration] => parse_duration(duration, MILLISECONDS)
+                .map(|duration| ("close_spread_time", json!(duration))),
             _ => None,
         };
         match field.filter(|(name, _)| !fields.contains_key(*name)) {
@@ -131,8 +129,12 @@ pub(super) fn try_set_maxconn(number: &str, fields: &mut Map<String, Value>) -> 
 }
 
 /// Sets the field for `timeout NAME DURATION`, and returns whether the spec has that field and the duration is valid.
-pub(super) fn try_set_timeout(name: &str, duration: &str, timeouts: &mut Map<String, Value>) -> bool {
-    let duration = parse_duration(duration, 1).filter(|_| TIMEOUTS.contains(&name));
+pub(super) fn try_set_timeout(
+    name: &str,
+    duration: &str,
+    timeouts: &mut Map<String, Value>,
+) -> bool {
+    let duration = parse_duration(duration, MILLISECONDS).filter(|_| TIMEOUTS.contains(&name));
     if let Some(duration) = duration {
         timeouts.insert(name.replace('-', "_"), json!(duration));
     }

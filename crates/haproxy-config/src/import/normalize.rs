@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::bind::ParsedBind;
 use super::http_check::HttpCheck;
-use super::server::{ParsedServer, parse_duration};
+use super::server::{MILLISECONDS, ParsedServer, parse_duration};
 use super::{
     SectionName, TlsContext, as_strs, depends_on_server_order, is_consistent, split_literal,
 };
@@ -88,7 +88,11 @@ impl NormalizedConfig {
 impl NormalizedSection {
     fn apply_line(&mut self, words: &[String]) {
         let word_strs = as_strs(words);
-        if word_strs.is_empty() || GENERATED_LINES.iter().any(|prefix| word_strs.starts_with(prefix)) {
+        if word_strs.is_empty()
+            || GENERATED_LINES
+                .iter()
+                .any(|prefix| word_strs.starts_with(prefix))
+        {
             return;
         }
         if is_blocklist_line(&word_strs.join(" ")) {
@@ -96,7 +100,10 @@ impl NormalizedSection {
         }
         // Health check lines are compared through the `check` field. Any that it cannot represent fall through.
         if self.check.apply_line(words).is_some()
-            && matches!(word_strs[..], ["option", "httpchk", ..] | ["http-check", ..])
+            && matches!(
+                word_strs[..],
+                ["option", "httpchk", ..] | ["http-check", ..]
+            )
         {
             return;
         }
@@ -107,7 +114,7 @@ impl NormalizedSection {
             ["no", "log", ..] => self.rest.retain(|line| line[0] != "log"),
             ["option", name, values @ ..] => self.set(&format!("option {name}"), values.join(" ")),
             [name @ .., duration] if takes_duration(name) => {
-                let duration = parse_duration(duration, 1)
+                let duration = parse_duration(duration, MILLISECONDS)
                     .map_or_else(|| (*duration).to_owned(), |duration| duration.to_string());
                 self.set(&name.join(" "), duration);
             }
@@ -175,17 +182,16 @@ impl NormalizedSection {
                 .or_insert_with(|| "tcp".into());
         }
         // Drop settings that do not apply here, and zero durations, which mean the same as no limit.
-        settings.retain(|sort_key, value| {
+        settings.retain(|name, value| {
             let is_for_clients =
-                ["maxconn", "timeout client", "default_backend"].contains(&sort_key.as_str());
+                ["maxconn", "timeout client", "default_backend"].contains(&name.as_str());
             let is_for_servers =
-                ["balance", "cookie", "timeout connect", "timeout server"].contains(&sort_key.as_str());
-            let is_disabled_timeout = sort_key.starts_with("timeout ") && value == "0ms";
+                ["balance", "cookie", "timeout connect", "timeout server"].contains(&name.as_str());
+            let is_disabled_timeout = name.starts_with("timeout ") && value == "0ms";
             let is_global = !has_clients && !has_servers;
-            is_global && !(sort_key == "hard-stop-after" && value == "0ms")
-                || !is_disabled_timeout
-                    && (has_clients || !is_for_clients)
-                    && (has_servers || !is_for_servers)
+            let is_disabled_hard_stop = name == "hard-stop-after" && value == "0ms";
+            let applies_here = (has_clients || !is_for_clients) && (has_servers || !is_for_servers);
+            (is_global && !is_disabled_hard_stop) || (applies_here && !is_disabled_timeout)
         });
         if has_servers {
             settings
@@ -203,7 +209,8 @@ impl NormalizedSection {
         let balance = self.settings.get("balance");
         if !balance.is_some_and(|balance| depends_on_server_order(balance)) {
             // Backups keep their order, because HAProxy uses the first healthy one.
-            let sort_key = |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
+            let sort_key =
+                |server: &ParsedServer| (!server.is_backup()).then(|| server.name.clone());
             self.servers.sort_by_cached_key(sort_key);
         }
     }

@@ -5,7 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::http_check;
 use super::raw::RawLines;
-use super::server::{ParsedServer, parse_duration};
+use super::server::{ParsedServer, SECONDS, parse_duration};
 use super::{
     TlsContext, as_strs, bind, depends_on_server_order, global_defaults, is_consistent,
     split_literal,
@@ -92,7 +92,8 @@ pub(super) fn convert_frontend(
                 match bind::to_spec(&owned_words[1..], settings.mode() == "http", tls) {
                     Ok(converted) => {
                         binds.extend(converted);
-                        bind_names.extend(bind::split_name(&owned_words[2..]).1);
+                        let (_, bind_name) = bind::split_name(&owned_words[2..]);
+                        bind_names.extend(bind_name);
                     }
                     Err(reason) => {
                         note.get_or_insert(format!(
@@ -308,7 +309,7 @@ fn cookie_field(words: &[String]) -> Option<Value> {
                 fields.insert("secure".into(), json!(true));
             }
             "maxidle" | "maxlife" => {
-                let duration = parse_duration(options.next()?, 1_000)?;
+                let duration = parse_duration(options.next()?, SECONDS)?;
                 fields.insert(word.into(), json!(duration));
             }
             word => {

@@ -46,7 +46,10 @@ impl ParsedServer {
         options.remove("enabled");
         options.entry("weight".into()).or_insert_with(|| "1".into());
         for word in ["inter", "fastinter", "downinter", "slowstart"] {
-            if let Some(span) = options.get(word).and_then(|value| parse_duration(value, 1)) {
+            if let Some(span) = options
+                .get(word)
+                .and_then(|value| parse_duration(value, MILLISECONDS))
+            {
                 options.insert(word.into(), span.to_string());
             }
         }
@@ -108,7 +111,11 @@ impl ParsedServer {
             ("slowstart", "slow_start", ""),
             ("port", "port", ""),
         ] {
-            if let Some(value) = self.options.get(option).filter(|value| *value != spec_default) {
+            if let Some(value) = self
+                .options
+                .get(option)
+                .filter(|value| *value != spec_default)
+            {
                 let value = value
                     .parse::<u64>()
                     .map_or_else(|_| json!(value), |number| json!(number));
@@ -118,7 +125,10 @@ impl ParsedServer {
         let has_option = |option| self.options.contains_key(option);
         let is_tls_by_default = has_option("ssl") && !has_option("port");
         let verify = self.options.get("verify").map(String::as_str);
-        if has_option("check-ssl") && !is_tls_by_default && (has_option("ssl") || verify == Some("none")) {
+        if has_option("check-ssl")
+            && !is_tls_by_default
+            && (has_option("ssl") || verify == Some("none"))
+        {
             fields.insert("tls".into(), json!(true));
         }
         fields
@@ -148,7 +158,8 @@ impl ParsedServer {
             "verifyhost",
             "weight",
         ];
-        let unsupported_error = |word: &str| format!("`{word}` of server {} has no spec field", self.name);
+        let unsupported_error =
+            |word: &str| format!("`{word}` of server {} has no spec field", self.name);
         let mut options = self.options.keys().map(String::as_str);
         let unknown = self.other_words.first().map(String::as_str);
         if let Some(word) = unknown.or_else(|| options.find(|word| !FIELDS.contains(word))) {
@@ -160,7 +171,8 @@ impl ParsedServer {
         let (host, port) = self.address.rsplit_once(':').unwrap_or_default();
         let port = port.parse::<u16>().ok().filter(|port| *port > 0);
         let host = host.trim_start_matches('[').trim_end_matches(']');
-        let (Some(port), false) = (port, host.is_empty() || host.contains(['@', '*', '/'])) else {
+        let has_explicit_host = !host.is_empty() && !host.contains(['@', '*', '/']);
+        let Some(port) = port.filter(|_| has_explicit_host) else {
             return Err(format!(
                 "server {} needs an explicit host and port to be converted to fields (`{}`)",
                 self.name, self.address
@@ -185,7 +197,9 @@ impl ParsedServer {
             fields.insert("maxconn".into(), json!(maxconn));
         }
         if self.options.contains_key("ssl") {
-            let tls = self.tls_field(tls).ok_or_else(|| unsupported_error("ssl"))?;
+            let tls = self
+                .tls_field(tls)
+                .ok_or_else(|| unsupported_error("ssl"))?;
             fields.insert("tls".into(), tls);
         }
         Ok(Value::Object(fields))
@@ -222,6 +236,10 @@ impl ParsedServer {
 fn literal_sni(sni: &str) -> Option<&str> {
     sni.strip_prefix("str(")?.strip_suffix(')')
 }
+
+/// Values for the `unit_ms` of [`parse_duration`].
+pub(super) const MILLISECONDS: u64 = 1;
+pub(super) const SECONDS: u64 = 1_000;
 
 /// Parses an HAProxy duration, such as `5s`. A number without a suffix is in units of `unit_ms` milliseconds.
 pub(super) fn parse_duration(text: &str, unit_ms: u64) -> Option<TimeSpan> {

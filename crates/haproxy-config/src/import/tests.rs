@@ -213,14 +213,19 @@ fn defaults_are_imported_without_frontends_or_backends() {
 #[test]
 fn consistent_hashing_keeps_explicit_weights() {
     let servers = " server a 192.0.2.1:80\n server b 192.0.2.2:80\n";
-    let config_with = |hash_type_line: &str| format!("{DEFAULTS}backend caches\n balance uri\n{hash_type_line}{servers}");
-    let first_server_weight = |config_with: &str| {
-        value_at(&imported(config_with), "/backends/0/servers/0")
+    let config_with = |hash_type_line: &str| {
+        format!("{DEFAULTS}backend caches\n balance uri\n{hash_type_line}{servers}")
+    };
+    let first_server_weight = |text: &str| {
+        value_at(&imported(text), "/backends/0/servers/0")
             .get("weight")
             .cloned()
     };
     assert_eq!(first_server_weight(&config_with("")), None);
-    assert_eq!(first_server_weight(&config_with(" hash-type consistent\n")), Some(json!(1)));
+    assert_eq!(
+        first_server_weight(&config_with(" hash-type consistent\n")),
+        Some(json!(1))
+    );
 }
 
 #[test]
@@ -258,7 +263,10 @@ fn unusual_file_is_kept_whole_or_converted_without_notes() {
     ] {
         let import = imported(text);
         let is_kept_verbatim = import.spec == json!({"version": 1, "haproxy_cfg": text});
-        assert!(is_kept_verbatim || import.notes.is_empty(), "{text}: {import:#?}");
+        assert!(
+            is_kept_verbatim || import.notes.is_empty(),
+            "{text}: {import:#?}"
+        );
     }
     let import = imported("defaults a\ndefaults b from a\nfrontend x from a\n bind :80\n");
     assert!(

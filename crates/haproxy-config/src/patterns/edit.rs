@@ -65,12 +65,8 @@ impl PatternEdit {
         if before == after {
             return None;
         }
-        let diff = EntryDiff::compute(
-            &before,
-            &after,
-            usage,
-            parse(regions.suffix).next().is_none(),
-        );
+        let is_at_end = parse(regions.suffix).next().is_none();
+        let diff = EntryDiff::compute(&before, &after, usage, is_at_end);
         if diff.as_ref().is_some_and(|changes| changes.len() == 0) {
             return None;
         }
@@ -95,13 +91,7 @@ impl<'t> DiffRegions<'t> {
         let prefix_len = common_len(
             old.as_bytes().chunks(CHUNK_SIZE),
             new.as_bytes().chunks(CHUNK_SIZE),
-            |pair| {
-                pair.0
-                    .iter()
-                    .zip(pair.1)
-                    .take_while(|(a, b)| a == b)
-                    .count()
-            },
+            |left, right| left.iter().zip(right).take_while(|(a, b)| a == b).count(),
         );
         // Splitting at a newline is always on a UTF-8 boundary.
         let prefix = old.as_bytes().get(..prefix_len).unwrap_or_default();
@@ -111,8 +101,8 @@ impl<'t> DiffRegions<'t> {
         let suffix_len = common_len(
             old.as_bytes().rchunks(CHUNK_SIZE),
             new.as_bytes().rchunks(CHUNK_SIZE),
-            |pair| {
-                let both = pair.0.iter().rev().zip(pair.1.iter().rev());
+            |left, right| {
+                let both = left.iter().rev().zip(right.iter().rev());
                 both.take_while(|(a, b)| a == b).count()
             },
         );
@@ -139,14 +129,14 @@ const CHUNK_SIZE: usize = 4096;
 fn common_len<'t>(
     left: impl Iterator<Item = &'t [u8]>,
     right: impl Iterator<Item = &'t [u8]>,
-    count_in_chunk: impl Fn((&[u8], &[u8])) -> usize,
+    count_in_chunk: impl Fn(&[u8], &[u8]) -> usize,
 ) -> usize {
     let mut count = 0;
-    for pair in left.zip(right) {
-        if pair.0 != pair.1 {
-            return count + count_in_chunk(pair);
+    for (left_chunk, right_chunk) in left.zip(right) {
+        if left_chunk != right_chunk {
+            return count + count_in_chunk(left_chunk, right_chunk);
         }
-        count += pair.0.len();
+        count += left_chunk.len();
     }
     count
 }

@@ -114,14 +114,14 @@ proptest! {
             prop_assert_eq!(actual, expected);
         } else {
             // Order is irrelevant, so compare each key's first value, which lookups return, and its number of entries.
-            let first = |all: &[(String, String)]| {
+            let first_value_and_count = |all: &[(String, String)]| {
                 let mut by_key = std::collections::BTreeMap::new();
                 for (key, value) in all {
                     by_key.entry(key.clone()).or_insert((value.clone(), 0)).1 += 1;
                 }
                 by_key
             };
-            prop_assert_eq!(first(&actual), first(&expected));
+            prop_assert_eq!(first_value_and_count(&actual), first_value_and_count(&expected));
         }
     }
 }

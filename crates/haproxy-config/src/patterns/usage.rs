@@ -123,6 +123,7 @@ mod tests {
     #[test]
     fn usage_is_inferred_from_the_line_prefix() {
         use PatternType::{Networks, Other, Text};
+        // Each row is a line prefix and the expected `(has_values, is_ordered, keys, values)`.
         let cases = [
             ("use_backend %[path,map(", (true, false, Text, Text)),
             ("\"hdr(host),lower,map_dom('", (true, true, Text, Text)),

@@ -24,10 +24,11 @@ pub(super) fn set_disabled(
         }
         let is_target = is_in_backend && is_server && line.starts_with(&line_prefix);
         match (is_target, is_disabled) {
+            (false, _) => updated.push_str(line),
             (true, false) => updated.push_str(line.strip_suffix(DISABLED).unwrap_or(line)),
-            (is_target, _) => {
+            (true, true) => {
                 updated.push_str(line);
-                updated.push_str(if is_target { DISABLED } else { "" });
+                updated.push_str(DISABLED);
             }
         }
         updated.push('\n');

@@ -93,21 +93,21 @@ fn with_servers(servers: &BTreeMap<u8, (u8, u16)>, interval: u8) -> Spec {
 proptest! {
     #[test]
     fn incremental_rendering_equals_full_rendering(
-        [first, second] in [(); 2].map(|()| proptest::collection::btree_map(0..12_u8, (0..3_u8, 1..3_u16), 0..9)),
-        intervals in (1..3_u8, 1..3_u8),
+        [old_servers, new_servers] in [(); 2].map(|()| proptest::collection::btree_map(0..12_u8, (0..3_u8, 1..3_u16), 0..9)),
+        (old_interval, new_interval) in (1..3_u8, 1..3_u8),
     ) {
         let render = |spec: &Spec, previous| {
             render_with(spec, &node(), HaproxyPlatform::default(), &InstalledCertificates::default(), &InProcess, previous).unwrap()
         };
-        let previous = render(&with_servers(&first, intervals.0), None);
-        let spec = with_servers(&second, intervals.1);
+        let previous = render(&with_servers(&old_servers, old_interval), None);
+        let spec = with_servers(&new_servers, new_interval);
         prop_assert_eq!(render(&spec, Some(&previous)), render(&spec, None));
     }
 
     #[test]
     fn appended_server_is_rendered_in_order(
         names in Just((0..12_u8).collect::<Vec<_>>()).prop_shuffle(),
-        backups in 0..4_u8,
+        backups_per_four in 0..4_u8,
     ) {
         let render = |spec: &Spec, previous: Option<&_>| {
             render_with(spec, &node(), HaproxyPlatform::default(), &InstalledCertificates::default(), &InProcess, previous).unwrap()
@@ -116,7 +116,7 @@ proptest! {
         let mut previous = render(&spec, None);
         for name in names {
             let mut added = with_servers(&[(name, (1, 1))].into(), 1).backends.remove(0);
-            server(&mut added, 0).backup = name % 4 < backups;
+            server(&mut added, 0).backup = name % 4 < backups_per_four;
             spec.backends[0].servers.append(&mut added.servers);
             previous = render(&spec, Some(&previous));
             prop_assert_eq!(&previous, &render(&spec, None));
@@ -128,12 +128,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
     #[test]
     fn no_value_changes_the_structure(field in 0..24_usize, value in r#"\PC{0,12}|.{0,6}|[a-z{}'\"\\$%# ;|-]{1,9}"#) {
-        static PLAIN: std::sync::LazyLock<Spec> = std::sync::LazyLock::new(|| load(FULL).unwrap().spec);
-        let (mut plain, mut spec) = (PLAIN.clone(), PLAIN.clone());
-        set_field(&mut plain, field, "x");
+        static FULL_SPEC: std::sync::LazyLock<Spec> = std::sync::LazyLock::new(|| load(FULL).unwrap().spec);
+        let (mut baseline, mut spec) = (FULL_SPEC.clone(), FULL_SPEC.clone());
+        set_field(&mut baseline, field, "x");
         set_field(&mut spec, field, &value);
         if let Ok(config) = render(&spec, &node(), &InProcess) {
-            let mut expected = structure(&render(&plain, &node(), &InProcess).unwrap());
+            let mut expected = structure(&render(&baseline, &node(), &InProcess).unwrap());
             let mut changed = structure(&config);
             // Servers are sorted by name, so renaming a server moves its line.
             expected.sort();
@@ -144,8 +144,7 @@ proptest! {
                 prop_assert!(!key.starts_with('#'));
             }
         } else {
-            // The fields with these `set_field` indices accept any text. The others must be valid names, hosts or
-            // paths.
+            // These `set_field` indices accept any text. The others must be valid names, hosts or paths.
             let accepts_any_text = matches!(field, 0..=8 | 21..);
             prop_assert!(!accepts_any_text || value.chars().any(char::is_control), "a valid value was rejected");
         }

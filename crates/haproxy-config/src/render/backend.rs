@@ -166,8 +166,7 @@ pub(super) fn write_backend(
         .then(|| templates.get_or_insert(lines, section_start))
         .flatten();
     let order = indices_by_name(backend, context.previous);
-    let (servers, backups) =
-        write_servers(lines, path, (backend, &order), &server_settings, context);
+    let (servers, backups) = write_servers(lines, path, backend, &order, &server_settings, context);
     let check_digest = match context.previous {
         Some(previous) if previous.server_settings.health_check == backend.health_check => {
             previous.check_digest
@@ -226,7 +225,8 @@ fn indices_by_name(backend: &Backend, previous: Option<&RenderedBackend>) -> Vec
 fn write_servers(
     lines: &mut Lines,
     path: &str,
-    (backend, order): (&Backend, &[usize]),
+    backend: &Backend,
+    order: &[usize],
     settings: &ServerSettings,
     context: BackendContext<'_>,
 ) -> (Vec<Arc<RenderedServer>>, Vec<Arc<str>>) {
@@ -286,7 +286,8 @@ fn write_servers(
     let mut next_backups = backups.iter().map(|(index, entry)| (index, entry));
     for (slot, id) in order.iter().zip(&rendered).zip(1..) {
         // Fill each backup's slot with the next backup in spec order.
-        let (index, entry) = match !backups.is_empty() && slot.1.source.backup {
+        let (_, server_in_slot) = slot;
+        let (index, entry) = match !backups.is_empty() && server_in_slot.source.backup {
             true => next_backups.next().unwrap_or(slot),
             false => slot,
         };

@@ -47,21 +47,21 @@ impl<'a> Condition<'a> {
         }
     }
 
-    /// Restricts the condition to requests for exactly `exact_path`.
+    /// Restricts the condition to requests for exactly `request_path`.
     pub(super) fn with_exact_path(
         self,
         lines: &mut Lines,
         spec_path: &str,
-        exact_path: Option<&'a str>,
+        request_path: Option<&'a str>,
     ) -> Self {
-        if let Some(exact_path) = exact_path.filter(|exact_path| !is_path(exact_path)) {
+        if let Some(request_path) = request_path.filter(|request_path| !is_path(request_path)) {
             let message = format!(
-                "{exact_path:?} is not a valid path: it must start with / and contain no space, ? or #"
+                "{request_path:?} is not a valid path: it must start with / and contain no space, ? or #"
             );
             lines.report_error(&format!("{spec_path}.path"), message);
         }
         Self {
-            path: exact_path,
+            path: request_path,
             ..self
         }
     }

@@ -66,8 +66,7 @@ pub(crate) fn is_blocklist_line(line: &str) -> bool {
 }
 
 /// Writes the `raw` lines of `frontend`, and inserts the early rules before the first raw rule that decides on
-/// requests. Lines before that rule stay there, because HAProxy evaluates them first anyway and would warn about the
-/// order.
+/// requests. Preceding lines decide nothing, or run first anyway and would cause a warning if placed later.
 ///
 /// Returns whether the frontend counts blocked requests.
 pub(super) fn write_with_raw_lines(

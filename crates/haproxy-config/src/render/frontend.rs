@@ -69,7 +69,7 @@ pub(super) fn write_frontend(
     for (index, bind_spec) in frontend.binds.iter().enumerate() {
         let origin = format!("{path}.binds[{index}]");
         let certificates = match &bind_spec.tls {
-            Some(tls) => bind_certificates(lines, &origin, tls, (&frontend.name, index), context),
+            Some(tls) => bind_certificates(lines, &origin, tls, &frontend.name, index, context),
             None => BindCertificates::Inline(Vec::new()),
         };
         write_bind(
@@ -114,7 +114,9 @@ pub(super) fn write_frontend(
         forwarded::write_forwarded_headers(lines, path, forwarding, &mut maps);
     }
     forwarded::write_client_cert_headers(lines, path, frontend);
-    if early_rules::write_with_raw_lines(lines, path, frontend, context.serves_acme_challenges) {
+    let counts_blocked_requests =
+        early_rules::write_with_raw_lines(lines, path, frontend, context.serves_acme_challenges);
+    if counts_blocked_requests {
         aux_files
             .block_counting_frontends
             .push(frontend.name.clone());
@@ -205,7 +207,8 @@ fn bind_certificates(
     lines: &mut Lines,
     path: &str,
     tls: &BindTls,
-    (frontend, index): (&str, usize),
+    frontend: &str,
+    index: usize,
     context: FrontendContext<'_>,
 ) -> BindCertificates {
     let dir = &context.node.certificate_dir;
@@ -221,9 +224,10 @@ fn bind_certificates(
     }
     let name = format!("{frontend}.{index}");
     match AuxFile::crt_list(&name, &files) {
-        Ok(file) => {
-            BindCertificates::CrtList(file, can_change_at_runtime.then_some(CertificateList { name, files }))
-        }
+        Ok(file) => BindCertificates::CrtList(
+            file,
+            can_change_at_runtime.then_some(CertificateList { name, files }),
+        ),
         Err(_) if fits_on_line => BindCertificates::Inline(files),
         Err(file) => {
             let message = format!(

@@ -54,7 +54,8 @@ fn write_changes(lines: &mut Lines, path: &str, headers: &Headers, actions: &Hea
 }
 
 fn write_hsts(lines: &mut Lines, path: &str, hsts: &Hsts, scheme: SchemeSource) {
-    let mut value = format!("max-age={}", u64::from(hsts.days) * 86_400);
+    const SECONDS_PER_DAY: u64 = 86_400;
+    let mut value = format!("max-age={}", u64::from(hsts.days) * SECONDS_PER_DAY);
     for (directive, is_enabled) in [
         ("; includeSubDomains", hsts.subdomains),
         ("; preload", hsts.preload),
