@@ -31,13 +31,18 @@ impl Connector for OfflineConnector {
     }
 }
 
-/// A provider with a single login link: the digest of its secret until it is redeemed, and the session that it grants.
-struct SingleLink(Mutex<Option<Digest>>, Arc<Session>);
+/// A provider with a single login link, which grants `session`.
+struct SingleLink {
+    unredeemed_digest: Mutex<Option<Digest>>,
+    session: Arc<Session>,
+}
 
 impl SessionProvider for SingleLink {
     fn redeem_link(&self, secret: Digest, _: &HttpPeer) -> Option<Arc<Session>> {
-        self.0.lock().take_if(|expected| *expected == secret)?;
-        Some(Arc::clone(&self.1))
+        self.unredeemed_digest
+            .lock()
+            .take_if(|expected| *expected == secret)?;
+        Some(Arc::clone(&self.session))
     }
 
     fn certificate_session(&self, _: &HttpPeer) -> Option<Arc<Session>> {
@@ -79,8 +84,12 @@ impl Browser {
         let connector = Arc::new(OfflineConnector::default());
         let session = Session::new(user, Arc::clone(&connector) as _, Arc::default());
         let (secret, digest) = new_secret();
-        let provider = SingleLink(Mutex::new(Some(digest)), session);
-        let authenticator = Authenticator::new(Arc::new(provider), origin.starts_with("https"));
+        let provider = SingleLink {
+            unredeemed_digest: Mutex::new(Some(digest)),
+            session,
+        };
+        let is_https = origin.starts_with("https");
+        let authenticator = Authenticator::new(Arc::new(provider), is_https);
         Self {
             router: router(Arc::new(authenticator)),
             connector,
@@ -120,7 +129,7 @@ impl Browser {
         }
     }
 
-    async fn get(&self, path: &str, cookie: &str) -> u16 {
+    async fn get_status(&self, path: &str, cookie: &str) -> u16 {
         let headers = [("cookie", cookie)];
         self.send(Method::GET, path, &headers).await.status
     }
@@ -130,7 +139,7 @@ impl Browser {
         self.send(Method::POST, path, &headers).await
     }
 
-    /// Opens the login link, and returns the session's path prefix and cookie.
+    /// Opens the login link. Returns the session's cookie and its secret path prefix (`/in/SECRET/`), as `(prefix, cookie)`.
     async fn sign_in(&self) -> (String, String) {
         let response = self.send(Method::GET, &self.link, &[]).await;
         assert_eq!(response.status, 303, "{}", response.text);
@@ -153,14 +162,17 @@ async fn text(response: Response) -> String {
 #[tokio::test]
 async fn requests_need_session_and_same_origin() {
     let browser = Browser::new("http://127.0.0.1:80");
-    assert_eq!(browser.get("/fleet", "").await, 403);
-    assert_eq!(browser.get("/enter/0123", "").await, 403);
+    assert_eq!(browser.get_status("/fleet", "").await, 403);
+    assert_eq!(browser.get_status("/enter/0123", "").await, 403);
     let (prefix, cookie) = browser.sign_in().await;
     // A login link works only once.
-    assert_eq!(browser.get(&browser.link, &cookie).await, 403);
+    assert_eq!(browser.get_status(&browser.link, &cookie).await, 403);
 
     let fleet = format!("{prefix}fleet?done=1");
-    assert_eq!(browser.get(&fleet, &format!("a=b; {cookie}")).await, 200);
+    assert_eq!(
+        browser.get_status(&fleet, &format!("a=b; {cookie}")).await,
+        200
+    );
     let dns_rebinding = [("cookie", &*cookie), ("host", "evil.example:80")];
     assert_eq!(
         browser
@@ -176,14 +188,18 @@ async fn requests_need_session_and_same_origin() {
         (&fleet, ""),
         (&fleet, "hafleet=0123"),
     ] {
-        assert_eq!(browser.get(path, cookie).await, 403, "{path} {cookie}");
+        assert_eq!(
+            browser.get_status(path, cookie).await,
+            403,
+            "{path} {cookie}"
+        );
     }
-    let change = format!("{prefix}do/nothing");
-    let change = |origin| browser.post(&change, &cookie, origin);
+    let action_path = format!("{prefix}do/nothing");
+    let post_from = |origin| browser.post(&action_path, &cookie, origin);
     // The action does not exist, so 404 means that the request passed authentication.
-    assert_eq!(change(browser.origin).await.status, 404);
+    assert_eq!(post_from(browser.origin).await.status, 404);
     for origin in ["http://127.0.0.1:81", "http://evil.example", "null"] {
-        assert_eq!(change(origin).await.status, 403);
+        assert_eq!(post_from(origin).await.status, 403);
     }
 }
 
@@ -193,15 +209,15 @@ async fn session_ends_on_sign_out_or_expiry() {
     let (prefix, cookie) = browser.sign_in().await;
     assert!(cookie.starts_with("__Secure-hafleet="));
     let fleet = format!("{prefix}fleet");
-    assert_eq!(browser.get(&fleet, &cookie).await, 200);
+    assert_eq!(browser.get_status(&fleet, &cookie).await, 200);
     let sign_out = format!("{prefix}sign-out");
-    let sign_out = browser.post(&sign_out, &cookie, browser.origin).await;
+    let signed_out = browser.post(&sign_out, &cookie, browser.origin).await;
     assert!(
-        sign_out.text.contains("You are signed out"),
+        signed_out.text.contains("You are signed out"),
         "{}",
-        sign_out.text
+        signed_out.text
     );
-    assert_eq!(browser.get(&fleet, &cookie).await, 403);
+    assert_eq!(browser.get_status(&fleet, &cookie).await, 403);
 
     let browser = Browser::new("https://lb1.example:7443");
     let (prefix, cookie) = browser.sign_in().await;
@@ -229,7 +245,10 @@ async fn revocation_ends_streams_sessions_and_links() {
     };
     let (stream, ()) = tokio::join!(stream, revoke);
     assert!(stream.text.contains("there is no fleet"), "{}", stream.text);
-    assert_eq!(browser.get(&format!("{prefix}fleet"), &cookie).await, 403);
+    assert_eq!(
+        browser.get_status(&format!("{prefix}fleet"), &cookie).await,
+        403
+    );
 
     let revoked_browser = Browser::new("https://lb1.example:7443");
     revoked_browser

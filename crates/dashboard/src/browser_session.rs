@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::session::Session;
 
-/// A browser's login. It expires after a fixed time, unless it is based on a client certificate.
+/// One browser's login to a user's [`Session`]. It expires after a fixed time, unless it is based on a client certificate.
 pub(crate) struct BrowserSession {
     pub(crate) session: Arc<Session>,
     /// The expiry time, or `None` for a login by client certificate.

@@ -1,4 +1,7 @@
 //! Handlers for the forms that change the fleet (`POST /do/{action}`).
+//!
+//! Undo and undrain forms have a hidden field `since` with the [`override_version`] that the user saw. If the override has changed in the
+//! meantime, the form is rejected.
 
 mod rollout;
 
@@ -19,7 +22,7 @@ use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::notice::Notice;
 
-/// How many times to poll an agent until it has received a write.
+/// How many times to poll the connected agent while waiting for a write to be replicated to it.
 const MAX_POLLS: usize = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,7 +34,7 @@ pub(crate) async fn handle_action(
 ) -> Response {
     let fields = Fields::parse(&body);
     let backend_page = format!("backends?name={}&", url_encode(fields.text("backend")));
-    // Each page ends in `?` or `&`, so that the notice ID can be appended.
+    // Each page URL ends in `?` or `&`, so that `done=ID`, which selects the notice to show, can be appended.
     let (page, result) = match action.as_str() {
         "drain-node" => ("fleet?", session.drain_node(&fields).await),
         "undrain-node" => ("fleet?", session.undrain_node(&fields).await),
@@ -67,10 +70,16 @@ fn form_field(name: &str, value: &str) -> (String, String) {
     (name.to_owned(), value.to_owned())
 }
 
-/// Encodes an override's creation time (empty if none) for the form field `since`, which detects concurrent changes.
+/// Returns the version of an override, which is its creation time. Returns an empty string if there is no override.
 pub(crate) fn override_version(provenance: Option<&v1::Provenance>) -> String {
     let since = provenance.and_then(|provenance| provenance.since.as_ref());
     since.map_or_else(String::new, |at| format!("{}.{}", at.seconds, at.nanos))
+}
+
+#[derive(Clone, Copy)]
+enum ServerChange {
+    State(ServerState),
+    Weight(Option<u32>),
 }
 
 impl Session {
@@ -159,12 +168,12 @@ impl Session {
         )))
     }
 
-    /// Lists the overrides, waiting briefly for the agent to receive `min_revision`, which it may not have yet.
+    /// Lists the overrides. First waits briefly until the connected agent has `min_revision`, which the leader has just written.
     async fn overrides(
         &self,
         min_revision: Option<Revision>,
     ) -> Result<v1::ListOverridesResponse, RequestError> {
-        let mut polls = 0..MAX_POLLS;
+        let mut remaining_polls = 0..MAX_POLLS;
         loop {
             let list = |mut admin: v1::admin_client::AdminClient<_>| async move {
                 admin.list_overrides(v1::ListOverridesRequest {}).await
@@ -172,7 +181,7 @@ impl Session {
             let response = self.fleet.call(list).await?;
             let current = response.revision.as_ref();
             let current = current.and_then(|current| current.revision.parse().ok());
-            if current >= min_revision || polls.next().is_none() {
+            if current >= min_revision || remaining_polls.next().is_none() {
                 return Ok(response);
             }
             sleep(POLL_INTERVAL).await;
@@ -195,8 +204,7 @@ impl Session {
         Ok(versions.collect())
     }
 
-    /// Changes the selected servers one at a time. If one change is rejected, the earlier ones remain. An undo form
-    /// includes the versions of the overrides, and is rejected if they have changed since.
+    /// Changes the selected servers one at a time. If one change is rejected, the earlier ones remain.
     async fn change_servers(&self, fields: &Fields) -> Result<Notice, RequestError> {
         let backend = fields.text("backend");
         let servers: Vec<_> = fields
@@ -231,11 +239,15 @@ impl Session {
         if !expected_versions.is_empty() && expected_versions != previous_versions {
             return Err(conflict_error(&formatting::names(servers.iter().copied())));
         }
+        let change = state.map_or(ServerChange::Weight(weight), ServerChange::State);
         let comment = fields.text("comment");
         let mut last_revision = None;
         for (index, server) in servers.iter().enumerate() {
-            let change = (state, weight, requested_duration(fields));
-            match self.change_server(backend, server, change, comment).await {
+            let duration = requested_duration(fields);
+            match self
+                .change_server(backend, server, change, duration, comment)
+                .await
+            {
                 Ok(revision) => last_revision = revision,
                 Err(error) if index == 0 => return Err(error),
                 Err(error) => {
@@ -258,8 +270,8 @@ impl Session {
                 return Ok(Notice::success(format!("{names}: weight {weight}.")));
             }
         };
-        if previous_versions.iter().any(|since| !since.is_empty()) {
-            // Undo sets servers to ready, which would not restore their earlier overrides.
+        if previous_versions.iter().any(|version| !version.is_empty()) {
+            // Offer no undo: it sets the servers to ready, which would not restore their earlier overrides.
             return Ok(Notice::success(message));
         }
         let mut undo_fields = vec![form_field("backend", backend), form_field("do", "ready")];
@@ -268,25 +280,26 @@ impl Session {
             .server_override_versions(backend, &servers, last_revision)
             .await;
         let new_versions = new_versions.unwrap_or_default();
-        undo_fields.extend(new_versions.iter().map(|since| form_field("since", since)));
+        undo_fields.extend(
+            new_versions
+                .iter()
+                .map(|version| form_field("since", version)),
+        );
         Ok(Notice::success(message).with_undo("servers", undo_fields))
     }
 
-    /// Sets a server's state, or its weight if `state` is `None`. Returns the new revision of the overrides.
+    /// Sets one server's state or weight. Returns the new revision of the overrides.
     async fn change_server(
         &self,
         backend: &str,
         server: &str,
-        (state, weight, duration): (
-            Option<ServerState>,
-            Option<u32>,
-            Option<pbjson_types::Duration>,
-        ),
+        change: ServerChange,
+        duration: Option<pbjson_types::Duration>,
         comment: &str,
     ) -> Result<Option<Revision>, RequestError> {
         let [backend, server, comment] = [backend, server, comment].map(str::to_owned);
-        let response = match state {
-            Some(state) => {
+        let response = match change {
+            ServerChange::State(state) => {
                 let request = v1::SetServerStateRequest {
                     backend,
                     server,
@@ -300,7 +313,7 @@ impl Session {
                 };
                 self.fleet.call(set).await?
             }
-            None => {
+            ServerChange::Weight(weight) => {
                 let request = v1::SetServerWeightRequest {
                     backend,
                     server,
@@ -352,7 +365,7 @@ impl Session {
     }
 }
 
-/// Builds the notice for a spec write, which may have started a rollout.
+/// Builds the notice for a spec write. Shows `message` unless the write started a rollout or changed nothing.
 pub(crate) fn spec_notice(response: v1::WriteSpecResponse, message: &str) -> Notice {
     let warnings = format_warnings(&response.warnings);
     if let Some(rollout) = &response.rollout {

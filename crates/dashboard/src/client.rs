@@ -22,8 +22,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a snapshot is cached, regardless of the number of open pages.
 const SNAPSHOT_TTL: Duration = Duration::from_secs(3);
-/// Additional cache time per server and node, because large fleets are expensive to query. With 50 nodes of 200
-/// servers, the total is about 10 s.
+/// Additional cache time per server on each node, because large fleets are expensive to query: 50 nodes of 200 servers give 10 s in all.
 const SNAPSHOT_TTL_PER_SERVER: Duration = Duration::from_micros(750);
 
 const ACTIVITY_TTL: Duration = Duration::from_secs(5);
@@ -77,8 +76,13 @@ impl Snapshot {
 #[derive(Debug, Default)]
 pub struct Cache {
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    /// The time of the last fetch, and its result.
-    activity: Mutex<(Option<Instant>, Arc<Activities>)>,
+    activity: Mutex<CachedActivity>,
+}
+
+#[derive(Debug, Default)]
+struct CachedActivity {
+    fetched_at: Option<Instant>,
+    by_node: Arc<Activities>,
 }
 
 /// A client that calls the fleet on behalf of one user.
@@ -100,7 +104,6 @@ impl FleetClient {
         }
     }
 
-    /// Returns the reason that the user has lost access, if any.
     pub(crate) fn denial_reason(&self) -> Option<String> {
         self.connector.denial_reason()
     }
@@ -123,6 +126,7 @@ impl FleetClient {
         let fetched_at = Instant::now();
         let mut status = status?;
         if self.connector.is_cache_shared() {
+            // A warning about this user's own certificate must not be shown to other users.
             let problems = &mut status.problems;
             problems.retain(|problem| problem.id != Problem::CALLER_CERTIFICATE_ID);
         }
@@ -143,8 +147,11 @@ impl FleetClient {
     /// Returns the recent traffic of the live nodes in `snapshot`, omitting nodes that do not respond.
     pub(crate) async fn activity(&self, snapshot: &Snapshot) -> Arc<Activities> {
         let mut cached = self.cache.activity.lock().await;
-        if cached.0.is_some_and(|at| at.elapsed() < ACTIVITY_TTL) {
-            return Arc::clone(&cached.1);
+        if cached
+            .fetched_at
+            .is_some_and(|at| at.elapsed() < ACTIVITY_TTL)
+        {
+            return Arc::clone(&cached.by_node);
         }
         let nodes = snapshot.status.nodes.iter();
         let live = nodes.filter(|node| node.liveness() == Liveness::Live);
@@ -157,8 +164,11 @@ impl FleetClient {
             Some((node.id.clone(), detail.activity))
         });
         let activities = join_all(requests).await.into_iter().flatten().collect();
-        *cached = (Some(Instant::now()), Arc::new(activities));
-        Arc::clone(&cached.1)
+        *cached = CachedActivity {
+            fetched_at: Some(Instant::now()),
+            by_node: Arc::new(activities),
+        };
+        Arc::clone(&cached.by_node)
     }
 
     async fn overview(&self) -> Result<Overview, RequestError> {
@@ -189,6 +199,7 @@ impl FleetClient {
         evaluation.map_err(|error| RequestError::from(error.to_string()))
     }
 
+    /// Runs one RPC of the admin API with a timeout, connecting first if necessary.
     pub(crate) async fn call<T, F>(
         &self,
         call: impl FnOnce(AdminClient<Connection>) -> F,

@@ -1,4 +1,7 @@
-//! Autocompletion of fields and values in the spec editor, based on the spec's JSON Schema.
+//! Autocompletion of fields and values in the spec editor.
+//!
+//! The browser posts the text before the cursor. This module appends a marker, parses the text as YAML, finds the marker's path in the
+//! result, and looks that path up in the spec's JSON Schema.
 
 use std::sync::Arc;
 
@@ -20,7 +23,7 @@ const MAX_SUGGESTIONS: usize = 40;
 const MAX_LEN: usize = 200_000;
 /// Maximum number of values in such a text, after YAML aliases are expanded.
 const MAX_VALUES: usize = 50_000;
-/// The marker that is inserted at the cursor position before parsing.
+/// The marker that stands for the cursor in the parsed text.
 const CARET: char = '\u{2038}';
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,7 +40,6 @@ struct CursorContext {
     is_value: bool,
     /// The part of the field name or value that has already been typed.
     prefix: String,
-    /// The fields that the object already has.
     existing_fields: Vec<String>,
 }
 
@@ -47,7 +49,7 @@ struct Suggestion {
     help: String,
 }
 
-/// Handles `POST /spec/fits`, which returns the suggestions for the end of the posted text.
+/// Handles `POST /spec/fits`. Returns the suggestions panel (element ID `fits`) for the text in the field `before`.
 pub(crate) async fn list(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
     let fields = Fields::parse(&body);
     let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
@@ -210,6 +212,7 @@ fn field_suggestions(schema: &Value, subschema: &Value) -> Vec<Suggestion> {
         let branches = alternatives(schema, field);
         let is_nested =
             |branch: &&Value| branch.get("properties").is_some() || branch.get("items").is_some();
+        // A nested value starts on the next line, so no space follows its colon.
         let space = if branches.iter().any(is_nested) {
             ""
         } else {
@@ -217,7 +220,7 @@ fn field_suggestions(schema: &Value, subschema: &Value) -> Vec<Suggestion> {
         };
         Suggestion {
             text: format!("{name}:{space}"),
-            help: help(&branches),
+            help: help_text(&branches),
         }
     });
     suggestions.collect()
@@ -239,13 +242,13 @@ fn value_suggestions(subschema: &Value) -> Vec<Suggestion> {
             text: value
                 .as_str()
                 .map_or_else(|| value.to_string(), str::to_owned),
-            help: help(&[subschema]),
+            help: help_text(&[subschema]),
         });
     suggestions.collect()
 }
 
 /// Returns the first sentence of the first description in `branches`.
-fn help(branches: &[&Value]) -> String {
+fn help_text(branches: &[&Value]) -> String {
     let mut descriptions = branches
         .iter()
         .filter_map(|branch| branch.get("description")?.as_str());
@@ -264,7 +267,7 @@ mod tests {
 
     use super::*;
 
-    fn texts(before: &str) -> Vec<String> {
+    fn suggested_texts(before: &str) -> Vec<String> {
         let (_, suggestions) = complete(before, &Spec::json_schema());
         suggestions
             .into_iter()
@@ -273,7 +276,9 @@ mod tests {
     }
 
     fn suggests(before: &str, text: &str) -> bool {
-        texts(before).iter().any(|suggestion| suggestion == text)
+        suggested_texts(before)
+            .iter()
+            .any(|suggestion| suggestion == text)
     }
 
     #[test]
@@ -281,12 +286,15 @@ mod tests {
         assert!(suggests("version: 1\n", "backends:"));
         assert!(!suggests("version: 1\n", "version: "));
         let frontend = "version: 1\nfrontends:\n  - name: web\n    ";
-        assert_eq!(texts(&format!("{frontend}def")), ["default_backend: "]);
+        assert_eq!(
+            suggested_texts(&format!("{frontend}def")),
+            ["default_backend: "]
+        );
         assert!(suggests(&format!("{frontend}binds:\n      - "), "port: "));
-        let flow = format!("{frontend}binds: [{{address: node, ");
-        assert!(suggests(&flow, "port: ") && !suggests(&flow, "address: "));
+        let flow_mapping = format!("{frontend}binds: [{{address: node, ");
+        assert!(suggests(&flow_mapping, "port: ") && !suggests(&flow_mapping, "address: "));
         assert!(suggests(&format!("{frontend}mode: "), "tcp"));
-        assert_eq!(texts(&format!("{frontend}mode: ht")), ["http"]);
+        assert_eq!(suggested_texts(&format!("{frontend}mode: ht")), ["http"]);
     }
 
     #[test]
@@ -298,9 +306,9 @@ mod tests {
             "version: 1\nbackends:\n  - raw: |\n      mode ",
             "version: 1\nlogs: \"x",
         ] {
-            assert_eq!(texts(text), [""; 0], "{text}");
+            assert_eq!(suggested_texts(text), [""; 0], "{text}");
         }
-        assert_eq!(texts(&" ".repeat(MAX_LEN + 1)), [""; 0]);
+        assert_eq!(suggested_texts(&" ".repeat(MAX_LEN + 1)), [""; 0]);
         // YAML aliases that expand to a million values.
         let repeat = |name: &str| format!("[{}]", vec![name; 100].join(","));
         let alias_bomb = format!(
@@ -309,6 +317,6 @@ mod tests {
             repeat("*a"),
             repeat("*b")
         );
-        assert_eq!(texts(&alias_bomb), [""; 0]);
+        assert_eq!(suggested_texts(&alias_bomb), [""; 0]);
     }
 }

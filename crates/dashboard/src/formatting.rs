@@ -70,11 +70,14 @@ pub(crate) fn time(at: Option<&ProtoTimestamp>) -> String {
 fn format_time(at: Timestamp, now: Timestamp) -> String {
     let is_same =
         |pattern: &str| at.strftime(pattern).to_string() == now.strftime(pattern).to_string();
+    let (is_today, is_this_year) = (is_same("%F"), is_same("%Y"));
     let is_near = (at.as_second() - now.as_second()).abs() < OMIT_YEAR_WITHIN_SECS;
-    let pattern = match () {
-        () if is_same("%F") => "%H:%M",
-        () if is_same("%Y") && is_near => "%-d %b %H:%M",
-        () => "%-d %b %Y %H:%M",
+    let pattern = if is_today {
+        "%H:%M"
+    } else if is_this_year && is_near {
+        "%-d %b %H:%M"
+    } else {
+        "%-d %b %Y %H:%M"
     };
     at.strftime(pattern).to_string()
 }

@@ -1,7 +1,6 @@
-//! Live updates, which send the changed parts of an open page as server-sent events.
+//! Live updates, which send the changed *parts* (HTML elements with an ID) of an open page as server-sent events.
 //!
-//! `live.js` handles three events: `part` (an element's ID and new HTML), `seen` (the page is current) and `away` (an
-//! error).
+//! `live.js` handles three events: `part` (an element's ID and new HTML), `seen` (the page is current) and `away` (an error).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
@@ -31,13 +30,12 @@ struct PageStream {
     /// The HTML last sent for each element ID.
     sent: BTreeMap<String, String>,
     pending: VecDeque<Event>,
-    is_first: bool,
+    is_first_poll: bool,
     /// The snapshot from which the parts were last rendered.
     last_snapshot: Option<Arc<Snapshot>>,
 }
 
-/// Streams the changed parts of the page `tab`. All parts are sent first, because a suspended browser may have stale
-/// ones.
+/// Streams the changed parts of the page `tab`. A new stream first sends all parts, because the page may be stale after a suspend.
 pub(crate) async fn stream_updates(
     Extension(browser): Extension<Arc<BrowserSession>>,
     Path(tab): Path<String>,
@@ -52,19 +50,19 @@ pub(crate) async fn stream_updates(
         query: Fields::parse(query.unwrap_or_default().as_bytes()),
         sent: BTreeMap::new(),
         pending: VecDeque::new(),
-        is_first: true,
+        is_first_poll: true,
         last_snapshot: None,
     };
     let events = stream::unfold(state, |mut state| async move {
         while state.pending.is_empty() {
-            if !std::mem::take(&mut state.is_first) {
+            if !std::mem::take(&mut state.is_first_poll) {
                 sleep(POLL_INTERVAL).await;
             }
             if !state.browser.is_active() {
-                // The browser reconnects once and is then rejected.
+                // End the stream. The browser then reconnects, and authentication rejects that request.
                 return None;
             }
-            state.refresh().await;
+            state.queue_updates().await;
         }
         let event = state.pending.pop_front()?;
         Some((Ok::<_, Infallible>(event), state))
@@ -73,21 +71,21 @@ pub(crate) async fn stream_updates(
 }
 
 impl PageStream {
-    fn send_error(&mut self, error: &RequestError) {
-        // Render the page again once an agent responds, because the displayed data is stale by then.
+    fn queue_error(&mut self, error: &RequestError) {
+        // Force a new render once an agent responds again, because the displayed data is stale by then.
         self.last_snapshot = None;
         let message = serde_json::Value::from(unavailable_message(error)).to_string();
         self.pending
             .push_back(Event::default().event("away").data(message));
     }
 
-    async fn refresh(&mut self) {
+    async fn queue_updates(&mut self) {
         let event = |name: &str, data: serde_json::Value| {
             Event::default().event(name).data(data.to_string())
         };
         let snapshot = match self.browser.session.fleet.snapshot().await {
             Ok(snapshot) => snapshot,
-            Err(error) => return self.send_error(&error),
+            Err(error) => return self.queue_error(&error),
         };
         let is_unchanged = self
             .last_snapshot
@@ -101,7 +99,7 @@ impl PageStream {
         }
         let page = match self.browser.session.page(self.tab, &self.query).await {
             Ok(page) => page,
-            Err(error) => return self.send_error(&error),
+            Err(error) => return self.queue_error(&error),
         };
         for (id, html) in page.parts.0 {
             if self.sent.get(&id) != Some(&html) {

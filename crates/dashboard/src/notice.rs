@@ -16,8 +16,14 @@ pub(crate) struct Notice {
     pub(crate) message: String,
     /// The new spec revision, whose progress across the nodes is shown.
     pub(crate) revision: Option<String>,
-    /// The action and form fields that undo the change.
-    pub(crate) undo: Option<(&'static str, Vec<(String, String)>)>,
+    pub(crate) undo: Option<UndoForm>,
+}
+
+/// A form that undoes a change by posting the hidden `fields` (name and value) to `do/{action}`.
+#[derive(Debug, Clone)]
+pub(crate) struct UndoForm {
+    action: &'static str,
+    fields: Vec<(String, String)>,
 }
 
 impl Notice {
@@ -37,7 +43,7 @@ impl Notice {
 
     pub(crate) fn with_undo(self, action: &'static str, fields: Vec<(String, String)>) -> Self {
         Self {
-            undo: Some((action, fields)),
+            undo: Some(UndoForm { action, fields }),
             ..self
         }
     }
@@ -52,25 +58,31 @@ impl From<RequestError> for Notice {
     }
 }
 
-/// The last assigned ID, and the most recent notices with their IDs. A page's `done` query parameter selects one.
+/// A session's most recent notices. The `done` query parameter of a page holds the ID of the notice to show.
 #[derive(Debug, Default)]
-pub(crate) struct Notices(Mutex<(u64, VecDeque<(u64, Notice)>)>);
+pub(crate) struct Notices(Mutex<NoticeQueue>);
+
+#[derive(Debug, Default)]
+struct NoticeQueue {
+    last_id: u64,
+    entries: VecDeque<(u64, Notice)>,
+}
 
 impl Notices {
     pub(crate) fn put(&self, notice: Notice) -> u64 {
         let mut state = self.0.lock();
-        state.0 += 1;
-        let id = state.0;
-        state.1.push_back((id, notice));
-        if state.1.len() > MAX_NOTICES {
-            state.1.pop_front();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.entries.push_back((id, notice));
+        if state.entries.len() > MAX_NOTICES {
+            state.entries.pop_front();
         }
         id
     }
 
     pub(crate) fn get(&self, id: u64) -> Option<Notice> {
         let state = self.0.lock();
-        let entry = state.1.iter().find(|(stored_id, _)| *stored_id == id);
+        let entry = state.entries.iter().find(|(stored_id, _)| *stored_id == id);
         entry.map(|(_, notice)| notice.clone())
     }
 }
@@ -103,7 +115,7 @@ pub(crate) fn render(notice: &Notice, snapshot: &Snapshot) -> Markup {
             p {
                 (notice.message) (progress.unwrap_or_default())
             }
-            @if let Some((action, fields)) = &notice.undo {
+            @if let Some(UndoForm { action, fields }) = &notice.undo {
                 form method="post" action={ "do/" (action) } {
                     @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
                     button { "Undo" }

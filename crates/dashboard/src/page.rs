@@ -1,4 +1,4 @@
-//! The layout shared by all pages: navigation, live-updated parts and confirmation dialogs.
+//! The layout shared by all pages: navigation, confirmation dialogs and *parts*, the elements that [`crate::live`] keeps up to date.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,6 @@ use crate::client::{RequestError, Snapshot};
 use crate::fields::Fields;
 use crate::{DashboardUser, Session, notice, pages};
 
-/// A page in the navigation bar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     Fleet,
@@ -87,7 +86,6 @@ impl Session {
             snapshot: &snapshot,
             query,
         };
-        // Each page returns its title and its content.
         let mut parts = LiveParts::default();
         let (title, content) = match tab {
             Tab::Fleet => pages::fleet::page(&context, &mut parts).await?,
@@ -103,7 +101,7 @@ impl Session {
         Ok(self.assemble(&context, parts, &title, &content))
     }
 
-    /// Adds the notice, the timestamp and the document title to `content`.
+    /// Builds the page: puts any notice above `content`, counts critical problems in the title, and registers the timestamp part.
     pub(crate) fn assemble(
         &self,
         context: &PageContext<'_>,
@@ -120,9 +118,12 @@ impl Session {
             String::new()
         };
         let status = &context.snapshot.status;
-        let time = status.at.as_ref().map(|at| at.seconds);
-        let time = time.and_then(|at| jiff::Timestamp::from_second(at).ok());
-        let time = time.unwrap_or_default().strftime("%H:%M:%S").to_string();
+        let unix_seconds = status.at.as_ref().map(|at| at.seconds);
+        let reported_at = unix_seconds.and_then(|at| jiff::Timestamp::from_second(at).ok());
+        let time = reported_at
+            .unwrap_or_default()
+            .strftime("%H:%M:%S")
+            .to_string();
         parts.live(
             "seen",
             html! {
@@ -207,7 +208,7 @@ pub(crate) fn with_commands(message: &str) -> Markup {
     }
 }
 
-/// Renders an HTML document. `root` is the URL prefix of the style sheet and `script`.
+/// Renders an HTML document that loads the style sheet and the file `script` from the URL prefix `root`.
 pub(crate) fn document(title: &str, root: &str, script: &str, body: &Markup) -> String {
     let page = html! {
         (DOCTYPE)
@@ -230,7 +231,7 @@ fn escape_control_chars(html: &str) -> String {
     hafleet_kit::display::escape_control(html, &['\n', '\r', '\t']).into_owned()
 }
 
-/// Renders a page's confirmation dialogs. They are live-updated with their subjects, except while one is open.
+/// Renders a page's confirmation dialogs as one live part. The browser does not update that part while a dialog is open.
 pub(crate) fn dialogs<'q>(
     parts: &mut LiveParts,
     confirmations: impl IntoIterator<Item = &'q Confirmation>,

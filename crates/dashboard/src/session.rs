@@ -17,6 +17,7 @@ use crate::notice::Notices;
 /// A gRPC channel to an agent, either remote or in-process.
 pub type Connection = BoxCloneSyncService<Request<Body>, Response<Body>, Status>;
 
+/// Wraps a gRPC service or channel as a [`Connection`].
 pub fn connection<S>(services: S) -> Connection
 where
     S: Service<Request<Body>, Response = Response<Body>, Error: Into<StdError>>,

@@ -1,4 +1,6 @@
 //! The Backends page, which shows one backend's servers on every load balancer, with a form to change them.
+//!
+//! The table is a [`Matrix`]. A large table is *folded*: servers with identical states share a row.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -7,19 +9,26 @@ use hafleet_api::v1::{self, ServerState};
 use hafleet_identity::Role;
 use maud::{Markup, html};
 
-use super::matrix::{Cell, CellState, Matrix, Row};
+use super::matrix::{Cell, CellState, Matrix, Row, RowHealth};
 use crate::client::{RequestError, Snapshot};
 use crate::fields::{Fields, url_encode};
 use crate::formatting;
 use crate::page::{LiveParts, PageContext, duration_select};
 
-/// Maximum number of table rows. Only a folded table, in which servers with identical states share a row, can reach it.
+/// Maximum number of table rows. Only a folded table can reach it.
 const MAX_ROWS: usize = 60;
-/// Maximum number of backends in the picker. With more, it shows the unhealthy ones and a search field.
+/// Maximum number of links in the picker (the list of backends). With more, it shows the unhealthy ones and a search field.
 const MAX_PICKER_BACKENDS: usize = 12;
 
-/// Server counts by backend name: the minimum and the maximum number that are up on any load balancer, and the total.
-type BackendCounts = BTreeMap<String, (usize, usize, usize)>;
+/// The number of servers in a backend. Load balancers may disagree on how many are up, so that number is a range.
+#[derive(Clone, Copy)]
+struct ServerCounts {
+    min_up: usize,
+    max_up: usize,
+    total: usize,
+}
+
+type BackendCounts = BTreeMap<String, ServerCounts>;
 
 pub(crate) async fn page(
     context: &PageContext<'_>,
@@ -126,28 +135,34 @@ fn count_servers(snapshot: &Snapshot) -> BackendCounts {
             *total += 1;
         }
         for (name, (up, total)) in node_counts {
-            let entry = counts.entry(name.to_owned()).or_insert((up, up, total));
-            *entry = (entry.0.min(up), entry.1.max(up), entry.2.max(total));
+            let merged = counts.entry(name.to_owned()).or_insert(ServerCounts {
+                min_up: up,
+                max_up: up,
+                total,
+            });
+            merged.min_up = merged.min_up.min(up);
+            merged.max_up = merged.max_up.max(up);
+            merged.total = merged.total.max(total);
         }
     }
     counts
 }
 
 /// Returns the backends whose names contain `substring`, least healthy first.
-fn search<'b>(
-    backends: &'b BackendCounts,
-    substring: &str,
-) -> Vec<(&'b String, &'b (usize, usize, usize))> {
+fn search<'b>(backends: &'b BackendCounts, substring: &str) -> Vec<(&'b String, &'b ServerCounts)> {
     let matching = backends.iter().filter(|(name, _)| name.contains(substring));
     let mut matching: Vec<_> = matching.collect();
     // Sort by the fraction of servers up, in thousandths. A backend without servers counts as healthy.
-    matching
-        .sort_by_key(|(_, (min_up, _, total))| (min_up * 1000).checked_div(*total).unwrap_or(1000));
+    matching.sort_by_key(|(_, counts)| {
+        (counts.min_up * 1000)
+            .checked_div(counts.total)
+            .unwrap_or(1000)
+    });
     matching
 }
 
-/// Returns a redirect target if the query names no backend, or if a search has exactly one match. Putting the backend
-/// in the URL ensures that live updates and forms never switch to another one.
+/// Returns the URL of the only match of a search (`find`), or of the least healthy backend if the query names none. With the backend in
+/// the URL, live updates and forms never switch to another backend.
 pub(crate) fn redirect_target(snapshot: &Snapshot, query: &Fields) -> Option<String> {
     let (name, find) = (query.text("name"), query.text("find"));
     let backends = count_servers(snapshot);
@@ -183,7 +198,7 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
             listed.into_iter().partition(|(name, _)| *name == selected);
         let unhealthy = others
             .into_iter()
-            .filter(|(_, (min_up, _, total))| min_up < total);
+            .filter(|(_, counts)| counts.min_up < counts.total);
         listed = current
             .into_iter()
             .chain(unhealthy.take(MAX_PICKER_BACKENDS - 1))
@@ -192,7 +207,7 @@ fn picker(backends: &BackendCounts, selected: &str, find: Option<&str>) -> Marku
     html! {
         nav.picker #picker aria-label="Backends" {
             @if listed.is_empty() { p.quiet { "No matching backends." } }
-            @for (name, (min_up, max_up, total)) in listed {
+            @for (name, ServerCounts { min_up, max_up, total }) in listed {
                 a.is-bad[*min_up == 0 && *total > 0].is-warn[*min_up > 0 && min_up < total]
                     href={ "backends?name=" (url_encode(name)) } aria-current=[(name == selected).then_some("true")] {
                     (name) " " small { @if min_up == max_up { (min_up) } @else { (min_up) " to " (max_up) } " of " (total) }
@@ -220,9 +235,9 @@ fn health_summary(name: &str, matrix: &Matrix) -> String {
         .map(|row| row.servers.len())
         .sum::<usize>();
     match outliers_by_column.iter().collect::<Vec<_>>().as_slice() {
-        [] if matrix.servers == 0 => format!("{name} has no servers"),
+        [] if matrix.server_count == 0 => format!("{name} has no servers"),
         [] => {
-            let servers = formatting::plural(matrix.servers, "server");
+            let servers = formatting::plural(matrix.server_count, "server");
             let reachable = matrix.reachable_columns().count();
             let agreement = match matrix.node_ids.len() == reachable {
                 true => "and all load balancers agree".to_owned(),
@@ -273,7 +288,6 @@ fn table_head(matrix: &Matrix) -> Markup {
     }
 }
 
-/// Renders the rows. The last check of a healthy row (rank 3) is dimmed.
 fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: bool) -> Markup {
     let weakest_column = matrix.weakest_column();
     html! {
@@ -290,7 +304,7 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
                     td.num { (formatting::count(row.sessions)) }
                     td.num { @if row.queue > 0 { b { (formatting::count(row.queue)) } } @else { "0" } }
                     td.num { (row.weight) }
-                    @if !matrix.is_folded { td.words.quiet[row.rank() == 3] { (row_detail(row, overrides)) } }
+                    @if !matrix.is_folded { td.words.quiet[row.health() == RowHealth::Healthy] { (row_detail(row, overrides)) } }
                 }
             }
             @if let Some(more) = matrix.rows.get(MAX_ROWS..).filter(|more| !more.is_empty()) {
@@ -300,7 +314,8 @@ fn table_body(matrix: &Matrix, overrides: &OverrideDescriptions, may_change: boo
     }
 }
 
-/// Renders a row's server names with one checkbox, by whose classes the style sheet counts the servers that remain up.
+/// Renders a row's server names and checkbox. CSS counters use the checkbox's classes to count the servers that would remain up: `up`
+/// counts them overall, and `least` on the load balancer that has the fewest servers up.
 fn row_label(row: &Row, weakest_column: Option<usize>, may_change: bool) -> Markup {
     let names = formatting::names(row.servers.iter().map(String::as_str));
     let is_up = row.is_up();
@@ -347,7 +362,7 @@ fn state_strip(row: &Row) -> Markup {
         }
         path
     };
-    // The CSS class and SVG path of each state. A segment is 0.88 wide, in a 1 by 1 square.
+    // Each state's CSS class and SVG path. A segment is 0.88 wide and starts 0.06 into its column, which is a 1 by 1 square.
     let states = [
         ("up", path(CellState::Up, ".9h.88")),
         ("odd", path(CellState::Outlier, "0h.88V1h-.88z")),
@@ -395,7 +410,7 @@ fn change_form(matrix: &Matrix) -> Markup {
             div.fields {
                 (duration_select())
                 label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
-                @if !matrix.is_folded { span.remains { b.left {} " of " (matrix.servers) " servers would remain up" } }
+                @if !matrix.is_folded { span.remains { b.left {} " of " (matrix.server_count) " servers would remain up" } }
                 button.do { "Change selected servers" }
             }
         }

@@ -11,6 +11,13 @@ use crate::page::{LiveParts, PageContext};
 
 /// The ID prefix of problems that concern these certificates.
 const PROBLEM_ID_PREFIX: &str = "certificate-";
+const FINGERPRINT_CHARS: usize = 16;
+
+#[derive(PartialEq, Eq)]
+enum Origin {
+    FleetSecrets,
+    LocalFile,
+}
 
 /// A certificate's expiry status, with the remaining time in seconds.
 enum Expiry {
@@ -49,9 +56,14 @@ pub(crate) async fn page(
     let status = &context.snapshot.status;
     let now = Timestamp::now().as_second();
     let not_after = |item: &v1::CertificateInfo| item.certificate.as_ref()?.not_after;
-    // The flag marks certificates that HAProxy reads from a local file.
-    let stored = response.certificates.into_iter().map(|item| (item, false));
-    let files = response.files.into_iter().map(|item| (item, true));
+    let stored = response
+        .certificates
+        .into_iter()
+        .map(|item| (item, Origin::FleetSecrets));
+    let files = response
+        .files
+        .into_iter()
+        .map(|item| (item, Origin::LocalFile));
     let mut entries: Vec<_> = stored.chain(files).collect();
     entries.sort_by_key(|(item, _)| not_after(item).map(|not_after| not_after.seconds));
     // Use the fleet's problems for the headline, so that it agrees with `hafleet status` and covers all nodes.
@@ -70,7 +82,7 @@ pub(crate) async fn page(
     };
     let rows = html! {
         tbody #certificates {
-            @for (item, is_file) in &entries {
+            @for (item, origin) in &entries {
                 @let certificate = item.certificate.clone().unwrap_or_default();
                 tr {
                     th scope="row" { (item.name) }
@@ -86,11 +98,11 @@ pub(crate) async fn page(
                         " " (formatting::time(certificate.not_after.as_ref()))
                     }
                     td.less {
-                        @if *is_file { "HAProxy on " (status.node_id) span.quiet { ", from a local file" } }
+                        @if *origin == Origin::LocalFile { "HAProxy on " (status.node_id) span.quiet { ", from a local file" } }
                         @else if item.used_by.is_empty() { span.quiet { "unused" } }
                         @else { (formatting::names(item.used_by.iter().map(String::as_str))) }
                     }
-                    td.minor { code { (certificate.sha256.chars().take(16).collect::<String>()) } }
+                    td.minor { code { (certificate.sha256.chars().take(FINGERPRINT_CHARS).collect::<String>()) } }
                 }
             }
         }

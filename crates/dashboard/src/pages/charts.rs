@@ -8,20 +8,21 @@ use maud::{Markup, html};
 
 use crate::formatting;
 
-/// The time per data point, which equals the nodes' sampling interval.
+/// The length of a bucket, which is drawn as one point. It equals the nodes' sampling interval.
 const STEP_SECS: i64 = 10;
 const WINDOW_SECS: i64 = 600;
 
-/// The sum of all nodes' samples for one step.
+/// The sum of all nodes' samples in one bucket.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct Point {
     requests: f64,
     errors: f64,
-    /// The total response time in milliseconds, weighted by requests, and the number of requests that it covers.
-    response_time: (f64, f64),
+    /// The sum of each response time multiplied by its request rate. Dividing by `timed_requests` gives the mean.
+    weighted_response_ms: f64,
+    timed_requests: f64,
 }
 
-/// Returns a node's latest sample, or `None` if it is at least three steps old.
+/// Returns a node's latest sample, or `None` if it is at least three buckets old.
 pub(super) fn latest(samples: &[v1::Activity], now: i64) -> Option<&v1::Activity> {
     let last = samples.last()?;
     (sample_time(last)? > now - 3 * STEP_SECS).then_some(last)
@@ -31,32 +32,40 @@ fn sample_time(sample: &v1::Activity) -> Option<i64> {
     sample.at.as_ref().map(|at| at.seconds)
 }
 
-/// Renders the charts at Unix time `now`. The current rates are the sums of the nodes' latest samples.
-pub(super) fn render<'a>(
-    nodes: impl Iterator<Item = &'a Vec<v1::Activity>> + Clone,
+fn sum_by_bucket<'a>(
+    nodes: impl Iterator<Item = &'a Vec<v1::Activity>>,
     now: i64,
-) -> Markup {
+) -> BTreeMap<i64, Point> {
     let mut points: BTreeMap<i64, Point> = BTreeMap::new();
-    for node in nodes.clone() {
+    for samples in nodes {
         let mut previous = None;
-        for sample in node {
+        for sample in samples {
             let Some(at) =
                 sample_time(sample).filter(|at| (now - WINDOW_SECS..=now + STEP_SECS).contains(at))
             else {
                 continue;
             };
             let bucket = at.div_euclid(STEP_SECS);
-            // A node's interval is slightly longer than a step, so it occasionally skips a bucket, which this sample
-            // fills.
-            let skipped_bucket = previous.is_some_and(|previous| {
+            // Samples are slightly more than `STEP_SECS` apart, so a node occasionally skips a bucket. Fill it with this sample.
+            let has_skipped_bucket = previous.is_some_and(|previous| {
                 at - previous <= STEP_SECS + 1 && bucket - i64::div_euclid(previous, STEP_SECS) == 2
             });
-            for bucket in bucket - i64::from(skipped_bucket)..=bucket {
-                points.entry(bucket).or_default().add(sample);
+            if has_skipped_bucket {
+                points.entry(bucket - 1).or_default().add(sample);
             }
+            points.entry(bucket).or_default().add(sample);
             previous = Some(at);
         }
     }
+    points
+}
+
+/// Renders the charts of each node's samples at Unix time `now`. The current rates are the sums of the latest samples.
+pub(super) fn render<'a>(
+    nodes: impl Iterator<Item = &'a Vec<v1::Activity>> + Clone,
+    now: i64,
+) -> Markup {
+    let mut points = sum_by_bucket(nodes.clone(), now);
     let latest_samples = nodes.filter_map(|node| latest(node, now));
     let sum = |metric: fn(&v1::Activity) -> f64| {
         let rates = latest_samples
@@ -71,19 +80,19 @@ pub(super) fn render<'a>(
     let series = |metric: fn(&Point) -> Option<f64>| {
         let points = points.iter();
         points
-            .map(|(at, point)| (at * STEP_SECS + WINDOW_SECS - now, metric(point)))
+            .map(|(bucket, point)| (bucket * STEP_SECS + WINDOW_SECS - now, metric(point)))
             .collect::<Vec<_>>()
     };
-    let response = |point: &Point| {
-        (point.response_time.1 > 0.0).then(|| point.response_time.0 / point.response_time.1)
+    let mean_response_ms = |point: &Point| {
+        (point.timed_requests > 0.0).then(|| point.weighted_response_ms / point.timed_requests)
     };
-    let response = series(response);
+    let response = series(mean_response_ms);
     let last_response = response.iter().rev().find_map(|(_, value)| *value);
     html! {
         section.columns.thirds #curves aria-label="Traffic of all load balancers over the last ten minutes" {
-            (chart("Requests", "/s", sum(|sample| sample.requests), &series(|point| Some(point.requests)), false))
-            (chart("Errors", "/s", sum(|sample| sample.errors), &series(|point| Some(point.errors)), true))
-            (chart("Mean response time", " ms", last_response, &response, false))
+            (chart("Requests", "/s", sum(|sample| sample.requests), &series(|point| Some(point.requests)), Highlight::Never))
+            (chart("Errors", "/s", sum(|sample| sample.errors), &series(|point| Some(point.errors)), Highlight::IfNonZero))
+            (chart("Mean response time", " ms", last_response, &response, Highlight::Never))
         }
     }
 }
@@ -101,10 +110,16 @@ impl Point {
         self.requests += sample.requests;
         self.errors += sample.errors;
         if let Some(ms) = sample.response_ms {
-            self.response_time.0 += ms * sample.requests;
-            self.response_time.1 += sample.requests;
+            self.weighted_response_ms += ms * sample.requests;
+            self.timed_requests += sample.requests;
         }
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Highlight {
+    Never,
+    IfNonZero,
 }
 
 /// Renders one chart. Each point is the seconds since the start of the window, and the value at that time.
@@ -113,14 +128,14 @@ fn chart(
     unit: &str,
     current: Option<f64>,
     points: &[(i64, Option<f64>)],
-    is_error_chart: bool,
+    highlight: Highlight,
 ) -> Markup {
     let values = points.iter().filter_map(|(_, value)| *value);
     let max = values.clone().fold(0.0, f64::max);
     let axis_max = round_up_axis_max(max);
     let current_text = current.map_or_else(|| "–".to_owned(), formatting::decimal);
     html! {
-        figure.panel.curve.bad[is_error_chart && max > 0.0] {
+        figure.panel.curve.bad[highlight == Highlight::IfNonZero && max > 0.0] {
             figcaption { (name) " " b { (current_text) small { (unit) } } }
             svg role="img" aria-label={ (name) ": now " (current_text) (unit) ", maximum " (formatting::decimal(max)) } {
                 line.grid x2="100%" y1="13" y2="13" {}
@@ -190,7 +205,7 @@ mod tests {
         ];
         let second = vec![sample(1003, 30.0, Some(30.0)), sample(100, 999.0, None)];
         let text = render([&first, &second].into_iter(), 1080).into_string();
-        // The points are 40, 20, a gap and 30, on an axis up to 50.
+        // The points are 40, 20, a gap and 30. The axis ends at 50 and y counts down from the top, so y is 20, 60 and 40.
         assert!(text.contains("M520 20.0L530 60.0M580 40.0"), "{text}");
         // The mean is weighted by requests: (10 × 10 ms + 30 × 30 ms) / 40.
         assert!(text.contains("<b>25<small> ms"), "{text}");

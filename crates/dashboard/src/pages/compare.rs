@@ -22,19 +22,19 @@ pub(super) async fn panel(
         return Ok(None);
     }
     let earlier = fetch_spec(context.session, from).await?;
-    let info = earlier.revision.unwrap_or_default();
+    let target = earlier.revision.unwrap_or_default();
     let request = v1::DiffSpecRequest {
-        from_revision: info.revision.clone(),
+        from_revision: target.revision.clone(),
         to_revision: latest.revision.clone(),
     };
     let diff =
         |mut admin: v1::admin_client::AdminClient<_>| async move { admin.diff_spec(request).await };
     let diff = context.session.fleet.call(diff).await?;
-    let form = match context.has_role(Role::Admin) && info.revision != latest.revision {
+    let form = match context.has_role(Role::Admin) && target.revision != latest.revision {
         true => {
             let lost = find_losses(context.session, latest, earlier.spec).await;
             Some(rollback_form(
-                &info,
+                &target,
                 latest,
                 &parts.live("losses", loss_warning(&lost)),
             ))
@@ -43,28 +43,28 @@ pub(super) async fn panel(
     };
     Ok(Some(html! {
         section.panel #compared aria-labelledby="compared-title" {
-            header { h2 #compared-title { "Changes since " (info.revision) } }
+            header { h2 #compared-title { "Changes since " (target.revision) } }
             @if let Some(form) = form { (form) }
             @if diff.diff.is_empty() { p.quiet { "The revisions are identical." } } @else { (super::spec::highlight_diff(&diff.diff)) }
         }
     }))
 }
 
-/// Renders the same confirmation as `hafleet rollback`. The rollback is rejected if `latest` has been superseded.
-fn rollback_form(info: &v1::RevisionInfo, latest: &v1::RevisionInfo, losses: &Markup) -> Markup {
+/// Renders the form that rolls back to `target`. The rollback is rejected if `latest` has been superseded.
+fn rollback_form(target: &v1::RevisionInfo, latest: &v1::RevisionInfo, losses: &Markup) -> Markup {
     html! {
         form.back method="post" action="do/rollback" {
             p {
-                b { "Roll back to " (info.revision) "?" } " It was written by " (info.author) " at " (formatting::time(info.written_at.as_ref()))
-                @if !info.comment.is_empty() { ": " (info.comment) }
+                b { "Roll back to " (target.revision) "?" } " It was written by " (target.author) " at " (formatting::time(target.written_at.as_ref()))
+                @if !target.comment.is_empty() { ": " (target.comment) }
                 ". The changes below will be reverted. All revisions stay in the history."
             }
             (losses)
-            input type="hidden" name="revision" value=(info.revision);
+            input type="hidden" name="revision" value=(target.revision);
             input type="hidden" name="expect" value=(latest.revision);
             p.fields {
                 label.grow { "Comment " input name="comment" placeholder="Reason (visible to other users)"; }
-                button.do { "Roll back to " (info.revision) }
+                button.do { "Roll back to " (target.revision) }
             }
         }
     }
@@ -88,7 +88,7 @@ async fn fetch_spec(
     session.fleet.call(get).await
 }
 
-/// Returns the ports, backends and DNS records that clients would lose if `after` replaced `latest`, or none on error.
+/// Returns the ports, backends and DNS records that clients would lose if the spec text `after` replaced `latest`. Ignores errors.
 async fn find_losses(session: &Session, latest: &v1::RevisionInfo, after: String) -> Vec<String> {
     let Ok(before) = fetch_spec(session, &latest.revision).await else {
         return Vec::new();

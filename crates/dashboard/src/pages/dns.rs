@@ -1,4 +1,4 @@
-//! The DNS page, which lists the records that the fleet publishes.
+//! The DNS page, which lists the records that the fleet publishes. A name is *held back* while a change to its records is deferred.
 
 use hafleet_api::v1::{self, dns_node::Standing};
 use maud::{Markup, html};

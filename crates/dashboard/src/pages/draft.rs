@@ -22,7 +22,8 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    pub(super) async fn from_form(fields: &Fields, session: &Session) -> Self {
+    /// Reads the draft from the editor's form, and asks an agent to validate and plan it.
+    pub(super) async fn plan_from_form(fields: &Fields, session: &Session) -> Self {
         let text = fields.text("spec").replace("\r\n", "\n");
         let request = v1::PlanSpecRequest {
             spec: text.clone(),
@@ -67,6 +68,7 @@ impl Draft {
             spec: self.text.clone(),
             expected_revision: self.base_revision.clone(),
             comment: self.comment.clone(),
+            // Tells the leader that this client accepts a rollout as the response.
             can_follow: true,
             ..Default::default()
         };

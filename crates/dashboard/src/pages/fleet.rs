@@ -74,7 +74,10 @@ fn summary(snapshot: &Snapshot) -> Markup {
     let (critical, warnings) = (count_level(Level::Critical), count_level(Level::Warning));
     let headline = match (critical, warnings) {
         (0, 0) => "No problems".to_owned(),
-        (0, warnings) => format!("{}, no client impact", warning_count(warnings)),
+        (0, warnings) => format!(
+            "{}, no client impact",
+            formatting::plural(warnings, "warning")
+        ),
         (critical, 0) => format!(
             "{} with client impact",
             formatting::plural(critical, "problem")
@@ -89,20 +92,13 @@ fn summary(snapshot: &Snapshot) -> Markup {
         .filter(|node| node.liveness() == Liveness::Live)
         .count();
     let leadership = status.leadership.clone().unwrap_or_default();
-    let spec = status.spec.as_ref();
-    let convergence = spec.map(|spec| {
-        let nodes = status.nodes.iter().filter(|node| !node.witness);
-        let running = |node: &&v1::NodeStatus| {
-            node.apply
-                .as_ref()
-                .is_some_and(|apply| apply.running_revision == spec.revision)
-        };
-        (
-            &spec.revision,
-            nodes.clone().filter(running).count(),
-            nodes.count(),
-        )
-    });
+    let load_balancers = || status.nodes.iter().filter(|node| !node.witness);
+    let count_running = |revision: &str| {
+        let applies = load_balancers().filter_map(|node| node.apply.as_ref());
+        applies
+            .filter(|apply| apply.running_revision == revision)
+            .count()
+    };
     super::title(
         &headline,
         &[
@@ -113,21 +109,14 @@ fn summary(snapshot: &Snapshot) -> Markup {
                 }
                 leader => html! { "leader " b { (leader) } ", term " (leadership.term) },
             },
-            match convergence {
-                Some((revision, running_count, total)) => {
-                    html! { "spec " b { (revision) } " runs on " (running_count) " of " (total) }
+            match &status.spec {
+                Some(spec) => {
+                    html! { "spec " b { (spec.revision) } " runs on " (count_running(&spec.revision)) " of " (load_balancers().count()) }
                 }
                 None => html! { "no spec yet: " a href="spec" { "create one" } },
             },
         ],
     )
-}
-
-fn warning_count(number: usize) -> String {
-    match number {
-        1 => "1 warning".to_owned(),
-        count => format!("{count} warnings"),
-    }
 }
 
 fn problems(snapshot: &Snapshot, may_roll_back: bool) -> Markup {
@@ -139,9 +128,9 @@ fn problems(snapshot: &Snapshot, may_roll_back: bool) -> Markup {
     html! {
         ol.panel #problems aria-label="Problems" hidden[sorted.is_empty()] {
             @for problem in sorted.iter().take(MAX_DETAILED_PROBLEMS) {
-                @let is_bad = problem.level() == Level::Critical;
+                @let is_critical = problem.level() == Level::Critical;
                 li.problem {
-                    span.level.state.is-bad[is_bad].is-warn[!is_bad] { @if is_bad { "Critical" } @else { "Warning" } }
+                    span.level.state.is-bad[is_critical].is-warn[!is_critical] { @if is_critical { "Critical" } @else { "Warning" } }
                     div {
                         h2 {
                             (problem.sentence)
@@ -161,9 +150,9 @@ fn problems(snapshot: &Snapshot, may_roll_back: bool) -> Markup {
 
 /// Renders a problem's remedy as a link to the relevant page if there is one, or else as a command or text.
 fn next_step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
-    let next = problem.next_step.as_str();
-    let link = next.strip_prefix("hafleet ").and_then(|command| {
-        // Agents of different versions use different spellings.
+    let remedy = problem.next_step.as_str();
+    let link = remedy.strip_prefix("hafleet ").and_then(|command| {
+        // `hafleet server list` and `hafleet servers` are the same command; agents of different versions suggest either.
         let (subcommand, rest) = match command.strip_prefix("server list ") {
             Some(backend) => ("servers", backend),
             None => command.split_once(' ').unwrap_or((command, "")),
@@ -190,8 +179,8 @@ fn next_step(problem: &v1::Problem, may_roll_back: bool) -> Markup {
     });
     match link {
         Some((path, label)) => html! { a.button href=(path) { (label) } },
-        None if next.starts_with("hafleet ") => html! { code.command { (next) } },
-        None => html! { p { (with_commands(next)) } },
+        None if remedy.starts_with("hafleet ") => html! { code.command { (remedy) } },
+        None => html! { p { (with_commands(remedy)) } },
     }
 }
 
@@ -304,7 +293,8 @@ fn nodes(snapshot: &Snapshot, activity: &Activities, may_drain: bool) -> Markup 
                     }
                     td {
                         (apply.running_revision)
-                        @if !node.tries.is_empty() { span.state.is-hand { "canary" } }
+                        @let is_canary = !node.tries.is_empty();
+                        @if is_canary { span.state.is-hand { "canary" } }
                         @if !apply.error.is_empty() { " " span.state.is-bad { "rejected " (apply.revision) } " " (apply.error) }
                     }
                     td.less { (node.haproxy.as_ref().map(|haproxy| haproxy.version.as_str()).unwrap_or_default()) }
@@ -349,7 +339,8 @@ mod tests {
                 next_step: command.to_owned(),
                 ..v1::Problem::default()
             };
-            let markup = next_step(&problem, false).into_string();
+            let may_roll_back = false;
+            let markup = next_step(&problem, may_roll_back).into_string();
             assert!(markup.contains(expected), "{command}: {markup}");
         }
     }

@@ -12,7 +12,7 @@ const MAX_ROWS: usize = 40;
 /// One server's state on one load balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum CellState {
-    /// Down on at most half of the load balancers.
+    /// Down here, although at least half of the load balancers do not report the server as down.
     Outlier,
     /// Down on most or all load balancers.
     Down,
@@ -62,6 +62,15 @@ pub(super) struct Row {
     pub(super) check_detail: String,
 }
 
+/// The overall state of a row. Folded rows are sorted in this order, so that disputed or changing servers come first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RowHealth {
+    Unsettled,
+    Down,
+    Overridden,
+    Healthy,
+}
+
 impl Row {
     pub(super) fn has_outlier(&self) -> bool {
         self.cells
@@ -88,13 +97,15 @@ impl Row {
         up_count > 0 && up_count * 2 >= reachable
     }
 
-    /// Returns the row's sort rank, from 0 (disputed or changing) to 3 (healthy).
-    pub(super) fn rank(&self) -> usize {
-        match () {
-            () if self.has_outlier() || self.has_state(CellState::Transitioning) => 0,
-            () if self.has_state(CellState::Down) => 1,
-            () if self.has_state(CellState::Overridden) => 2,
-            () => 3,
+    pub(super) fn health(&self) -> RowHealth {
+        if self.has_outlier() || self.has_state(CellState::Transitioning) {
+            RowHealth::Unsettled
+        } else if self.has_state(CellState::Down) {
+            RowHealth::Down
+        } else if self.has_state(CellState::Overridden) {
+            RowHealth::Overridden
+        } else {
+            RowHealth::Healthy
         }
     }
 }
@@ -103,7 +114,7 @@ impl Row {
 pub(super) struct Matrix {
     pub(super) node_ids: Vec<String>,
     pub(super) rows: Vec<Row>,
-    pub(super) servers: usize,
+    pub(super) server_count: usize,
     pub(super) is_folded: bool,
 }
 
@@ -132,15 +143,15 @@ impl Matrix {
             .iter()
             .map(|(name, by_node)| build_row(name, by_node, &columns));
         let mut rows: Vec<_> = rows.collect();
-        let servers = rows.len();
-        let is_folded = node_ids.len() > MAX_COLUMNS || servers > MAX_ROWS;
+        let server_count = rows.len();
+        let is_folded = node_ids.len() > MAX_COLUMNS || server_count > MAX_ROWS;
         if is_folded {
             rows = fold_rows(rows);
         }
         Self {
             node_ids,
             rows,
-            servers,
+            server_count,
             is_folded,
         }
     }
@@ -159,7 +170,7 @@ impl Matrix {
             .sum()
     }
 
-    /// Returns the columns of the reachable load balancers. Any row shows which they are.
+    /// Returns the columns of the reachable load balancers. An unreachable one is marked in every row, so the first row suffices.
     pub(super) fn reachable_columns(&self) -> impl Iterator<Item = usize> {
         let first = self.rows.first();
         (0..self.node_ids.len()).filter(move |column| {
@@ -224,10 +235,13 @@ fn build_row(
             **node_id,
         )
     });
-    let detail = reports.first().map(|(node_id, server)| match down_count {
-        _ if server.detail.is_empty() => String::new(),
-        count if count > 0 && count < by_node.len() => format!("{node_id}: {}", server.detail),
-        _ => server.detail.clone(),
+    let is_disputed = down_count > 0 && down_count < by_node.len();
+    let detail = reports.first().map(|(node_id, server)| {
+        if is_disputed && !server.detail.is_empty() {
+            format!("{node_id}: {}", server.detail)
+        } else {
+            server.detail.clone()
+        }
     });
     Row {
         servers: vec![name.to_owned()],
@@ -241,10 +255,10 @@ fn build_row(
 
 /// Merges rows that have the same state on every load balancer, and sorts the worst first.
 fn fold_rows(rows: Vec<Row>) -> Vec<Row> {
-    let mut merged: BTreeMap<(usize, Vec<CellState>), Row> = BTreeMap::new();
+    let mut merged: BTreeMap<(RowHealth, Vec<CellState>), Row> = BTreeMap::new();
     for row in rows {
         let states = row.cells.iter().map(|cell| cell.state).collect();
-        match merged.entry((row.rank(), states)) {
+        match merged.entry((row.health(), states)) {
             std::collections::btree_map::Entry::Vacant(entry) => {
                 entry.insert(row);
             }
@@ -265,7 +279,7 @@ mod tests {
 
     use super::*;
 
-    /// Builds one node per slice of server states, plus the ID of an unreachable node.
+    /// Builds the nodes `lb0`, `lb1`, … from one slice of server states each. The returned IDs also include an unreachable node.
     fn fleet(states: &[&[&str]]) -> (Vec<String>, Overview) {
         let server = |index: usize, status: &&str| ServerView {
             backend: "app".to_owned(),
@@ -287,7 +301,7 @@ mod tests {
         let node_ids = nodes
             .iter()
             .map(|node| node.id.clone())
-            .chain(["away".to_owned()]);
+            .chain(["unreachable".to_owned()]);
         let node_ids = node_ids.collect();
         (
             node_ids,
@@ -360,6 +374,6 @@ mod tests {
         assert!(matrix.is_folded);
         let sizes: Vec<_> = matrix.rows.iter().map(|row| row.servers.len()).collect();
         assert_eq!(sizes, [1, 49]);
-        assert_eq!((matrix.servers, matrix.up_count(1)), (50, 49));
+        assert_eq!((matrix.server_count, matrix.up_count(1)), (50, 49));
     }
 }

@@ -78,7 +78,7 @@ fn is_live(node: &NodeStatus) -> bool {
     node.liveness() == Liveness::Live
 }
 
-/// Returns the actions that the user may take on `node`, each paired with the node's ID.
+/// Returns the dialogs for the actions that the user may take on `node`, each paired with the node's ID.
 fn node_confirmations<'a>(
     context: &PageContext<'_>,
     node: &'a NodeStatus,
@@ -125,6 +125,7 @@ async fn drain_progress<'a>(context: &PageContext<'a>) -> BTreeMap<&'a str, Stri
     let drained = nodes.filter(|node| node.drained.is_some() && is_live(node));
     let requests = drained.map(|node| async move {
         let node_id = node.id.clone();
+        // `WatchDeparture` streams the progress of a drain. Only its first message is needed, where `words` is a summary.
         let watch = |mut admin: v1::admin_client::AdminClient<_>| async move {
             let request = v1::WatchDepartureRequest { node_id };
             let mut watch = admin.watch_departure(request).await?.into_inner();

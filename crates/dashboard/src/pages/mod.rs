@@ -1,4 +1,4 @@
-//! The content of each tab, and the elements that several tabs share.
+//! The content of each tab, and the elements that several tabs share. Each tab's `page` function returns its title and its HTML.
 
 pub(crate) mod audit;
 pub(crate) mod backends;
@@ -81,7 +81,7 @@ fn drain_confirmation(node: &v1::NodeStatus, snapshot: &Snapshot) -> Confirmatio
     }
 }
 
-/// Renders the button that undrains `node`, provided that the drain has not changed since.
+/// Renders the button that undrains `node`. The form is rejected if the drain has changed since the page was rendered.
 fn undrain_button(node: &v1::NodeStatus) -> Markup {
     html! {
         form method="post" action="do/undrain-node" {

@@ -39,7 +39,7 @@ impl RolloutPanel {
         let get = |mut admin: v1::admin_client::AdminClient<_>| async move {
             admin.get_rollout(request).await
         };
-        // Only the leader analyses traffic, and there may be no leader.
+        // Only the leader analyses traffic. If there is no leader or it is slow, show the rollout without the analysis.
         let result = timeout(ANALYSIS_TIMEOUT, context.session.fleet.call(get)).await;
         let response = result.ok().and_then(Result::ok).unwrap_or(fallback);
         let confirmations = match &response.rollout {
@@ -86,59 +86,67 @@ fn canary_names(rollout: &v1::Rollout) -> String {
     formatting::names(rollout.nodes.iter().map(|node| node.node_id.as_str()))
 }
 
+/// A button of the panel. `name` is the value of the form field `do`.
+struct Action {
+    is_available: bool,
+    required_role: Role,
+    name: &'static str,
+    label: &'static str,
+    effect: &'static str,
+}
+
 /// Returns the actions that apply to `rollout` and that the user's role permits.
 fn allowed_actions(rollout: &v1::Rollout, context: &PageContext<'_>) -> Vec<Confirmation> {
     let has_waves = !rollout.waves.is_empty();
-    // Whether the action applies, the required role, the form value, the label and the effect.
     let actions = [
-        (
-            has_waves && rollout.paused,
-            Role::Admin,
-            "resume",
-            "Resume",
-            "The rollout continues automatically.",
-        ),
-        (
-            has_waves && !rollout.paused,
-            Role::Operator,
-            "pause",
-            "Pause",
-            "No further waves start, for up to one day. The current canaries keep the new spec.",
-        ),
-        (
-            has_waves,
-            Role::Admin,
-            "next",
-            "Start next wave",
-            "The next wave starts immediately.",
-        ),
-        (
-            true,
-            Role::Admin,
-            "all",
-            "Promote",
-            "The canary spec becomes the fleet's spec and is applied to all load balancers.",
-        ),
-        (
-            true,
-            Role::Operator,
-            "abort",
-            "Abort",
-            "All load balancers return to the fleet's spec.",
-        ),
+        Action {
+            is_available: has_waves && rollout.paused,
+            required_role: Role::Admin,
+            name: "resume",
+            label: "Resume",
+            effect: "The rollout continues automatically.",
+        },
+        Action {
+            is_available: has_waves && !rollout.paused,
+            required_role: Role::Operator,
+            name: "pause",
+            label: "Pause",
+            effect: "No further waves start, for up to one day. The current canaries keep the new spec.",
+        },
+        Action {
+            is_available: has_waves,
+            required_role: Role::Admin,
+            name: "next",
+            label: "Start next wave",
+            effect: "The next wave starts immediately.",
+        },
+        Action {
+            is_available: true,
+            required_role: Role::Admin,
+            name: "all",
+            label: "Promote",
+            effect: "The canary spec becomes the fleet's spec and is applied to all load balancers.",
+        },
+        Action {
+            is_available: true,
+            required_role: Role::Operator,
+            name: "abort",
+            label: "Abort",
+            effect: "All load balancers return to the fleet's spec.",
+        },
     ];
     let allowed = actions
         .into_iter()
-        .filter(|(applies, role, ..)| *applies && context.has_role(*role));
-    let confirmations = allowed.map(|(_, _, action, label, effect)| Confirmation {
-        id: format!("rollout-{action}"),
-        label: label.to_owned(),
+        .filter(|action| action.is_available && context.has_role(action.required_role));
+    let confirmations = allowed.map(|action| Confirmation {
+        id: format!("rollout-{}", action.name),
+        label: action.label.to_owned(),
         action: "rollout",
         fields: vec![
-            ("do", action.to_owned()),
+            ("do", action.name.to_owned()),
             ("digest", rollout.digest.clone()),
         ],
-        effect: html! { (effect) },
+        effect: html! { (action.effect) },
         has_duration: false,
     });
     confirmations.collect()
@@ -151,7 +159,8 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
         return String::new();
     }
     let waves = rollout.waves.join(", ");
-    let next = match (rollout.waits.as_str(), &rollout.next) {
+    let (wait_reason, next_wave_at) = (rollout.waits.as_str(), &rollout.next);
+    let next = match (wait_reason, next_wave_at) {
         ("", None) => String::new(),
         ("", next) => format!(
             " The next wave starts at {}.",
@@ -162,9 +171,10 @@ fn wave_progress(rollout: &v1::Rollout) -> String {
     format!("Wave {} of {total} ({waves}).{next}", rollout.wave)
 }
 
-/// Returns each metric's name, canary value and baseline value. A total of 0 omits the percentage.
+/// Returns each metric's name, canary value and baseline value. A metric is a count and a total; a total of 0 omits the percentage.
 fn metric_rows(comparison: &v1::RolloutComparison) -> [(&'static str, String, String); 4] {
-    let groups = [comparison.nodes, comparison.others].map(Option::unwrap_or_default);
+    let (canary_traffic, baseline_traffic) = (comparison.nodes, comparison.others);
+    let groups = [canary_traffic, baseline_traffic].map(Option::unwrap_or_default);
     let row = |name, metric: fn(&RolloutTraffic) -> (u64, u64)| {
         let [canary, baseline] = groups.each_ref().map(|group| match metric(group) {
             (count, 0) => formatting::count(count),

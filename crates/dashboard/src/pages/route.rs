@@ -1,4 +1,4 @@
-//! The panel on the Spec page that traces a request through the fleet's spec.
+//! The panel on the Spec page that shows how the fleet's spec would route a request: which rules match, and which backend serves it.
 
 use hafleet_api::v1;
 use hafleet_model::spec::Diagnostic;
@@ -47,19 +47,20 @@ fn render_route(route: &v1::GetRouteResponse) -> Markup {
             }
         }
     };
+    let (closes_connection, skipped_rules) = (route.status == 0, &route.differences);
     html! {
         p {
             b {
                 @if route.served { "backend " (route.backend) }
-                @else if route.status == 0 { "HAProxy closes the connection" }
+                @else if closes_connection { "HAProxy closes the connection" }
                 @else { "HAProxy responds with " (route.status) @if let Some(to) = route.headers.get("location") { " and redirects to " (to) } }
             }
             " via frontend " (route.frontend)
         }
         ul { @for rule in &route.rules { (render_rule(rule)) } }
-        @if !route.differences.is_empty() {
+        @if !skipped_rules.is_empty() {
             p.quiet { "Not simulated:" }
-            ul { @for rule in &route.differences { (render_rule(rule)) } }
+            ul { @for rule in skipped_rules { (render_rule(rule)) } }
         }
     }
 }

@@ -21,13 +21,13 @@ pub(crate) async fn page(
         .iter()
         .filter(|source| !source.error.is_empty())
         .count();
-    // `held` is a removal that awaits confirmation, and its `going` lists the servers to remove.
-    let held = response
+    // A backend's `held` field is a removal of servers that is held back until it is confirmed. `going` lists those servers.
+    let pending_removals = response
         .backends
         .iter()
         .filter_map(|backend| Some((backend, backend.held.as_ref()?)));
-    let held: Vec<_> = held.collect();
-    let headline = match (response.sources.len(), failing, held.len()) {
+    let pending_removals: Vec<_> = pending_removals.collect();
+    let headline = match (response.sources.len(), failing, pending_removals.len()) {
         (0, ..) => "No discovery sources: all servers are listed in the spec".to_owned(),
         (total, 0, 0) => format!(
             "{} up to date",
@@ -39,28 +39,28 @@ pub(crate) async fn page(
         ),
     };
     let may_confirm = context.has_role(Role::Operator);
-    let confirmations: Vec<_> = held
+    let confirmations: Vec<_> = pending_removals
         .iter()
         .filter(|_| may_confirm)
-        .map(|(backend, held)| Confirmation {
+        .map(|(backend, removal)| Confirmation {
             id: format!("confirm-{}", backend.backend),
-            label: format!("Remove {} from {}", formatting::plural(held.going.len(), "server"), backend.backend),
+            label: format!("Remove {} from {}", formatting::plural(removal.going.len(), "server"), backend.backend),
             action: "confirm",
             fields: vec![
                 ("backend", backend.backend.clone()),
-                ("going", held.going.join(",")),
+                ("going", removal.going.join(",")),
             ],
-            effect: html! { (formatting::names(held.going.iter().map(String::as_str))) " will be removed. " (held.reason) },
+            effect: html! { (formatting::names(removal.going.iter().map(String::as_str))) " will be removed. " (removal.reason) },
             has_duration: false,
         })
         .collect();
     let rows = html! {
         tbody #sources {
-            @for (backend, held) in &held {
+            @for (backend, removal) in &pending_removals {
                 tr {
                     th scope="row" { (backend.backend) }
                     td.less { (backend.backend) } td.num { (backend.servers) } td.less {}
-                    td { span.state.is-warn { (held.going.len()) " held back" } " " (held.reason) "; seen in " (held.seen) " of " (held.needed) " polls" }
+                    td { span.state.is-warn { (removal.going.len()) " held back" } " " (removal.reason) "; seen in " (removal.seen) " of " (removal.needed) " polls" }
                     td.num { @for confirmation in confirmations.iter().filter(|confirmation| confirmation.id == format!("confirm-{}", backend.backend)) { (confirmation.button()) } }
                 }
             }

@@ -25,6 +25,7 @@ use crate::notice::Notice;
 use crate::page::{LiveParts, PageContext, Tab, layout};
 
 const MAX_REVISIONS: u32 = 30;
+const MAX_LISTED_STEPS: usize = 50;
 /// Blank editor rows below the text, for browsers in which no script resizes the editor.
 const SPARE_ROWS: usize = 8;
 
@@ -80,7 +81,7 @@ async fn render(
                 (error_list(draft))
                 div.editor { div {
                     (line_overlay(draft))
-                    textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(columns(&draft.text)) spellcheck="false" autocapitalize="off"
+                    textarea name="spec" rows=(draft.text.lines().count() + SPARE_ROWS) cols=(editor_width(&draft.text)) spellcheck="false" autocapitalize="off"
                         aria-label="Spec editor" aria-describedby="findings" readonly[!may_write] { "\n" (draft.text) }
                 } }
             }
@@ -145,7 +146,7 @@ fn error_list(draft: &Draft) -> Markup {
 }
 
 /// Returns the editor's width in columns, with a margin of two. A non-ASCII character may be two columns wide.
-fn columns(text: &str) -> usize {
+fn editor_width(text: &str) -> usize {
     let width = |c| match c {
         '\t' => 8,
         c if char::is_ascii(&c) => 1,
@@ -207,12 +208,11 @@ fn plan_panel(draft: &Draft) -> Markup {
     let mut groups: Vec<(&v1::NodePlan, Vec<&str>)> = Vec::new();
     for node in draft.plan.iter().flat_map(|plan| &plan.nodes) {
         let has_same_plan = |group: &&mut (&v1::NodePlan, Vec<&str>)| {
-            (
-                &group.0.change,
-                &group.0.reason,
-                &group.0.error,
-                &group.0.steps,
-            ) == (&node.change, &node.reason, &node.error, &node.steps)
+            let (plan, _) = &**group;
+            plan.change == node.change
+                && plan.reason == node.reason
+                && plan.error == node.error
+                && plan.steps == node.steps
         };
         match groups.iter_mut().find(has_same_plan) {
             Some((_, nodes)) => nodes.push(&node.node_id),
@@ -238,7 +238,7 @@ fn plan_panel(draft: &Draft) -> Markup {
                                 td {
                                     (plan.reason) (plan.error)
                                     @if !plan.steps.is_empty() {
-                                        details { summary { (formatting::plural(plan.steps.len(), "step")) } ul { @for step in plan.steps.iter().take(50) { li { (step) } } } }
+                                        details { summary { (formatting::plural(plan.steps.len(), "step")) } ul { @for step in plan.steps.iter().take(MAX_LISTED_STEPS) { li { (step) } } } }
                                     }
                                 }
                             }
@@ -266,18 +266,19 @@ fn apply_panel(draft: &Draft) -> Markup {
     }
 }
 
-/// Handles `POST /spec`, which checks the posted spec, applies it, or starts a canary.
+/// Handles `POST /spec`. The field `do` selects whether to `check` the posted spec, `apply` it, or `try` it on a canary.
 pub(crate) async fn submit(
     Extension(browser): Extension<Arc<BrowserSession>>,
     body: Bytes,
 ) -> Response {
     let session = &browser.session;
     let fields = Fields::parse(&body);
-    let mut draft = Draft::from_form(&fields, session).await;
+    let mut draft = Draft::plan_from_form(&fields, session).await;
     let mut notice = None;
     let action = fields.text("do");
     if action != "check" && !draft.has_errors() {
-        // A draft started before the fleet had a spec has no base revision, so it would overwrite a spec written since.
+        // The leader detects concurrent edits by the base revision. A draft that was started before the fleet had a spec has no base
+        // revision, so detect here whether a spec has been written since.
         let base = draft.plan.as_ref().map(|plan| plan.base_revision.as_str());
         let concurrent_revision =
             base.filter(|base| draft.base_revision.is_empty() && !base.is_empty());
@@ -344,9 +345,9 @@ async fn draft_page(
     Ok(session.assemble(&context, parts, &title, &content))
 }
 
-/// Handles `POST /spec/check`, which returns the updated errors, diff and plan while the user types.
+/// Handles `POST /spec/check` while the user types. Returns the errors, diff and plan as pairs of element ID and HTML.
 pub(crate) async fn check(Extension(session): Extension<Arc<Session>>, body: Bytes) -> Response {
-    let draft = Draft::from_form(&Fields::parse(&body), &session).await;
+    let draft = Draft::plan_from_form(&Fields::parse(&body), &session).await;
     let mut parts = vec![
         ("findings", error_list(&draft)),
         ("lines", line_overlay(&draft)),
