@@ -1,9 +1,9 @@
 //! Address lists that the spec references by a local path, usually written by a program that downloads a feed.
 //!
-//! HAProxy reads a converted copy, which also survives restarts. A failed download must not admit every client, so a
-//! deny list that is missing, empty or has lost most of its networks is held back until an operator reloads the node.
-//! An allow list may shrink, but is held back if a line is invalid. Lists in the spec's `files` are guarded by
-//! `hafleet-changes`, which reports rejections here.
+//! HAProxy reads a copy that is converted to one network per line and survives restarts. A broken update is *held back*: the previous copy
+//! stays in effect. A failed download must not admit every client, so a deny list that is missing, empty or has lost most of its networks
+//! is held back until an operator reloads the node. An allow list may shrink, but is held back if a line is invalid. Lists in the spec's
+//! `files` are guarded by `hafleet-changes`, which reports rejections here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -47,7 +47,7 @@ impl ListFile {
     }
 }
 
-/// Builds the guard from the current members and spec.
+/// Builds a [`LockoutGuard`] from the current members and spec.
 type MakeGuard = dyn Fn() -> LockoutGuard + Send + Sync;
 
 /// The last accepted version of each address list. Clones share the same state.
@@ -77,7 +77,7 @@ struct RejectedUpdate {
 struct TrackedList {
     /// The converted content for HAProxy, or `None` until a version has been accepted.
     text: Option<Arc<str>>,
-    /// The file's digest, for as long as the conversion by an agent before 0.4.0 stays in effect.
+    /// The file's digest while `text` is still the conversion made by an agent before 0.4.0, which ignored ranges and netmasks.
     read_by_old_agent: Option<Digest>,
     /// The file's fingerprint at the last read, or the error from that attempt.
     last_read: Option<Result<FileFingerprint, String>>,
@@ -85,7 +85,7 @@ struct TrackedList {
     is_persisted: bool,
     /// Whether an operator has approved the file even though it has shrunk.
     is_approved: bool,
-    /// Whether an operator has also approved the lockout entries, with `node reload --force-lists`.
+    /// Whether an operator has also approved entries that could cause a lockout, with `node reload --force-lists`.
     is_forced: bool,
     /// The reason why the latest version is held back.
     hold_reason: Option<String>,
@@ -93,8 +93,14 @@ struct TrackedList {
     line_errors: Option<String>,
 }
 
-/// A file's modification time (seconds and nanoseconds), size and inode, used to detect changes.
-type FileFingerprint = (i64, i64, u64, u64);
+/// The metadata that is compared to detect changes to a file.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileFingerprint {
+    mtime_secs: i64,
+    mtime_nanos: i64,
+    size: u64,
+    inode: u64,
+}
 
 impl ListsCache {
     /// Creates a cache that persists its copies under `data_dir`, where it also finds those of earlier runs.
@@ -113,7 +119,7 @@ impl ListsCache {
         (self.guard)()
     }
 
-    /// Returns the lists that `spec` references. A never-readable list is omitted, so that HAProxy reports it.
+    /// Returns the lists of `spec`, rereading changed files. A list that was never readable is omitted, so that HAProxy reports it.
     pub(crate) fn current(&self, spec: &Spec) -> Lists {
         let mut state = self.state.lock();
         let lists = referenced_lists(spec).into_iter().filter_map(|list| {
@@ -179,7 +185,10 @@ impl ListsCache {
             .values_mut()
             .filter(|tracked| force || tracked.hold_reason.is_some())
         {
-            (tracked.is_approved, tracked.is_forced, tracked.last_read) = (true, force, None);
+            tracked.is_approved = true;
+            tracked.is_forced = force;
+            // Make the next refresh read the file again.
+            tracked.last_read = None;
         }
     }
 
@@ -197,7 +206,8 @@ impl ListsCache {
             .insert(name.to_owned(), rejection);
     }
 
-    /// Returns the node conditions for held-back lists and bad lines, as `FILE: reason` of the first such list.
+    /// Returns two conditions: a list is held back (`Lists`), and a list has bad lines (`Lines`). Each has the message `FILE: reason` for
+    /// the first affected list, or `None`.
     pub fn conditions(&self, spec: Option<&Spec>) -> [(NodeCondition, Option<String>); 2] {
         let mut state = self.state.lock();
         for (list, tracked) in &mut state.tracked {
@@ -249,11 +259,10 @@ impl TrackedList {
         if self.last_read.as_ref() == Some(&fingerprint) {
             return;
         }
-        if self.text.is_some()
-            && fingerprint
-                .as_ref()
-                .is_ok_and(|fingerprint| is_recently_modified(*fingerprint))
-        {
+        let may_be_incomplete = fingerprint
+            .as_ref()
+            .is_ok_and(|fingerprint| is_recently_modified(*fingerprint));
+        if self.text.is_some() && may_be_incomplete {
             return;
         }
         let content = fingerprint.clone().and_then(|_| read(&list.path));
@@ -264,7 +273,7 @@ impl TrackedList {
         self.last_read = Some(fingerprint);
         (self.is_approved, self.is_forced) = (false, false);
         match accepted {
-            // Without a previous list there is nothing to keep.
+            // A version counts as held back only if a previous version stays in effect.
             Err(reason) => self.hold_reason = self.text.is_some().then_some(reason),
             Ok(text) => {
                 self.hold_reason = None;
@@ -286,7 +295,7 @@ impl TrackedList {
             true => NetworkList::parse(content),
             false => guard.parse_deny_list(content, &previous),
         };
-        if self.is_unchanged_since_upgrade(content, &previous, &list) {
+        if self.keep_old_agent_conversion(content, &previous, &list) {
             self.line_errors = Some(
                 "its ranges and netmasks are ignored as before 0.4.0, until the file changes or you reload with --force-lists".to_owned(),
             );
@@ -303,8 +312,9 @@ impl TrackedList {
         Ok(list.text)
     }
 
-    /// Returns whether `previous` is 0.3.0's conversion of `content`, and `parsed` would deny different clients.
-    fn is_unchanged_since_upgrade(
+    /// Returns whether to keep `previous`, the conversion of `content` by agent 0.3.0, because `parsed` would deny other clients. An
+    /// upgrade must not change who is denied, so this holds until the file changes or an operator forces it.
+    fn keep_old_agent_conversion(
         &mut self,
         content: &str,
         previous: &str,
@@ -344,12 +354,12 @@ fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
     }
     let max_bytes = SpecFile::MAX_BYTES;
     if usize::try_from(metadata.size()).is_ok_and(|bytes| bytes <= max_bytes) {
-        return Ok((
-            metadata.mtime(),
-            metadata.mtime_nsec(),
-            metadata.size(),
-            metadata.ino(),
-        ));
+        return Ok(FileFingerprint {
+            mtime_secs: metadata.mtime(),
+            mtime_nanos: metadata.mtime_nsec(),
+            size: metadata.size(),
+            inode: metadata.ino(),
+        });
     }
     Err(format!(
         "the file has {} bytes; the limit is {max_bytes}",
@@ -357,8 +367,8 @@ fn read_fingerprint(path: &str) -> Result<FileFingerprint, String> {
     ))
 }
 
-fn is_recently_modified((seconds, ..): FileFingerprint) -> bool {
-    let mtime_secs = u64::try_from(seconds).unwrap_or_default();
+fn is_recently_modified(fingerprint: FileFingerprint) -> bool {
+    let mtime_secs = u64::try_from(fingerprint.mtime_secs).unwrap_or_default();
     let age =
         SystemTime::now().duration_since(SystemTime::UNIX_EPOCH + Duration::from_secs(mtime_secs));
     age.is_ok_and(|age| age < SETTLE_TIME)

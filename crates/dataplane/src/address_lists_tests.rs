@@ -2,7 +2,10 @@ use hafleet_model::spec;
 
 use super::*;
 
-/// Writes a list of `networks` addresses, backdated past `SETTLE_TIME` by an amount that differs for each size.
+const FORCE: bool = true;
+const NO_FORCE: bool = false;
+
+/// Writes a list of `networks` addresses. Its mtime is older than `SETTLE_TIME`, so that it is read, and differs for each size.
 fn write(path: &Path, networks: u8) {
     let lines = (0..networks).map(|last| format!("192.0.2.{last}\n"));
     fs::write(path, lines.collect::<String>()).unwrap();
@@ -20,22 +23,28 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
         path.display()
     );
     let spec = spec::load(&text).unwrap().spec;
-    let networks = |lists: &ListsCache| {
+    let network_count = |lists: &ListsCache| {
         let current = lists.current(&spec);
         current.values().next().map(|text| text.lines().count())
     };
-    let hold_reason = |lists: &ListsCache| lists.conditions(None)[0].1.clone();
+    let hold_reason = |lists: &ListsCache| {
+        let [(_, reason), _] = lists.conditions(None);
+        reason
+    };
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
     assert_eq!(
-        networks(&lists),
+        network_count(&lists),
         None,
         "a missing list is left for HAProxy to report"
     );
     write(&path, 40);
-    assert_eq!((networks(&lists), hold_reason(&lists)), (Some(40), None));
+    assert_eq!(
+        (network_count(&lists), hold_reason(&lists)),
+        (Some(40), None)
+    );
     lists.persist(&spec);
     write(&path, 3);
-    assert_eq!(networks(&lists), Some(40));
+    assert_eq!(network_count(&lists), Some(40));
     assert!(
         hold_reason(&lists)
             .unwrap()
@@ -43,19 +52,22 @@ fn broken_file_keeps_the_old_list_across_restarts_until_approved() {
     );
 
     let lists = ListsCache::new(home.path(), LockoutGuard::default);
-    assert_eq!(networks(&lists), Some(40), "after a restart");
+    assert_eq!(network_count(&lists), Some(40), "after a restart");
     fs::remove_file(&path).unwrap();
-    lists.approve(false);
+    lists.approve(NO_FORCE);
     assert_eq!(
-        networks(&lists),
+        network_count(&lists),
         Some(40),
         "a missing file cannot be approved"
     );
     assert!(hold_reason(&lists).unwrap().contains("cannot be read"));
     write(&path, 0);
-    assert_eq!(networks(&lists), Some(40));
-    lists.approve(false);
-    assert_eq!((networks(&lists), hold_reason(&lists)), (Some(0), None));
+    assert_eq!(network_count(&lists), Some(40));
+    lists.approve(NO_FORCE);
+    assert_eq!(
+        (network_count(&lists), hold_reason(&lists)),
+        (Some(0), None)
+    );
 
     let mut embedded = spec.clone();
     lists.embed_in(&mut embedded);
@@ -127,9 +139,9 @@ fn new_lockout_entry_is_skipped_until_forced() {
     assert!(node.problems().contains("line 2 (0.0.0.0/0) is skipped"));
     node.restart();
     node.apply();
-    node.lists.approve(false);
+    node.lists.approve(NO_FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n");
-    node.lists.approve(true);
+    node.lists.approve(FORCE);
     assert_eq!(node.apply(), "192.0.2.2\n0.0.0.0/0\n");
     node.write("192.0.2.3\n0.0.0.0/0\n");
     assert_eq!(node.apply(), "192.0.2.3\n0.0.0.0/0\n");
@@ -138,23 +150,23 @@ fn new_lockout_entry_is_skipped_until_forced() {
 #[test]
 fn upgrade_keeps_the_denied_addresses() {
     let mut node = Node::new("deny_file");
-    // The copy that 0.3.0 persisted for the file below.
-    let before = "192.0.2.8\n0.0.0.0/0\n";
-    node.write(before);
+    // Agent 0.3.0 read only the first address of a range. Persist the copy that it would have made of `file` below.
+    let old_conversion = "192.0.2.8\n0.0.0.0/0\n";
+    node.write(old_conversion);
     node.apply();
     let file = "192.0.2.8 - 192.0.2.15\n0.0.0.0/0\n";
     node.write(file);
     node.restart();
-    assert_eq!(node.apply(), before);
+    assert_eq!(node.apply(), old_conversion);
     assert!(node.problems().contains("as before 0.4.0"));
     node.write(file);
-    assert_eq!(node.apply(), before);
+    assert_eq!(node.apply(), old_conversion);
     node.write(&format!("{file}192.0.2.99\n"));
     assert_eq!(node.apply(), "192.0.2.8/29\n0.0.0.0/0\n192.0.2.99\n");
 }
 
 #[test]
-fn allow_list_may_shrink_but_not_lose_a_line() {
+fn allow_list_may_shrink_but_is_held_back_on_invalid_line() {
     let mut node = Node::new("allow_file");
     node.write("192.0.2.8-192.0.2.15 ; office\n");
     assert_eq!(node.apply(), "192.0.2.8/29\n");
@@ -162,5 +174,8 @@ fn allow_list_may_shrink_but_not_lose_a_line() {
     assert_eq!(node.apply(), "192.0.2.8/29\n");
     assert!(node.problems().contains("line 1 "));
     node.write("");
-    assert_eq!((node.apply(), node.problems()), Default::default());
+    assert_eq!(
+        (node.apply(), node.problems()),
+        (String::new(), String::new())
+    );
 }

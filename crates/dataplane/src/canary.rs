@@ -22,24 +22,28 @@ impl Renderer {
         let node = &self.inspector.node().id;
         let now_ms = stored.clock.now_ms();
         let digest = spec.revision_id().digest;
-        // `false`: the caller has already ruled out a local configuration.
-        let DesiredConfig::Candidate(change) =
-            desired_config(false, digest, &stored.value, now_ms, node)
+        // The caller has already ruled out a local configuration.
+        let has_local_config = false;
+        let DesiredConfig::Candidate(patch) =
+            desired_config(has_local_config, digest, &stored.value, now_ms, node)
         else {
             return None;
         };
+        let candidate_digest = patch.makes;
         let rollout = stored.value.rollout.clone()?;
-        if let Some(cached) = cached.filter(|cached| cached.revision_id().digest == change.makes) {
+        if let Some(cached) =
+            cached.filter(|cached| cached.revision_id().digest == candidate_digest)
+        {
             return Some((Arc::clone(cached), rollout));
         }
-        // The overrides carry the candidate's attachments. `stamp` is the revision ID, and `origin` the fleet ID.
+        // `stamp` is the revision ID, `origin` the fleet ID, and `kept` lists the attachments, which the overrides document carries.
         let overrides = self.fleet.overrides.document();
         let provenance = &rollout.provenance;
         let header = Header {
             kind: DocumentKind::Spec,
             stamp: RevisionId {
                 revision: Revision::LOCAL,
-                digest: change.makes,
+                digest: candidate_digest,
             },
             parent: None,
             author: provenance.author.clone(),
@@ -51,7 +55,7 @@ impl Renderer {
                 .map(|overrides| overrides.header().kept.clone())
                 .unwrap_or_default(),
         };
-        let document = Document::new(header, change.apply(spec.body())?).ok()?;
+        let document = Document::new(header, patch.apply(spec.body())?).ok()?;
         let document = match overrides {
             Some(overrides) => document.with_attachments(overrides.attachments()),
             None => document,
@@ -60,18 +64,17 @@ impl Renderer {
     }
 }
 
-/// The reason why this node does not run the fleet's spec.
+/// The spec that this node runs instead of the fleet's spec.
 #[derive(Debug, Clone)]
 pub(crate) enum SpecSubstitute {
-    /// The node has a local configuration.
     Local(Arc<LocalConfig>),
     /// The node is a canary for the candidate with this digest.
     Canary(Digest, Arc<Rollout>),
 }
 
 impl SpecSubstitute {
-    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that
-    /// HAProxy runs. A canary also reports a local configuration, for older agents that do not support rollouts.
+    /// Builds the gossip report for an apply that ended with `outcome`. `running_candidate` is the candidate that HAProxy runs. A canary
+    /// also reports a local configuration, so that agents without rollout support know that it runs a different spec.
     pub(crate) fn report(
         &self,
         outcome: &Outcome,

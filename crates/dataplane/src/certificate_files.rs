@@ -40,7 +40,7 @@ pub struct CertificateFiles {
 struct ParsedSecrets {
     revision_id: RevisionId,
     certificates: Vec<FleetCertificate>,
-    thumbprint: Option<String>,
+    acme_thumbprint: Option<String>,
 }
 
 impl CertificateFiles {
@@ -79,12 +79,12 @@ impl CertificateFiles {
             *cache = Some(ParsedSecrets {
                 revision_id: document.revision_id(),
                 certificates,
-                thumbprint: thumbprint(&secrets),
+                acme_thumbprint: acme_thumbprint(&secrets),
             });
         }
         let account_thumbprint = cache
             .as_ref()
-            .and_then(|parsed| parsed.thumbprint.as_deref());
+            .and_then(|parsed| parsed.acme_thumbprint.as_deref());
         self.certificates.set_acme_thumbprint(account_thumbprint);
         let parsed = cache.as_ref().map(|parsed| parsed.certificates.clone());
         self.certificates.store(parsed.unwrap_or_default())?;
@@ -103,13 +103,13 @@ pub fn write_certificates(
     certificates: &Certificates,
 ) -> Result<(), CertificateSyncError> {
     let secrets = vault.read(document)?;
-    certificates.set_acme_thumbprint(thumbprint(&secrets).as_deref());
+    certificates.set_acme_thumbprint(acme_thumbprint(&secrets).as_deref());
     certificates.store(parse_certificates(&secrets, &[]))?;
     Ok(())
 }
 
 /// Returns the thumbprint of the fleet's ACME account key, which is part of every challenge response.
-fn thumbprint(secrets: &Secrets) -> Option<String> {
+fn acme_thumbprint(secrets: &Secrets) -> Option<String> {
     secrets.acme().map(|account| account.thumbprint.clone())
 }
 
@@ -123,13 +123,13 @@ fn parse_certificates(secrets: &Secrets, previous: &[FleetCertificate]) -> Vec<F
     };
     let entries = secrets.iter();
     entries
-        .filter_map(|(name, pem)| reuse(name, pem).or_else(|| parse_certificate((name, pem))))
+        .filter_map(|(name, pem)| reuse(name, pem).or_else(|| parse_certificate(name, pem)))
         .collect()
 }
 
-/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it. An unparsable certificate
-/// was written by another version, and is skipped so that it does not affect the others.
-fn parse_certificate((name, pem): (&CertificateName, &Confidential)) -> Option<FleetCertificate> {
+/// Parses a certificate and computes the SHA-1 fingerprint by which HAProxy identifies it. A certificate that cannot be parsed must come
+/// from another agent version, and is skipped so that it does not affect the others.
+fn parse_certificate(name: &CertificateName, pem: &Confidential) -> Option<FleetCertificate> {
     match Bundle::read([pem.expose()]) {
         Ok(bundle) => Some(FleetCertificate {
             name: name.clone(),

@@ -40,7 +40,7 @@ pub(crate) struct ComposedConfig {
     /// Server states that an operator set manually before the agent took over HAProxy.
     manual_states: BTreeMap<String, AdminState>,
     /// The machine and HAProxy version that the configuration targets.
-    machine: HaproxyPlatform,
+    platform: HaproxyPlatform,
     pub(crate) rendered: RenderedConfig,
 }
 
@@ -61,6 +61,13 @@ impl From<CertificateSyncError> for ComposeError {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct InputRevisions {
+    spec: RevisionId,
+    secrets: Option<RevisionId>,
+    endpoints: Option<RevisionId>,
+}
+
 /// Combines the spec, endpoints, certificates and overrides, and renders again only when an input has changed.
 pub(crate) struct Composer {
     renderer: Renderer,
@@ -68,9 +75,8 @@ pub(crate) struct Composer {
     desired: Option<ComposedConfig>,
     /// The endpoints that were last applied successfully.
     applied_endpoints: Option<EndpointsRevision>,
-    /// The revision IDs of the latest spec, secrets and endpoints at the last attempt.
-    last_inputs: Option<(RevisionId, Option<RevisionId>, Option<RevisionId>)>,
-    /// The endpoints revisions that HAProxy cannot use with those inputs, each with the reason.
+    last_inputs: Option<InputRevisions>,
+    /// The endpoints revisions that HAProxy cannot use, each with the reason. Cleared when `last_inputs` changes.
     rejected: BTreeMap<RevisionId, String>,
     /// The reason why the latest endpoints cannot be parsed.
     endpoints_error: Option<String>,
@@ -97,7 +103,6 @@ impl Composer {
         }
     }
 
-    /// Subscribes to encryption keys received from other nodes.
     pub(crate) fn watch_keys(&self) -> watch::Receiver<u64> {
         self.renderer.fleet.secrets.vault.watch_keys()
     }
@@ -110,9 +115,9 @@ impl Composer {
         &self.renderer
     }
 
-    /// Resolves the new host names in `document`, which [`Composer::compose`] needs but cannot await.
+    /// Resolves the new host names in `document`. Call this before [`Composer::compose`], which is not async.
     pub(crate) async fn prepare(&self, document: &Document) {
-        // `compose` reports an invalid spec.
+        // An invalid spec is ignored here, because `compose` reports it.
         if let Ok(loaded) = self.renderer.fleet.specs.read(document) {
             self.renderer.resolver.resolve_new(&loaded.spec).await;
         }
@@ -135,35 +140,32 @@ impl Composer {
 
     /// Renders the configuration for the spec in `document`, unless no input has changed.
     pub(crate) fn compose(&mut self, document: &Document) -> Result<(), ComposeError> {
-        // Refresh the overrides before any step can fail, so that the loop never waits for a past expiry.
+        // Refresh the overrides before any step can fail. Otherwise `next_expiry` could stay in the past and wake the loop constantly.
         self.active_overrides = ActiveOverrides::from(self.renderer.fleet.overrides.newest());
         self.active_overrides
             .servers
             .release_manual_states(self.renderer.inspector.manual_states());
         let manual_states = self.renderer.inspector.manual_states().servers();
-        let machine = self.renderer.inspector.platform();
+        let platform = self.renderer.inspector.platform();
         let secrets = self.renderer.certificates.sync()?;
-        let latest = self.renderer.fleet.endpoints.newest();
-        self.endpoints_error = latest.error;
-        let inputs = (document.revision_id(), secrets, latest.readable.id);
+        let latest_endpoints = self.renderer.fleet.endpoints.newest();
+        self.endpoints_error = latest_endpoints.error;
+        let inputs = InputRevisions {
+            spec: document.revision_id(),
+            secrets,
+            endpoints: latest_endpoints.readable.id,
+        };
         if self.last_inputs != Some(inputs) {
             self.last_inputs = Some(inputs);
             self.rejected.clear();
         }
         self.load_spec(document)?;
         self.addresses = self.renderer.resolver.known();
-        let has_shared_limits =
-            |loaded: &Arc<LoadedSpec>| loaded.spec.shared_limits().next().is_some();
-        let share_count = self
-            .spec
-            .as_ref()
-            .filter(|loaded| has_shared_limits(loaded));
-        let share_count = share_count.map(|_| self.renderer.shared_limits.share_count());
-        let lists = self.spec.as_ref();
-        let lists = lists.map_or_else(Lists::new, |loaded| {
-            self.renderer.lists.current(&loaded.spec)
-        });
-        let mut endpoints = latest.readable;
+        let spec = self.spec.as_ref().map(|loaded| &loaded.spec);
+        let has_shared_limits = spec.is_some_and(|spec| spec.shared_limits().next().is_some());
+        let share_count = has_shared_limits.then(|| self.renderer.shared_limits.share_count());
+        let lists = spec.map_or_else(Lists::new, |spec| self.renderer.lists.current(spec));
+        let mut endpoints = latest_endpoints.readable;
         // Fall back to earlier endpoints until a revision renders.
         loop {
             endpoints = self.last_usable_endpoints(endpoints)?;
@@ -176,7 +178,7 @@ impl Composer {
                     && desired.lists == lists
                     && desired.overrides == self.active_overrides.servers
                     && desired.manual_states == manual_states
-                    && desired.machine == machine
+                    && desired.platform == platform
             };
             if self.desired.as_ref().is_some_and(is_unchanged) {
                 return Ok(());
@@ -193,7 +195,7 @@ impl Composer {
                         lists,
                         overrides: self.active_overrides.servers.clone(),
                         manual_states,
-                        machine,
+                        platform,
                         rendered,
                     });
                     return Ok(());
@@ -223,7 +225,7 @@ impl Composer {
         self.applied_overrides
     }
 
-    /// Rejects the current endpoints if they caused `error`, and returns whether earlier ones should be tried.
+    /// Rejects the current endpoints if they caused `error`. Returns whether it did, so that the caller retries with earlier ones.
     pub(crate) async fn reject_endpoints(&mut self, error: &ApplyError, reason: &str) -> bool {
         let Some(desired) = &self.desired else {
             return false;
@@ -243,7 +245,7 @@ impl Composer {
                         .await
                         .is_ok()
             }
-            // A discovered service listens on an address that is already in use on this machine.
+            // Blame the endpoints if they add listeners: a discovered service may use an address that is already taken.
             ApplyError::Start(_) | ApplyError::Verify(_) => {
                 without_endpoints.listeners() != desired.rendered.listeners()
             }

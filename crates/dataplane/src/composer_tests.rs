@@ -21,7 +21,7 @@ impl Node {
         ))
     }
 
-    /// Writes endpoints with one server in `app` and, if `balance` is given, a service that uses it.
+    /// Writes endpoints with `server` in the backend `app`. With `balance`, adds a discovered service that uses that algorithm.
     async fn write_endpoints(&self, server: &str, balance: Option<&str>) -> Document {
         let service = |balance| serde_json::json!([{"name": "shop", "port": 80, "kind": "http", "domain": "shop.test", "balance": balance}]);
         let body = serde_json::json!({
@@ -39,18 +39,18 @@ async fn overrides_are_rendered_until_they_expire() {
     let spec = node.write(DocumentKind::Spec, SPEC).await;
     node.write_endpoints("s1", None).await;
     let mut composer = node.composer();
-    let overrides = |until_ms: i64| {
+    let overrides_json = |until_ms: i64| {
         let provenance = serde_json::json!({"author": "ada", "since_ms": 1});
         let unknown_server = serde_json::json!({"author": "ada", "since_ms": 1, "state": "drain"});
         let mut maint = provenance.clone();
         maint["state"] = "maint".into();
         maint["weight"] = 7.into();
         maint["until_ms"] = until_ms.into();
-        serde_json::json!({"version": 1, "servers": {"app/s1": maint, "app/gone": unknown_server}})
+        serde_json::json!({"version": 1, "servers": {"app/s1": maint, "app/unknown": unknown_server}})
             .to_string()
     };
     let until_ms = hafleet_state::now_ms() + 3_600_000;
-    node.write(DocumentKind::Overrides, &overrides(until_ms))
+    node.write(DocumentKind::Overrides, &overrides_json(until_ms))
         .await;
     assert!(composer.compose(&spec).is_ok());
     let remaining = composer.next_expiry().unwrap() - tokio::time::Instant::now();
@@ -69,7 +69,8 @@ async fn overrides_are_rendered_until_they_expire() {
     assert_eq!(composer.desired().unwrap().rendered.body(), body);
 
     // An expiry of 2 ms after the Unix epoch has long passed.
-    node.write(DocumentKind::Overrides, &overrides(2)).await;
+    node.write(DocumentKind::Overrides, &overrides_json(2))
+        .await;
     assert!(composer.compose(&spec).is_ok());
     let desired = composer.desired().unwrap();
     assert!(!desired.rendered.body().contains("disabled"));
@@ -83,7 +84,8 @@ fn servers(composer: &Composer) -> Vec<String> {
 }
 
 fn endpoints_error(composer: &Composer) -> String {
-    composer.endpoints().1.unwrap_or_default()
+    let (_applied, error) = composer.endpoints();
+    error.unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +101,8 @@ async fn unparsable_endpoints_fall_back_to_previous_revision() {
     composer.mark_applied();
     assert_eq!(servers(&composer), ["s1"]);
     node.write(DocumentKind::Endpoints, "{\"version\":9}").await;
-    for composer in [&mut composer, &mut node.composer()] {
+    let mut restarted = node.composer();
+    for composer in [&mut composer, &mut restarted] {
         assert!(composer.compose(&spec).is_ok());
         composer.mark_applied();
         assert_eq!(
@@ -131,13 +134,18 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
     composer.mark_applied();
 
     let bad = node.write_endpoints("s2", Some("nonsense")).await;
-    for mut composer in [composer, node.composer()] {
+    let restarted = node.composer();
+    for mut composer in [composer, restarted] {
         assert!(composer.compose(&spec).is_ok());
-        assert_eq!(servers(&composer), ["s2"], "the bad endpoints still render");
+        assert_eq!(
+            servers(&composer),
+            ["s2"],
+            "the bad endpoints render; only HAProxy rejects them"
+        );
         let check_error = expect_check_error(&node, &composer).await;
         assert!(
             composer
-                .reject_endpoints(&check_error, "balance is wrong")
+                .reject_endpoints(&check_error, "invalid balance algorithm")
                 .await
         );
         assert!(composer.compose(&spec).is_ok());
@@ -148,7 +156,7 @@ async fn endpoints_rejected_by_haproxy_fall_back_to_previous_revision() {
             message.contains(&revision) && message.contains("balance"),
             "{message}"
         );
-        // Rejected endpoints are retried after the backoff, or immediately if the spec changes.
+        // The control loop clears the rejections after its backoff, so that the latest endpoints are tried again.
         composer.clear_rejections();
         assert!(composer.compose(&spec).is_ok());
         assert_eq!(servers(&composer), ["s2"]);
@@ -171,7 +179,7 @@ async fn invalid_spec_is_not_blamed_on_endpoints() {
     assert_eq!(endpoints_error(&composer), "");
 }
 
-/// A spec that was stored before a validation rule was added keeps working as long as HAProxy accepts it.
+/// A stored spec keeps working if HAProxy accepts it, even if it breaks a newer validation rule (here, a port in a route's host).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stored_spec_is_exempt_from_newer_validation_rules() {
     let node = Node::start().await;

@@ -1,4 +1,7 @@
 //! The control loop that applies the spec, endpoints and overrides to the local HAProxy, and reports the result.
+//!
+//! Each round selects the spec (`desired_document`), renders it, plans the change and executes the plan. A local configuration or a
+//! rollout's candidate may replace the fleet's spec as its *substitute*. Most timer rounds only check HAProxy's health.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,20 +67,17 @@ pub struct DataPlaneLoop {
     metrics: ApplyMetrics,
     traces: Traces,
     stopwatch: Stopwatch,
-    /// The header of the revision to trace. Set only while HAProxy does not run that revision yet.
+    /// The header of the revision whose apply is recorded in `traces`. Set only while HAProxy does not run that revision yet.
     pending_trace: Option<Header>,
     /// The total number of reload requests. A reload is due while it exceeds `handled_reload_requests`.
     reload_requests: watch::Receiver<u64>,
     handled_reload_requests: u64,
     observation: watch::Sender<ProxyObservation>,
-    /// The time of the last full comparison with HAProxy's running state.
-    last_compared: Option<Instant>,
-    /// The time of the last health check (`observe`).
-    last_observed: Option<Instant>,
+    last_drift_check: Option<Instant>,
+    last_health_check: Option<Instant>,
     /// The HAProxy process at the last health check.
     observed_process: Option<ProcessId>,
-    /// Whether that process has exited since then.
-    has_exited: bool,
+    has_haproxy_exited: bool,
 }
 
 impl DataPlaneLoop {
@@ -136,18 +136,18 @@ impl DataPlaneLoop {
             stopwatch: Stopwatch::default(),
             pending_trace: None,
             observation: local.observation,
-            last_compared: None,
-            last_observed: None,
+            last_drift_check: None,
+            last_health_check: None,
             observed_process: None,
-            has_exited: false,
+            has_haproxy_exited: false,
         }
     }
 
-    /// Applies `document` with the latest usable endpoints. If `trust_cache` is set, a recent comparison allows
-    /// planning without querying HAProxy's running state.
-    async fn apply_document(&mut self, document: &Document, trust_cache: bool) -> Outcome {
-        if !trust_cache {
-            self.last_compared = Some(Instant::now());
+    /// Applies `document` with the latest usable endpoints. With `skip_drift_check`, plans from the applied configuration where possible,
+    /// instead of querying HAProxy.
+    async fn apply_document(&mut self, document: &Document, skip_drift_check: bool) -> Outcome {
+        if !skip_drift_check {
+            self.last_drift_check = Some(Instant::now());
         }
         // Restore service with the last configuration first, in case the new one fails.
         self.restore().await;
@@ -156,7 +156,7 @@ impl DataPlaneLoop {
         let is_fleet_spec = document.revision() != Revision::LOCAL;
         self.pending_trace = (is_new && is_fleet_spec).then(|| document.header().clone());
         loop {
-            if let Some(outcome) = self.try_apply_document(document, trust_cache).await {
+            if let Some(outcome) = self.try_apply_document(document, skip_drift_check).await {
                 return outcome;
             }
         }
@@ -169,7 +169,8 @@ impl DataPlaneLoop {
         self.record_restart(at_ms, restored, "HAProxy was not running");
     }
 
-    /// Restores the parts that were omitted when HAProxy restarted. Needed only when the latest spec cannot be applied.
+    /// Restores the parts of the last configuration that a restart omitted because resources were missing. Needed only when the latest spec
+    /// cannot be applied.
     async fn restore_omitted_parts(&mut self) {
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let completed = self.proxy.restore_omitted().await;
@@ -212,11 +213,11 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Makes one attempt to apply `document`. Returns `None` if the caller should retry with earlier endpoints.
+    /// Makes one attempt to apply `document`. Returns `None` if the endpoints were rejected, so that the caller retries with earlier ones.
     async fn try_apply_document(
         &mut self,
         document: &Document,
-        trust_cache: bool,
+        skip_drift_check: bool,
     ) -> Option<Outcome> {
         let revision = document.revision();
         self.stopwatch.start("read the spec");
@@ -235,7 +236,7 @@ impl DataPlaneLoop {
         }
         self.stopwatch.start("compare with what runs");
         let desired = self.composer.desired()?;
-        let plan = match trust_cache {
+        let plan = match skip_drift_check {
             true => self.proxy.plan_fast(&desired.rendered).await,
             false => self.proxy.plan(&desired.rendered).await,
         };
@@ -266,14 +267,14 @@ impl DataPlaneLoop {
         }
     }
 
-    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` like `try_apply_document`.
+    /// Executes `plan`, and records its metrics, trace and reload. Returns `None` if HAProxy rejected the endpoints.
     async fn execute_plan(&mut self, revision: Revision, plan: Plan) -> Option<Outcome> {
         let desired = self.composer.desired()?;
         let started_at = Instant::now();
         let at_ms = jiff::Timestamp::now().as_millisecond();
         let (reason, planned_change) = (plan.reason.clone(), plan.change);
         self.handled_reload_requests = *self.reload_requests.borrow();
-        // Discard the timings of earlier steps.
+        // Discard the step timings that the proxy recorded before this plan.
         self.proxy.take_steps();
         let mut steps = self.stopwatch.take();
         let execution = self.proxy.execute(plan, &desired.rendered, revision);
@@ -412,7 +413,7 @@ impl DataPlaneLoop {
             substitute.map(|substitute| substitute.report(outcome, self.running_candidate));
         let (local_config, canary) = reported.unzip();
         self.cluster.update_report(|report| {
-            // These are the released names of the local configuration and the canary state.
+            // `own_configuration` and `tries` are the released names of the local configuration and the canary state.
             report.own_configuration = local_config;
             report.tries = canary.flatten();
         });
@@ -431,9 +432,10 @@ impl DataPlaneLoop {
             );
         }
         let renderer = self.composer.renderer();
-        let candidate = spec.as_ref();
-        let candidate =
-            candidate.and_then(|spec| renderer.candidate(spec, self.candidate.as_ref()));
+        let cached = self.candidate.as_ref();
+        let candidate = spec
+            .as_ref()
+            .and_then(|spec| renderer.candidate(spec, cached));
         let Some((candidate, rollout)) = candidate else {
             self.candidate = None;
             return (spec, None);
@@ -479,7 +481,7 @@ impl DataPlaneLoop {
     /// Checks HAProxy's health, and reports the result.
     async fn observe(&mut self) -> DataPlane {
         let data_plane = self.proxy.observe().await;
-        self.last_observed = Some(Instant::now());
+        self.last_health_check = Some(Instant::now());
         self.observed_process = data_plane.pid.and_then(|_| self.proxy.process());
         let observed = data_plane.clone();
         self.cluster
@@ -507,7 +509,7 @@ impl Reconcile for DataPlaneLoop {
     async fn changed(&mut self) {
         let process = self.observed_process;
         let exited = OptionFuture::from(process.map(ProcessId::wait_for_exit));
-        self.has_exited = tokio::select! {
+        self.has_haproxy_exited = tokio::select! {
             Ok(()) = self.spec.changed() => false,
             Ok(()) = self.secrets.changed() => false,
             Ok(()) = self.endpoints.changed() => false,
@@ -524,11 +526,11 @@ impl Reconcile for DataPlaneLoop {
 
     async fn reconcile(&mut self, activation: Activation) -> Outcome {
         // Report that HAProxy has exited before restarting it, because the restart may be slow or fail.
-        let has_exited = std::mem::take(&mut self.has_exited);
-        if activation == Activation::Timer || has_exited {
+        let has_haproxy_exited = std::mem::take(&mut self.has_haproxy_exited);
+        if activation == Activation::Timer || has_haproxy_exited {
             let is_up = self.observe().await.health == DataPlaneHealth::Up;
-            if is_up && is_recent(self.last_compared, DRIFT_CHECK_INTERVAL) {
-                // No change has been marked as seen, so one that coincided with the timer starts the next round.
+            if is_up && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL) {
+                // Return before marking any change as seen, so that a change that coincided with the timer starts the next round.
                 return Outcome::Done;
             }
         }
@@ -547,9 +549,9 @@ impl Reconcile for DataPlaneLoop {
             self.restore().await;
             return Outcome::Idle("the fleet has no spec yet");
         };
-        let is_change = activation == Activation::Change && !has_exited;
-        let trust_cache = is_change && is_recent(self.last_compared, DRIFT_CHECK_INTERVAL);
-        let outcome = self.apply_document(&document, trust_cache).await;
+        let is_change = activation == Activation::Change && !has_haproxy_exited;
+        let skip_drift_check = is_change && is_recent(self.last_drift_check, DRIFT_CHECK_INTERVAL);
+        let outcome = self.apply_document(&document, skip_drift_check).await;
         self.publish_substitute(substitute.as_ref(), &outcome);
         if let Some(SpecSubstitute::Local(_)) = substitute {
             let digest = document.revision_id().digest;
@@ -568,13 +570,14 @@ impl Reconcile for DataPlaneLoop {
             self.refresh_certificates().await;
         }
         // A burst of changes must not cause more health checks than the timer would.
-        let is_same_process = trust_cache && self.observed_process == self.proxy.process();
-        match is_same_process
+        let is_same_process = skip_drift_check && self.observed_process == self.proxy.process();
+        let can_skip_health_check = is_same_process
             && outcome == Outcome::Done
-            && is_recent(self.last_observed, SCHEDULE.interval)
-        {
-            true => self.publish_observation(),
-            false => drop(self.observe().await),
+            && is_recent(self.last_health_check, SCHEDULE.interval);
+        if can_skip_health_check {
+            self.publish_observation();
+        } else {
+            self.observe().await;
         }
         outcome
     }

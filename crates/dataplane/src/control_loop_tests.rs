@@ -15,8 +15,9 @@ async fn change_coinciding_with_timer_is_not_lost() {
     );
     let spec = hafleet_model::spec::wrap_haproxy_cfg(&text, &hafleet_model::Spec::default());
     node.write(DocumentKind::Spec, &spec).await;
-    let (traces, _) = Traces::new(NodeId::new("n1").unwrap(), false);
-    let local_config = LocalConfigStore::open(path.join("own")).unwrap();
+    let export_traces = false;
+    let (traces, _) = Traces::new(NodeId::new("n1").unwrap(), export_traces);
+    let local_config = LocalConfigStore::open(path.join("local.json")).unwrap();
     let renderer = Renderer::new(node.fleet(), node.proxy.inspector(), &path);
     let local = LocalNode::new(renderer, local_config, &path);
     let mut control_loop = DataPlaneLoop::new(
@@ -29,11 +30,12 @@ async fn change_coinciding_with_timer_is_not_lost() {
     // Drain the notifications caused by the first round.
     while control_loop.changed().now_or_never().is_some() {}
 
+    // The timer round must either handle this change itself or leave it pending for the next round.
     control_loop.overrides.mark_changed();
-    let previous_comparison = control_loop.last_compared;
+    let previous_drift_check = control_loop.last_drift_check;
     control_loop.reconcile(Activation::Timer).await;
-    let is_change_detected = control_loop.last_compared != previous_comparison
-        || control_loop.changed().now_or_never().is_some();
+    let was_handled = control_loop.last_drift_check != previous_drift_check;
+    let is_change_detected = was_handled || control_loop.changed().now_or_never().is_some();
     control_loop.proxy.stop(Duration::from_secs(5)).await;
     assert_eq!((start_outcome, is_change_detected), (Outcome::Done, true));
 }

@@ -28,13 +28,11 @@ impl Node {
             zone: None,
             certificate_dir: directory.path().display().to_string(),
         };
-        let (config, run) = (
-            directory.path().join("haproxy"),
-            directory.path().join("run"),
-        );
-        std::fs::create_dir(&config).unwrap();
-        std::fs::create_dir(&run).unwrap();
-        let settings = Settings::new(node, config, run, Sandbox::none());
+        let config_dir = directory.path().join("haproxy");
+        let run_dir = directory.path().join("run");
+        std::fs::create_dir(&config_dir).unwrap();
+        std::fs::create_dir(&run_dir).unwrap();
+        let settings = Settings::new(node, config_dir, run_dir, Sandbox::none());
         Self {
             cluster,
             proxy: Proxy::open(settings).await.unwrap(),

@@ -9,7 +9,7 @@
     test,
     allow(
         clippy::disallowed_methods,
-        reason = "tests have directories of their own"
+        reason = "tests write to temporary directories"
     )
 )]
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(25);
 const FORMAT_VERSION: u32 = 1;
 
-/// A spec for this node only, with its author. This is also the format of the file.
+/// A spec for this node only, with its author. It is stored on disk as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalConfig {
     version: u32,
@@ -27,7 +27,6 @@ pub struct LocalConfig {
 }
 
 impl LocalConfig {
-    /// Creates a local configuration with the current time as its timestamp.
     pub fn new(spec: String, author: String, comment: String) -> Self {
         Self {
             version: FORMAT_VERSION,
@@ -75,7 +74,7 @@ impl LocalConfig {
         &self.spec
     }
 
-    /// Returns a description for users. Its wording is fixed, like that of [`LocalConfigError`].
+    /// Returns a description for users. Do not reword it: like [`LocalConfigError`], it is part of a fixed interface.
     pub fn describe(&self) -> String {
         let since = jiff::Timestamp::from_millisecond(self.since_ms).unwrap_or_default();
         let since = since.strftime("%Y-%m-%dT%H:%M:%SZ");
@@ -86,7 +85,7 @@ impl LocalConfig {
     }
 }
 
-/// A failure to store or apply a local configuration. The wording is fixed, because lb-agent clients receive it.
+/// A failure to store or apply a local configuration. Do not reword the messages: clients of the lb-agent emulation receive them.
 #[derive(Debug, thiserror::Error)]
 pub enum LocalConfigError {
     #[error("{path}: {source}")]
@@ -107,7 +106,7 @@ pub struct LocalConfigStore {
     path: Arc<Path>,
     write_lock: Arc<Mutex<()>>,
     current: watch::Sender<Option<Arc<LocalConfig>>>,
-    /// The digest and result of the last apply.
+    /// The digest of the configuration that the control loop last tried to apply, and the result.
     outcome: watch::Sender<Option<(Digest, Result<(), String>)>>,
 }
 
@@ -160,18 +159,18 @@ impl LocalConfigStore {
         let (previous, digest) = (self.current(), config.digest());
         self.outcome.send_replace(None);
         self.persist(Some(Arc::new(config)))?;
-        let mut outcome = self.outcome.subscribe();
-        let result = outcome.wait_for(|result| {
-            result
+        let mut outcomes = self.outcome.subscribe();
+        let matching_outcome = outcomes.wait_for(|outcome| {
+            outcome
                 .as_ref()
                 .is_some_and(|(applied_digest, _)| *applied_digest == digest)
         });
-        let result = timeout(APPLY_TIMEOUT, result)
+        let received = timeout(APPLY_TIMEOUT, matching_outcome)
             .await
             .map_err(|_| LocalConfigError::TimedOut)?;
         // The channel cannot close, because `self` owns the sender.
-        let result = result.ok().and_then(|result| result.clone());
-        match result {
+        let received = received.ok().and_then(|outcome| outcome.clone());
+        match received {
             Some((_, Err(reason))) => {
                 self.persist(previous)?;
                 Err(LocalConfigError::Rejected(reason))
@@ -281,20 +280,20 @@ mod tests {
         let fake_loop = spawn_fake_loop(&store, Ok(()));
         store.apply(local_config("version: 1")).await.unwrap();
         fake_loop.await.unwrap();
-        let fake_loop = spawn_fake_loop(&store, Err("a port is taken".into()));
+        let fake_loop = spawn_fake_loop(&store, Err("port already in use".into()));
         let error = store
             .apply(local_config("version: 1 # b"))
             .await
             .unwrap_err();
         fake_loop.await.unwrap();
-        assert!(error.to_string().contains("a port is taken"), "{error}");
+        assert!(error.to_string().contains("port already in use"), "{error}");
         for store in [store, LocalConfigStore::open(path).unwrap()] {
             assert_eq!(store.current().unwrap().spec, "version: 1");
         }
     }
 
     #[test]
-    fn corrupt_file_fails_instead_of_following_fleet() {
+    fn corrupt_file_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("local.json");
         for text in [

@@ -17,7 +17,6 @@ use crate::renderer::Renderer;
 pub struct LocalNode {
     pub fleet: Fleet,
     pub renderer: Renderer,
-    /// The spec that replaces the fleet's on this node, if any.
     pub local_config: LocalConfigStore,
     /// Recent reloads and pending reload requests.
     pub reloads: ReloadLog,
@@ -26,7 +25,7 @@ pub struct LocalNode {
 }
 
 impl LocalNode {
-    /// Opens the reload log in `data_dir`.
+    /// Creates the handles, and opens the reload log in `data_dir`.
     pub fn new(renderer: Renderer, local_config: LocalConfigStore, data_dir: &Path) -> Self {
         Self {
             fleet: renderer.fleet.clone(),

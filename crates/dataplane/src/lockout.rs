@@ -8,11 +8,17 @@ use hafleet_cluster::View;
 use hafleet_model::spec::{Network, NetworkList};
 use hafleet_model::{NodeId, Spec};
 
+#[derive(Clone, Copy)]
+struct MinPrefixLen {
+    v4: u8,
+    v6: u8,
+}
+
 /// The shortest IPv4 and IPv6 prefixes that `hafleet block add` accepts. A wider network is probably a typo.
-const WIDEST_BLOCK: (u8, u8) = (8, 32);
+const WIDEST_BLOCK: MinPrefixLen = MinPrefixLen { v4: 8, v6: 32 };
 /// The shortest IPv4 and IPv6 prefixes that a deny list may contain. These limits are looser, because published lists
 /// of countries and hijacked networks legitimately contain entire address allocations that exceed [`WIDEST_BLOCK`].
-const WIDEST_LIST_ENTRY: (u8, u8) = (4, 12);
+const WIDEST_LIST_ENTRY: MinPrefixLen = MinPrefixLen { v4: 4, v6: 12 };
 
 /// The addresses that must not be denied by accident.
 #[derive(Debug, Default)]
@@ -112,7 +118,7 @@ impl LockoutGuard {
     }
 }
 
-fn too_wide(network: Network, (v4, v6): (u8, u8)) -> Option<String> {
+fn too_wide(network: Network, MinPrefixLen { v4, v6 }: MinPrefixLen) -> Option<String> {
     let limit = if network.address().is_ipv4() { v4 } else { v6 };
     network
         .is_wider_than(v4, v6)
@@ -156,6 +162,7 @@ mod tests {
 
     #[test]
     fn deny_list_skips_only_new_lockouts() {
+        // Line 1 is too wide, and line 4 covers lb1. Line 2 covers a trusted proxy, but the previous list has it too.
         let feed = "128.0.0.0/1\n10.0.0.0/8\n2a0e:1000::/29\n192.0.2.0-192.0.2.99\n6.0.0.0/7\n";
         let list = guard().parse_deny_list(feed, "10.0.0.0/8\n");
         assert_eq!(list.text, "10.0.0.0/8\n2a0e:1000::/29\n6.0.0.0/7\n");

@@ -14,9 +14,9 @@ pub struct ApplyMetrics(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
-    by_change: BTreeMap<&'static str, ChangeTotals>,
+    by_method: BTreeMap<&'static str, ChangeTotals>,
     by_step: BTreeMap<&'static str, Duration>,
-    drift: u64,
+    reverted_changes: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,12 +28,12 @@ pub struct ChangeTotals {
 
 impl ApplyMetrics {
     /// Records one apply attempt. Attempts with nothing to change are ignored.
-    pub(crate) fn record_attempt(&self, change: ApplyMethod, succeeded: bool, duration: Duration) {
-        if change == ApplyMethod::Nothing {
+    pub(crate) fn record_attempt(&self, method: ApplyMethod, succeeded: bool, duration: Duration) {
+        if method == ApplyMethod::Nothing {
             return;
         }
         let mut counts = self.0.lock();
-        let totals = counts.by_change.entry(change.as_str()).or_default();
+        let totals = counts.by_method.entry(method.as_str()).or_default();
         match succeeded {
             true => totals.succeeded += 1,
             false => totals.failed += 1,
@@ -56,15 +56,15 @@ impl ApplyMetrics {
     /// Counts external changes that the agent reverted.
     pub(crate) fn record_drift(&self, drift: usize) {
         let mut counts = self.0.lock();
-        counts.drift = counts.drift.saturating_add(drift as u64);
+        counts.reverted_changes = counts.reverted_changes.saturating_add(drift as u64);
     }
 
-    /// Returns the totals for each kind of change that has occurred.
+    /// Returns the totals for each [`ApplyMethod`] that has been used, keyed by its name.
     pub fn totals(&self) -> BTreeMap<&'static str, ChangeTotals> {
-        self.0.lock().by_change.clone()
+        self.0.lock().by_method.clone()
     }
 
     pub fn drift(&self) -> u64 {
-        self.0.lock().drift
+        self.0.lock().reverted_changes
     }
 }

@@ -17,8 +17,30 @@ pub fn machine_addresses() -> BTreeSet<IpAddr> {
         .collect()
 }
 
-/// The directly connected networks, each as address, prefix length and interface name.
-pub struct Networks(Vec<(IpAddr, u8, String)>);
+/// The networks to which this machine is directly connected.
+pub struct Networks(Vec<ConnectedNetwork>);
+
+struct ConnectedNetwork {
+    address: IpAddr,
+    prefix_len: u8,
+    interface: String,
+}
+
+impl ConnectedNetwork {
+    fn contains(&self, address: IpAddr) -> bool {
+        let (common_prefix_len, address_bits) = match (address, self.address) {
+            (IpAddr::V4(target), IpAddr::V4(network)) => {
+                ((target.to_bits() ^ network.to_bits()).leading_zeros(), 32)
+            }
+            (IpAddr::V6(target), IpAddr::V6(network)) => {
+                ((target.to_bits() ^ network.to_bits()).leading_zeros(), 128)
+            }
+            _ => return false,
+        };
+        let is_single_host = self.prefix_len >= address_bits;
+        !is_single_host && common_prefix_len >= u32::from(self.prefix_len)
+    }
+}
 
 impl Networks {
     pub fn read() -> Self {
@@ -34,13 +56,13 @@ impl Networks {
                 return None;
             };
             let parse_hex = |text| Some(u32::from_str_radix(text, 16).ok()?.swap_bytes());
-            let prefix_len = parse_hex(mask)?.leading_ones().try_into().ok()?;
+            let prefix_len: u8 = parse_hex(mask)?.leading_ones().try_into().ok()?;
             let is_on_link = parse_hex(gateway)? == 0 && prefix_len > 0;
-            is_on_link.then_some((
-                Ipv4Addr::from(parse_hex(destination)?).into(),
+            is_on_link.then_some(ConnectedNetwork {
+                address: Ipv4Addr::from(parse_hex(destination)?).into(),
                 prefix_len,
-                name.to_owned(),
-            ))
+                interface: name.to_owned(),
+            })
         });
         let ipv6 = interfaces.lines().filter_map(|line| {
             let fields: Vec<_> = line.split_whitespace().collect();
@@ -50,7 +72,11 @@ impl Networks {
             };
             let address = u128::from_str_radix(address, 16).ok()?;
             let prefix_len = u8::from_str_radix(prefix_len, 16).ok()?;
-            Some((Ipv6Addr::from(address).into(), prefix_len, name.to_owned()))
+            Some(ConnectedNetwork {
+                address: Ipv6Addr::from(address).into(),
+                prefix_len,
+                interface: name.to_owned(),
+            })
         });
         let is_usable_name = |name: &str| {
             name != "lo"
@@ -60,37 +86,20 @@ impl Networks {
         };
         Self(
             ipv4.chain(ipv6)
-                .filter(|(.., name)| is_usable_name(name))
+                .filter(|network| is_usable_name(&network.interface))
                 .collect(),
         )
     }
 
     /// Returns the interface whose network contains `address`. The longest prefix wins; /32 and /128 are ignored.
     pub fn interface(&self, address: IpAddr) -> Option<&str> {
-        let contains_address =
-            |(network, prefix_len, _): &&(IpAddr, u8, String)| match (address, network) {
-                (IpAddr::V4(target), IpAddr::V4(prefix)) => {
-                    *prefix_len < 32
-                        && (target.to_bits() ^ prefix.to_bits()).leading_zeros()
-                            >= (*prefix_len).into()
-                }
-                (IpAddr::V6(target), IpAddr::V6(prefix)) => {
-                    *prefix_len < 128
-                        && (target.to_bits() ^ prefix.to_bits()).leading_zeros()
-                            >= (*prefix_len).into()
-                }
-                _ => false,
-            };
-        let best_match = self
-            .0
-            .iter()
-            .filter(contains_address)
-            .max_by_key(|(_, prefix_len, _)| *prefix_len);
-        best_match.map(|(.., name)| &**name)
+        let matching = self.0.iter().filter(|network| network.contains(address));
+        let best_match = matching.max_by_key(|network| network.prefix_len);
+        best_match.map(|network| network.interface.as_str())
     }
 }
 
-/// Extracts the local IPv4 addresses, which are the `/32 host LOCAL` leaves of `/proc/net/fib_trie`.
+/// Extracts the local IPv4 addresses from `/proc/net/fib_trie`: the `|-- ADDRESS` leaves that are followed by `/32 host LOCAL`.
 fn parse_fib_trie(tree: &str) -> Vec<Ipv4Addr> {
     let (mut leaf, mut local) = (None::<Ipv4Addr>, Vec::new());
     for line in tree.lines().map(str::trim) {

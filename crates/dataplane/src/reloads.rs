@@ -1,8 +1,7 @@
 //! Rate limiting and history of HAProxy reloads.
 //!
-//! Changes that need a new process are coalesced: each reload waits for the minimum interval and then applies the
-//! latest spec. Jitter keeps the nodes from reloading simultaneously. The last 100 reloads are stored on disk to
-//! survive agent restarts.
+//! Changes that need a new process are coalesced: each reload waits for the minimum interval and then applies the latest spec. Jitter keeps
+//! the nodes from reloading simultaneously. The last 100 reloads are stored on disk to survive agent restarts.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -32,7 +31,7 @@ pub struct Reload {
     pub revision: Revision,
     /// The reason why a new process was needed.
     pub reason: String,
-    /// The handover method and the reason for choosing it, or `None` if there was no old process.
+    /// How and why the listening sockets were handed over to the new process, or `None` if there was no old process.
     pub handover: Option<String>,
     pub(crate) took_ms: u64,
     /// The PID of the new process, or the error. After an error, the old process keeps serving.
@@ -160,7 +159,6 @@ pub struct ReloadLimiter {
 }
 
 impl ReloadLimiter {
-    /// Creates a limiter that allows at most one reload per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self {
             interval,
@@ -174,7 +172,7 @@ impl ReloadLimiter {
         self.not_before.filter(|not_before| *not_before > now)
     }
 
-    /// Like [`Self::deferred_until`], but waits only for the stick table transfer. Used to replace a candidate.
+    /// Like [`Self::deferred_until`], but waits only for the stick table transfer, so that a bad canary spec is rolled back quickly.
     pub(crate) fn rollback_deferred_until(&self, now: Instant) -> Option<Instant> {
         self.tables_synced_at.filter(|synced_at| *synced_at > now)
     }
@@ -210,7 +208,7 @@ mod tests {
             outcome: if sequence.is_multiple_of(2) {
                 Ok(7)
             } else {
-                Err("port taken".into())
+                Err("port already in use".into())
             },
         }
     }
