@@ -33,7 +33,7 @@ fn restarted_agent_adopts_running_haproxy() {
         let first = apply(&mut proxy, &spec(a, 10), 7).await;
         assert!(
             matches!(Proxy::open(home.settings()).await, Err(OpenError::Files(_))),
-            "one agent at a time"
+            "a second agent cannot open the same directory"
         );
         drop(proxy);
         assert_eq!(

@@ -104,7 +104,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         assert_eq!(
             hafleet_rules(),
             "",
-            "the rules are removed, step {delay_ms}"
+            "the rules are removed after a crash at {delay_ms} ms"
         );
         traffic.wait_for_responses(20).await;
         let failures = traffic.stop().await;
@@ -112,7 +112,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         // sockets are shared or the kernel migrates them. Each client loses at most one connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
         let allowed = if is_lossless { 0 } else { 4 };
-        assert!(failures.len() <= allowed, "step {delay_ms}: {failures:?}");
+        assert!(failures.len() <= allowed, "crash at {delay_ms} ms: {failures:?}");
         wait_until("one process is left", async || {
             let status = proxy.observe().await;
             status.pid.is_some() && status.old_processes == 0 && count_haproxy_processes() == 1
