@@ -54,9 +54,9 @@ pub(crate) fn carry_over(
         .servers()
         .map(|server| ((&*server.backend, &*server.name), server))
         .collect();
-    let requested = raw_server_admin_states(applied, desired);
+    let raw_admin_states = raw_server_admin_states(applied, desired);
     let mut carried = format!("1\n# {names}\n");
-    let mut forms: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
+    let mut options_by_backend: BTreeMap<&str, BTreeMap<&str, &str>> = BTreeMap::new();
     for line in lines {
         let mut row: Vec<&str> = line.split_whitespace().collect();
         let (Some(backend), Some(name)) =
@@ -65,7 +65,8 @@ pub(crate) fn carry_over(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // A raw server, defined in HAProxy text, keeps its row if its section, line and admin state are unchanged.
+            // A raw server (written in HAProxy syntax) keeps its row if its section, line and admin state are
+            // unchanged.
             if desired
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
@@ -74,7 +75,7 @@ pub(crate) fn carry_over(
                     .backends()
                     .iter()
                     .all(|rendered| rendered.name != backend)
-                && requested
+                && raw_admin_states
                     .get(&(backend, name))
                     .is_none_or(|requested| columns.admin(&row) == Some(*requested))
             {
@@ -83,14 +84,14 @@ pub(crate) fn carry_over(
             }
             continue;
         };
-        // A server of the spec keeps its row if its health check and form (fixed options) are unchanged.
-        let forms = forms
+        // A server from the spec's fields keeps its row if its health check and fixed options are unchanged.
+        let applied_options = options_by_backend
             .entry(&server.backend)
             .or_insert_with(|| applied.servers.forms(&server.backend));
-        let is_same_check =
+        let has_same_check =
             applied.checks.get(backend) == desired.health_check_digests().get(backend);
-        let is_same_form = forms.get(name) == Some(&&*server.fixed_options);
-        if !is_same_check || !is_same_form || !columns.matches_server(&row, server) {
+        let has_same_options = applied_options.get(name) == Some(&&*server.fixed_options);
+        if !has_same_check || !has_same_options || !columns.matches_server(&row, server) {
             continue;
         }
         // Replace HAProxy's slow start, which would restart, with the agent's weight ramp.
@@ -119,25 +120,25 @@ pub(crate) fn carry_over(
     (carried, continuing)
 }
 
-/// Returns state rows that start the new, health-checked servers of `desired` as down and unchecked, and the list of
-/// these servers.
+/// Returns state rows that make the new, health-checked servers of `desired` start as down, so that they are *pending*
+/// until their first check passes. Also returns the list of these servers.
 ///
-/// A server is new if `reply` does not list it. A backend is skipped if, according to `carried`, none of its other
-/// servers can take requests.
+/// A server is new if `reply`, the old process's `show servers state`, does not list it. A backend is skipped if none
+/// of its other servers can take requests according to `carried`, the file produced by [`carry_over`].
 pub(crate) fn pending_server_rows(
     reply: &str,
     carried: &str,
     desired: &RenderedConfig,
 ) -> (String, Vec<ServerRef>) {
     let (mut text, mut pending) = (String::new(), Vec::new());
-    let Some(names) = reply
+    let Some(column_names) = reply
         .lines()
         .nth(1)
         .and_then(|line| line.strip_prefix("# "))
     else {
         return (text, pending);
     };
-    let columns = Columns::parse(names);
+    let columns = Columns::parse(column_names);
     let rows = |state| columns.rows(state);
     let (existing, kept) = (rows(reply), rows(carried));
     for backend in desired.backends() {
@@ -158,10 +159,10 @@ pub(crate) fn pending_server_rows(
         if !backend.servers.iter().any(|server| is_serving(server)) {
             continue;
         }
-        let id = existing.values().find_map(|row| columns.get(row, "be_id"));
+        let backend_id = existing.values().find_map(|row| columns.get(row, "be_id"));
         for server in backend.servers.iter().filter(|server| is_pending(server)) {
-            let cells = names.split_whitespace();
-            let cells = cells.map(|column| pending_server_cell(column, id, server));
+            let cells = column_names.split_whitespace();
+            let cells = cells.map(|column| pending_server_cell(column, backend_id, server));
             text.push_str(&cells.collect::<Vec<_>>().join(" "));
             text.push('\n');
             pending.push(ServerRef::for_server(server));
@@ -199,8 +200,8 @@ pub(crate) fn host_names(state: &str) -> BTreeSet<String> {
     rows.filter_map(|(_, name)| name).collect()
 }
 
-/// Returns `state` with a freshly `resolved` address for each server whose host name no longer resolves to the stored
-/// address.
+/// Updates the addresses in the state file `state` from `resolved`, which maps host names to their current addresses. A
+/// stored address is kept if its host name still resolves to it.
 pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr>>) -> String {
     if resolved.is_empty() {
         return state.to_owned();
@@ -317,7 +318,7 @@ impl<'a> Columns<'a> {
         let address = self.get(row, "srv_addr");
         let is_same_address = match server.address {
             Some(desired) => address.and_then(|text| text.parse().ok()) == Some(desired),
-            // The caller compares host names as part of the server's form.
+            // The caller compares host names as part of the server's fixed options.
             None => true,
         };
         let port = self.get(row, "srv_port").and_then(|text| text.parse().ok());

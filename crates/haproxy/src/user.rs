@@ -50,7 +50,8 @@ pub(crate) enum PrivilegeDrop {
 /// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RunAs<'a> {
-    /// This account is added to the configuration, with its group unless the configuration specifies one.
+    /// HAProxy switches to `account`. Its group is also set, unless the configuration already specifies one
+    /// (`has_group`).
     Account {
         account: &'a Account,
         has_group: bool,
@@ -165,7 +166,6 @@ impl PrivilegeDrop {
     }
 }
 
-/// The `global` keywords that specify a user.
 const USER_KEYWORDS: [&str; 2] = ["user", "uid"];
 
 /// Returns whether the `global` section of `body` specifies a user.

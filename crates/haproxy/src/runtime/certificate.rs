@@ -149,7 +149,7 @@ impl RuntimeSocket {
         let remove = command(&["del", "ssl", "crt-list", list, path])?;
         self.execute_expecting(&remove, "deleted in crtlist")
             .await?;
-        // HAProxy rejects this while another bind uses the certificate.
+        // Ignore the reply: HAProxy does not unload a certificate that another bind still uses.
         let unload = command(&["del", "ssl", "cert", path])?;
         self.query(&unload).await.map(drop)
     }
@@ -168,27 +168,27 @@ impl RuntimeSocket {
     }
 }
 
-/// Returns the value that follows the label `name` in a certificate's details.
-fn field_value(reply: &str, name: &str) -> Option<String> {
-    let value = |line: &str| line.strip_prefix(name).map(|value| value.trim().to_owned());
+/// Returns the value that follows `label` in `reply`, the output of `show ssl cert FILE`.
+fn field_value(reply: &str, label: &str) -> Option<String> {
+    let value = |line: &str| line.strip_prefix(label).map(|value| value.trim().to_owned());
     reply.lines().find_map(value)
 }
 
 /// Extracts the host names from a certificate's details.
 fn host_names(reply: &str) -> Vec<String> {
-    let alternative = field_value(reply, "Subject Alternative Name:").unwrap_or_default();
-    let alternative = alternative.split(", ");
-    let names = alternative.filter_map(|name| name.trim_end_matches(',').strip_prefix("DNS:"));
+    let alt_names = field_value(reply, "Subject Alternative Name:").unwrap_or_default();
+    let alt_names = alt_names.split(", ");
+    let names = alt_names.filter_map(|name| name.trim_end_matches(',').strip_prefix("DNS:"));
     let names: Vec<_> = names.map(str::to_owned).collect();
     if !names.is_empty() {
         return names;
     }
     let subject = field_value(reply, "Subject:").unwrap_or_default();
-    let common = subject.split('/').find_map(|part| part.strip_prefix("CN="));
-    common.into_iter().map(str::to_owned).collect()
+    let common_name = subject.split('/').find_map(|part| part.strip_prefix("CN="));
+    common_name.into_iter().map(str::to_owned).collect()
 }
 
-/// Returns the files listed in `reply`, excluding those of open transactions.
+/// Returns the files that `reply` lists under `# filename`. Files of open transactions, marked with `*`, are skipped.
 fn loaded_files(reply: &str) -> impl Iterator<Item = &str> {
     let lines = reply.lines().skip_while(|line| *line != "# filename");
     lines

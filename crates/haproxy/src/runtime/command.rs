@@ -71,7 +71,8 @@ impl Command {
         Self(text.to_owned())
     }
 
-    /// Appends a row type mask to a `show stat` command and selects all servers.
+    /// Creates the command `TEXT MASK -1`. `text` is `show stat` with a proxy ID (-1 for all), `mask` selects the row
+    /// types, and the final -1 selects all servers.
     pub(crate) fn with_type_mask(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }
@@ -84,7 +85,7 @@ impl Command {
 }
 
 impl Command {
-    /// Creates the `show stat` command for the servers (type mask 4) of the backend whose `iid` is `id`.
+    /// Creates the `show stat` command for all servers (type mask 4) of the backend with the numeric ID `id` (`iid`).
     pub(crate) fn show_server_stat(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))
     }

@@ -31,8 +31,8 @@ impl Info {
 
     /// Returns the global `maxconn` if it was lowered at runtime below its startup value.
     pub(crate) fn lowered_maxconn(&self) -> Option<u64> {
-        let hard: u64 = self.field("Hard_maxconn")?.parse().ok()?;
-        Some(self.max_connections).filter(|current| *current < hard)
+        let at_startup: u64 = self.field("Hard_maxconn")?.parse().ok()?;
+        Some(self.max_connections).filter(|current| *current < at_startup)
     }
 
     pub(super) fn parse(reply: &str) -> Result<Self, String> {

@@ -52,18 +52,18 @@ impl<F: Fn(&Path) -> PathBuf> SocketLocator<'_, F> {
 /// Returns whether `address` is currently assigned to this machine. HAProxy may bind a VIP that another node holds, in
 /// which case that node would respond.
 pub(crate) fn is_local_address(address: IpAddr) -> bool {
-    let any = match address {
+    let unspecified = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     // Connecting a UDP socket sends nothing but selects a source address, which equals the destination only if the
     // destination is local.
     let source = || {
-        let socket = UdpSocket::bind(SocketAddr::new(any, 0)).ok()?;
+        let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
         socket.connect((address, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    address.is_loopback() || address == any || source() == Some(address)
+    address.is_loopback() || address == unspecified || source() == Some(address)
 }
 
 pub(crate) async fn first_responsive(sockets: Vec<RuntimeSocket>) -> Option<RuntimeSocket> {
@@ -98,13 +98,13 @@ mod tests {
                 .map(|socket| socket.path().display().to_string())
                 .collect()
         };
-        let files = [
+        let unix_sockets = [
             "/there/run/a.sock",
             "/there/run/b.sock",
             "/there/run/master.sock",
         ];
-        assert_eq!(paths(false), files);
-        let all = [files[0], "127.0.0.1:9", files[1], "127.0.0.1:10", files[2]];
+        assert_eq!(paths(false), unix_sockets);
+        let all = [unix_sockets[0], "127.0.0.1:9", unix_sockets[1], "127.0.0.1:10", unix_sockets[2]];
         assert_eq!(paths(true), all);
     }
 

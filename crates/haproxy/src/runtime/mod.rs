@@ -130,13 +130,11 @@ impl RuntimeSocket {
         }
     }
 
-    /// Sets the timeout per command.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Sets the maximum reply size in bytes.
     #[must_use]
     pub fn with_max_reply(self, max_reply: usize) -> Self {
         Self { max_reply, ..self }
@@ -242,9 +240,9 @@ impl RuntimeSocket {
     pub(crate) async fn traffic(&self) -> Result<TrafficTotals, RuntimeError> {
         let command = Command::show_traffic();
         let reply = self.query(&command).await?;
-        let page = Statistics::parse(&reply);
-        let page = page.map_err(|error| malformed(&command)(error.to_string()))?;
-        Ok(TrafficTotals::from_statistics(&page))
+        let statistics = Statistics::parse(&reply);
+        let statistics = statistics.map_err(|error| malformed(&command)(error.to_string()))?;
+        Ok(TrafficTotals::from_statistics(&statistics))
     }
 
     /// Runs `show stat` for servers only.
@@ -257,13 +255,14 @@ impl RuntimeSocket {
         Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
-    /// Returns the unparsed output of `show stat` for the row types in `mask`.
+    /// Returns the unparsed output of `show stat` for the row types in `mask`: 1 for frontends, 2 for backends and 4
+    /// for servers.
     pub(crate) async fn raw_stat(&self, mask: u8) -> Result<String, RuntimeError> {
         self.query(&Command::with_type_mask("show stat -1", mask))
             .await
     }
 
-    /// Returns the unparsed output of `show stat` for the servers of the backend whose `iid` is `id`.
+    /// Returns the unparsed output of `show stat` for the servers of the backend with the numeric ID `id` (`iid`).
     pub(crate) async fn raw_server_stat(&self, id: u64) -> Result<String, RuntimeError> {
         self.query(&Command::show_server_stat(id)).await
     }
@@ -296,7 +295,7 @@ impl RuntimeSocket {
             Some(payload) => format!("{command} <<\n{payload}\n\n"),
             None => format!("{command}\n"),
         };
-        // `@1` selects the active worker.
+        // On the master CLI, the prefix `@1` forwards the command to the active worker.
         let is_master = self.kind == SocketKind::Master;
         let line = if is_master {
             format!("@1 {line}")

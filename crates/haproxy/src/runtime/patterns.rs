@@ -1,5 +1,5 @@
-//! Bulk updates of maps and ACL lists. Batching updates 100,000 entries in a third of a second without interrupting
-//! traffic.
+//! Bulk updates of maps and ACL lists, which HAProxy calls *patterns*. Commands are sent in batches, which updates
+//! 100,000 entries in a third of a second without interrupting traffic.
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ impl PatternRef {
 pub(super) type CommandBatch = (Command, Option<String>);
 
 impl RuntimeSocket {
-    /// Finds the map or ACL list loaded from `name`, which is either its full path or the end of a path below `root`.
+    /// Finds a loaded map or ACL list whose path either equals `name`, or starts with `root` and ends with `name`.
     pub(crate) async fn find_patterns(
         &self,
         root: &Path,
@@ -144,7 +144,7 @@ impl PatternRef {
         Ok(batches)
     }
 
-    /// Builds the batches that add `entries`, to `version` if one is given.
+    /// Builds the batches that add `entries` to the uncommitted `version` (such as `@3`), or else to the live patterns.
     fn add_batches(
         &self,
         version: Option<&str>,

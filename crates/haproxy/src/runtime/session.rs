@@ -1,6 +1,5 @@
 //! Sends many commands over one connection in HAProxy's interactive mode (`prompt`; Management Guide, section 9.3), in
-//! which each reply ends with a prompt. A command takes about 15 µs, a quarter of the time needed with a new
-//! connection.
+//! which each reply ends with a prompt. A command takes about 15 µs, against four times that on a new connection.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 

@@ -26,7 +26,7 @@ use crate::template::{Template, TemplateError};
 pub struct SandboxLayers {
     /// Whether Landlock (Linux 5.13) restricts file access, in addition to file permissions.
     pub files: bool,
-    /// Whether seccomp filters system calls. Without it, only specs from users who may apply them are checked.
+    /// Whether seccomp filters system calls. Without it, the agent checks specs only for users who may also apply them.
     pub calls: bool,
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct ResourceLimits {
 /// The reason why a child exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ExitReason {
-    /// The child exited normally, with any status of its own.
+    /// The child exited by itself, successfully or not.
     Normal,
     /// The child could not restrict itself or perform the request. Contains its error message.
     SetupFailed(String),
@@ -44,17 +44,17 @@ impl ExitReason {
                 "exceeded the limit of {time} s of CPU time and was terminated"
             ));
         }
-        let memory = limits.memory >> 20;
+        let memory_mib = limits.memory >> 20;
         Self::LimitExceeded(match stderr {
             stderr if stderr.contains("memory allocation of") => {
-                format!("exceeded the limit of {memory} MiB of memory and was terminated")
+                format!("exceeded the limit of {memory_mib} MiB of memory and was terminated")
             }
             stderr if stderr.contains("overflowed its stack") => format!(
                 "nested too deeply: exceeded the limit of {} MiB of stack and was terminated",
                 super::TEMPLATE_STACK_BYTES >> 20
             ),
             _ => format!(
-                "nested too deeply or exceeded the limit of {memory} MiB of memory, and was \
+                "nested too deeply or exceeded the limit of {memory_mib} MiB of memory, and was \
                  terminated (signal {signal})"
             ),
         })
@@ -94,12 +94,12 @@ mod tests {
             (Signal::SEGV.as_raw(), "", "nested too deeply or exceeded"),
         ];
         for (status, stderr, expected) in cases {
-            let ExitReason::LimitExceeded(limit) = classify(status, stderr) else {
+            let ExitReason::LimitExceeded(message) = classify(status, stderr) else {
                 panic!("{expected}");
             };
             assert!(
-                limit.contains(expected) && limit.contains("the limit"),
-                "{limit}"
+                message.contains(expected) && message.contains("the limit"),
+                "{message}"
             );
         }
         // A raw wait status has the exit code in its second byte.

@@ -45,9 +45,9 @@ impl ReadAccess {
     }
 }
 
-/// Adds `path` to `paths`, excluding the `hidden` paths below it. Landlock has no deny rules, so their siblings are
-/// listed instead. Symbolic links among the siblings are skipped, because their targets are either covered by another
-/// path or hidden.
+/// Adds `path` to `paths`, excluding the `hidden` paths below it. Landlock has no deny rules, so a directory that
+/// contains a hidden path is replaced by its entries, recursively. Symbolic links among those entries are skipped,
+/// because their targets are either covered by another path or hidden.
 fn add_excluding(path: PathBuf, hidden: &[PathBuf], paths: &mut Vec<PathBuf>) {
     if hidden.contains(&path) {
         return;

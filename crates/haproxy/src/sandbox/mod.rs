@@ -1,18 +1,4 @@
-//! Child processes that drop their privileges before they process untrusted input.
-//!
-//! Two programs evaluate the text of a spec: HAProxy, which reads, loads and runs the files that a configuration names
-//! even during a check, and the template engine. Neither runs with the agent's privileges. The agent re-executes its
-//! own binary with the argument [`SUBCOMMAND`] and a [`SandboxRequest`] on standard input. That binary's `main` starts
-//! with [`serve`], which applies the following restrictions and then executes HAProxy or expands the template:
-//!
-//! - `privileges`: memory and CPU limits, the user `nobody` if the agent is root, no capability except the one needed
-//!   to read root's keys, and no way to gain any;
-//! - `filesystem`: read access only to the [`ReadAccess`] paths, no write access, and no TCP (Landlock);
-//! - `seccomp`: no connections, no new processes, and no other way to modify files.
-//!
-//! For a dry run, HAProxy may also respond to clients that connect to it.
-//!
-//! Input that exceeds a limit or causes a crash kills only the child.
+//! In a dry run, which sends test requests through HAProxy, HAProxy may also respond to clients that connect to it.
 
 mod child;
 mod exit;
@@ -40,7 +26,7 @@ const SUBCOMMAND: &str = "sandboxed";
 const EXIT_SETUP_FAILED: u8 = 125;
 /// The line that a dry-run child prints once its sockets are bound, before it executes HAProxy.
 pub(crate) const READY_LINE: &str = "hafleet listens";
-/// The limits of a check. HAProxy needs 72 MB for 10,000 servers, and about 6 s for one backend of 20,000.
+/// The limits of `haproxy -c`. HAProxy needs 72 MB for 10,000 servers, and about 6 s for a backend with 20,000 servers.
 pub(crate) const CHECK_LIMITS: ResourceLimits = ResourceLimits {
     memory: 1 << 30,
     time: 30,
@@ -51,7 +37,7 @@ const TEMPLATE_LIMITS: ResourceLimits = ResourceLimits {
 };
 /// The stack size for template expansion. The engine recurses for each part of an expression.
 const TEMPLATE_STACK_BYTES: usize = 256 << 20;
-/// Fits the largest template output with every byte JSON-escaped, as in `\u0000`.
+/// The size limit of a child's response. It fits the largest template output with every byte JSON-escaped to six bytes.
 const MAX_RESPONSE_BYTES: u64 = 6 * template::MAX_OUTPUT as u64 + 1024;
 const MAX_STDERR_BYTES: u64 = 64 * 1024;
 
@@ -81,7 +67,7 @@ pub(crate) enum SandboxRequest {
     Answer(DryRunRequest),
     /// Expands a template and prints the result.
     Expand(Template),
-    /// Reports which restrictions the machine supports.
+    /// Applies the restrictions and prints the [`SandboxLayers`] that the machine supports.
     Try,
 }
 
@@ -90,7 +76,7 @@ pub(crate) enum SandboxRequest {
 pub(crate) struct CheckRequest {
     pub(crate) binary: PathBuf,
     pub(crate) config: PathBuf,
-    /// Whether unresolvable server hostnames are errors.
+    /// Whether unresolvable server hostnames are errors. If not, HAProxy ignores them (`-dr`).
     pub(crate) needs_names: bool,
     /// The files that HAProxy may read.
     pub(crate) reach: ReadAccess,
@@ -119,7 +105,7 @@ pub(crate) struct DryRunRequest {
 }
 
 impl DryRunRequest {
-    /// Builds the command that runs HAProxy in the foreground.
+    /// Builds the command that runs HAProxy in the foreground (`-db`) and ignores unresolvable hostnames (`-dr`).
     fn haproxy_command(&self) -> Command {
         let mut haproxy = Command::new(&self.checking.binary);
         haproxy

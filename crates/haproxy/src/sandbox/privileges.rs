@@ -13,20 +13,20 @@ const NOBODY: u32 = 65_534;
 
 /// Limits memory and CPU time, and forbids writing to files, including core dumps.
 pub(super) fn set_limits(limits: ResourceLimits) -> io::Result<()> {
-    // The soft CPU limit sends SIGXCPU, which can be blocked. The hard limit sends SIGKILL, which cannot
-    // (setrlimit(2)).
+    // The soft CPU limit sends SIGXCPU, which can be blocked. The hard limit, one second later, sends SIGKILL, which
+    // cannot be blocked (setrlimit(2)).
     let rlimits = [
         (Resource::As, limits.memory, limits.memory),
         (Resource::Cpu, limits.time, limits.time + 1),
         (Resource::Core, 0, 0),
         (Resource::Fsize, 0, 0),
     ];
-    for (resource, current, maximum) in rlimits {
+    for (resource, soft_limit, hard_limit) in rlimits {
         // An inherited hard limit may already be lower.
         let inherited = getrlimit(resource).maximum.unwrap_or(u64::MAX);
         let limit = Rlimit {
-            current: Some(current.min(inherited)),
-            maximum: Some(maximum.min(inherited)),
+            current: Some(soft_limit.min(inherited)),
+            maximum: Some(hard_limit.min(inherited)),
         };
         setrlimit(resource, limit)?;
     }

@@ -93,8 +93,8 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
         .map(|call| (*call, Vec::new()))
         .collect();
     // `clone` creates both threads and processes. Only threads are allowed.
-    let thread = flag_bits(libc::CLONE_THREAD);
-    let not_a_thread = masked_rule(0, thread, 0)?;
+    let thread_flag = flag_bits(libc::CLONE_THREAD);
+    let not_a_thread = masked_rule(0, thread_flag, 0)?;
     forbidden.insert(libc::SYS_clone, vec![not_a_thread]);
     // A process may signal itself, as it does when it aborts.
     let own_pid = u64::from(std::process::id());

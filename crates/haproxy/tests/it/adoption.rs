@@ -28,9 +28,9 @@ fn spec(app: SocketAddr, client_timeout_secs: u32) -> String {
 fn restarted_agent_adopts_running_haproxy() {
     sandboxed(async || {
         let home = Home::new();
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let mut proxy = home.open().await;
-        let first = apply(&mut proxy, &spec(a, 10), 7).await;
+        let first = apply(&mut proxy, &spec(app, 10), 7).await;
         assert!(
             matches!(Proxy::open(home.settings()).await, Err(OpenError::Files(_))),
             "a second agent cannot open the same directory"
@@ -50,11 +50,11 @@ fn restarted_agent_adopts_running_haproxy() {
             (DataPlaneHealth::Up, Some(first.pid))
         );
         assert_eq!(
-            apply(&mut proxy, &spec(a, 10), 7).await.change,
+            apply(&mut proxy, &spec(app, 10), 7).await.change,
             ApplyMethod::Nothing
         );
         assert_eq!(
-            apply(&mut proxy, &spec(a, 11), 8).await.change,
+            apply(&mut proxy, &spec(app, 11), 8).await.change,
             ApplyMethod::Reload
         );
         wait_until("the old process exits", async || !is_running(first.pid)).await;
@@ -67,9 +67,9 @@ fn restarted_agent_adopts_running_haproxy() {
 fn haproxy_is_found_without_valid_applied_state() {
     sandboxed(async || {
         let home = Home::new();
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let mut proxy = home.open().await;
-        let mut pid = apply(&mut proxy, &spec(a, 10), 1).await.pid;
+        let mut pid = apply(&mut proxy, &spec(app, 10), 1).await.pid;
         // `applied.json` is missing, corrupt, or from a newer release.
         for (sequence, content) in [(2, None), (3, Some("{")), (4, Some("{\"version\": 99}"))] {
             drop(proxy);
@@ -81,7 +81,7 @@ fn haproxy_is_found_without_valid_applied_state() {
             proxy = home.open().await;
             assert_eq!(proxy.applied_revision(), None);
             assert_eq!(proxy.observe().await.pid, Some(pid));
-            let applied = apply(&mut proxy, &spec(a, 10), sequence).await;
+            let applied = apply(&mut proxy, &spec(app, 10), sequence).await;
             assert_eq!(
                 (applied.change, applied.plan.reason.as_str()),
                 (ApplyMethod::Reload, "the running configuration is unknown")
@@ -96,9 +96,9 @@ fn haproxy_is_found_without_valid_applied_state() {
 fn unrecorded_process_is_soft_stopped() {
     sandboxed(async || {
         let home = Home::new();
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let mut proxy = home.open().await;
-        let first = apply(&mut proxy, &spec(a, 10), 1).await;
+        let first = apply(&mut proxy, &spec(app, 10), 1).await;
         drop(proxy);
         // Simulate an agent that died after starting a process but before recording it.
         let config = home.path().canonicalize().unwrap().join("haproxy.cfg");
@@ -165,8 +165,8 @@ fn haproxy_in_container_is_not_adopted() {
             (status.health, status.old_processes),
             (DataPlaneHealth::Idle, 0)
         );
-        let a = spawn_app("a").await;
-        apply(&mut proxy, &spec(a, 10), 1).await;
+        let app = spawn_app("a").await;
+        apply(&mut proxy, &spec(app, 10), 1).await;
         assert!(
             is_listening().await,
             "the container's HAProxy was not stopped"
@@ -180,15 +180,15 @@ fn haproxy_in_container_is_not_adopted() {
 fn foreign_process_is_never_signalled() {
     sandboxed(async || {
         let home = Home::new();
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let mut proxy = home.open().await;
-        let first = apply(&mut proxy, &spec(a, 10), 1).await;
+        let first = apply(&mut proxy, &spec(app, 10), 1).await;
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
         assert!(!is_running(first.pid));
         // Point the PID file and `applied.json` at an unrelated process.
         let mut foreign = Command::new("sleep").arg("60").spawn().unwrap();
-        let started = hafleet_haproxy::ProcessId::of(foreign.id())
+        let foreign_started = hafleet_haproxy::ProcessId::of(foreign.id())
             .unwrap()
             .started;
         std::fs::write(
@@ -197,21 +197,21 @@ fn foreign_process_is_never_signalled() {
         )
         .unwrap();
         let mut proxy = home.open().await;
-        let text = apply_and_read_state(&home, &mut proxy, &spec(a, 10)).await;
+        let applied_json = apply_and_read_state(&home, &mut proxy, &spec(app, 10)).await;
         let pid = proxy.observe().await.pid.unwrap();
         let haproxy_started = hafleet_haproxy::ProcessId::of(pid).unwrap().started;
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
-        let forged = text
+        let forged = applied_json
             .replace(
                 &format!("\"pid\":{pid}"),
                 &format!("\"pid\":{}", foreign.id()),
             )
             .replace(
                 &format!("\"started\":{haproxy_started}"),
-                &format!("\"started\":{started}"),
+                &format!("\"started\":{foreign_started}"),
             );
-        assert!(forged.contains(&started.to_string()));
+        assert!(forged.contains(&foreign_started.to_string()));
         std::fs::write(home.path().join("applied.json"), forged).unwrap();
         let mut proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), None);
@@ -221,7 +221,7 @@ fn foreign_process_is_never_signalled() {
             (DataPlaneHealth::Down, None, 0)
         );
         assert_eq!(
-            apply(&mut proxy, &spec(a, 10), 2).await.change,
+            apply(&mut proxy, &spec(app, 10), 2).await.change,
             ApplyMethod::Start
         );
         proxy.stop(Duration::from_secs(2)).await;

@@ -1,5 +1,5 @@
-//! Kills or stops the agent at every step of a handover under traffic. Connections must recover, and the next agent
-//! must clean up.
+//! Kills (SIGKILL) or freezes (SIGSTOP) the agent at every step of a handover under traffic. Connections must recover,
+//! and the next agent must clean up. The agent under test, the *victim*, is a child process that runs [`victim_agent`].
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,18 +20,18 @@ const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 const STRATEGY_VAR: &str = "HAFLEET_TEST_STRATEGY";
 const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
 
-/// The times at which the agent is signalled, in milliseconds after the reload starts. They cover the check, start,
-/// verification, settling, closing and cleanup. With a settle time of 150 ms, a reload takes about 300 ms.
+/// The times at which the agent is signalled, in milliseconds after the reload starts. A reload takes about 300 ms, of
+/// which 150 ms is the settle time (`Settings::settle`), so these times cover every step from validation to cleanup.
 const CRASH_DELAYS_MS: [u64; 9] = [5, 40, 80, 110, 150, 190, 230, 260, 290];
 
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64) -> String {
+fn spec(app_port: u16, client_timeout_secs: u64) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
-         servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -52,7 +52,7 @@ fn settings(dir: &Path, strategy: &str) -> Settings {
     settings
 }
 
-fn spawn_victim(home: &Home, strategy: &str, app: u16) -> Child {
+fn spawn_victim(home: &Home, strategy: &str, app_port: u16) -> Child {
     let _ = std::fs::remove_file(home.path().join("started"));
     Command::new(std::env::current_exe().unwrap())
         .args([
@@ -63,7 +63,7 @@ fn spawn_victim(home: &Home, strategy: &str, app: u16) -> Child {
         ])
         .env(VICTIM_DIR_VAR, home.path())
         .env(STRATEGY_VAR, strategy)
-        .env(APP_PORT_VAR, app.to_string())
+        .env(APP_PORT_VAR, app_port.to_string())
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())
         .spawn()
@@ -84,12 +84,12 @@ async fn assert_connections_recover(since: Instant) {
 
 async fn crash_at_every_step(strategy: &str, signal: Signal) {
     let home = Home::new();
-    let app = spawn_app("a").await.port();
+    let app_port = spawn_app("a").await.port();
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
-    apply(&mut proxy, &spec(app, 100), 1).await;
+    apply(&mut proxy, &spec(app_port, 100), 1).await;
     drop(proxy);
     for delay_ms in CRASH_DELAYS_MS {
-        let mut victim = spawn_victim(&home, strategy, app);
+        let mut victim = spawn_victim(&home, strategy, app_port);
         let traffic = Traffic::start(web(), 4);
         let started_marker = home.path().join("started");
         wait_until("the reload starts", async || started_marker.exists()).await;
@@ -120,7 +120,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         .await;
     }
     let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
-    let applied = apply(&mut proxy, &spec(app, 99), 3).await;
+    let applied = apply(&mut proxy, &spec(app_port, 99), 3).await;
     // A handover's description reports any problem after "; but ".
     assert!(!applied.handover.unwrap().contains("; but "));
     proxy.stop(Duration::from_secs(2)).await;
@@ -165,7 +165,7 @@ crash_tests! {
 #[test]
 #[ignore = "helper process of other tests"]
 fn victim_agent() {
-    let (Some(dir), Ok(strategy), Ok(app)) = (
+    let (Some(dir), Ok(strategy), Ok(app_port)) = (
         std::env::var_os(VICTIM_DIR_VAR),
         std::env::var(STRATEGY_VAR),
         std::env::var(APP_PORT_VAR),
@@ -175,11 +175,11 @@ fn victim_agent() {
     run_with_timeout(async || {
         let dir = Path::new(&dir);
         let mut proxy = Proxy::open(settings(dir, &strategy)).await.unwrap();
-        let app = app.parse().unwrap();
+        let app_port = app_port.parse().unwrap();
         std::fs::write(dir.join("started"), "").unwrap();
         // A timeout that no earlier agent used forces a reload.
         let unique_timeout = u64::from(std::process::id()) + 1_000;
-        apply(&mut proxy, &spec(app, unique_timeout), 2).await;
+        apply(&mut proxy, &spec(app_port, unique_timeout), 2).await;
         std::future::pending::<()>().await;
     });
 }

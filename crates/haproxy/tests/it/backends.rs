@@ -17,7 +17,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-/// Builds a spec with a route and a backend for each name, settings and server in `services`.
+/// Builds a spec with a backend for each (name, extra YAML fields, server) in `services`, and routes `NAME.com` to it.
 fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     let routes = services.iter();
     let routes = routes.map(|(name, ..)| format!("{{host: {name}.com, backend: {name}}}"));
@@ -52,7 +52,7 @@ fn backend_is_added_and_removed_under_traffic() {
         let first = apply(&mut proxy, &spec(&[app]), 1).await;
         let traffic = Traffic::start(web(), 4);
         traffic.wait_for_responses(20).await;
-        let assert_change = |applied: &ApplyOutcome, proxy: &Proxy| {
+        let assert_runtime_if_supported = |applied: &ApplyOutcome, proxy: &Proxy| {
             let is_runtime_change =
                 applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
             assert_eq!(
@@ -63,7 +63,7 @@ fn backend_is_added_and_removed_under_traffic() {
         };
 
         let both = spec(&[("new", CHECK, b), app]);
-        assert_change(&apply(&mut proxy, &both, 2).await, &proxy);
+        assert_runtime_if_supported(&apply(&mut proxy, &both, 2).await, &proxy);
         assert_eq!(served_by(web(), "new.com", "/").await, "b");
         assert!(home.config().contains("\nbackend new\n"));
         wait_until("the plan is empty", async || {
@@ -71,7 +71,7 @@ fn backend_is_added_and_removed_under_traffic() {
         })
         .await;
 
-        assert_change(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
+        assert_runtime_if_supported(&apply(&mut proxy, &spec(&[app]), 3).await, &proxy);
         assert_eq!(served_by(web(), "new.com", "/").await, "a");
         if supports_runtime_backends(&proxy) {
             wait_until("the backend is deleted", async || {
@@ -80,7 +80,7 @@ fn backend_is_added_and_removed_under_traffic() {
             })
             .await;
             // The name can be reused.
-            assert_change(&apply(&mut proxy, &both, 4).await, &proxy);
+            assert_runtime_if_supported(&apply(&mut proxy, &both, 4).await, &proxy);
             assert_eq!(served_by(web(), "new.com", "/").await, "b");
         }
         traffic.wait_for_responses(20).await;
@@ -148,25 +148,25 @@ fn hostname_server_is_added_at_runtime_and_survives_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let port = spawn_app("a").await.port();
-        let text = |servers: &str, client_timeout_secs: u8| {
+        let spec_with = |servers: &str, client_timeout_secs: u8| {
             format!(
                 "version: 1\nfrontends: [{{name: web, binds: [{{port: 8080}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}]\n\
                  backends: [{{name: app, servers: [{servers}]}}]\n"
             )
         };
-        let named = format!("{{name: a, address: localhost, port: {port}, weight: 7}}");
-        apply(&mut proxy, &text("", 9), 1).await;
+        let hostname_server = format!("{{name: a, address: localhost, port: {port}, weight: 7}}");
+        apply(&mut proxy, &spec_with("", 9), 1).await;
         for (client_timeout_secs, change) in [
             (9, ApplyMethod::Runtime),
             (9, ApplyMethod::Nothing),
             (8, ApplyMethod::Reload),
         ] {
-            let applied = apply(&mut proxy, &text(&named, client_timeout_secs), 2).await;
+            let applied = apply(&mut proxy, &spec_with(&hostname_server, client_timeout_secs), 2).await;
             assert_eq!(applied.change, change, "{applied:?}");
             assert_eq!(served_by(web(), "x", "/").await, "a");
         }
-        let unknown = "{name: b, address: none.invalid, port: 80}";
-        let applied = apply(&mut proxy, &text(&format!("{named}, {unknown}"), 8), 3).await;
+        let unresolvable_server = "{name: b, address: none.invalid, port: 80}";
+        let applied = apply(&mut proxy, &spec_with(&format!("{hostname_server}, {unresolvable_server}"), 8), 3).await;
         assert_eq!(
             applied.change,
             ApplyMethod::Reload,

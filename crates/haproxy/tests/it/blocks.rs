@@ -151,14 +151,14 @@ fn updated_deny_file_needs_no_reload() {
         let (home, mut proxy) = Home::with_proxy().await;
         let server = spawn_app("a").await;
         let list = home.path().join("denied.txt");
-        let write = |text: &str| {
+        let write_list = |text: &str| {
             std::fs::write(&list, text).unwrap();
             let file = std::fs::File::options().write(true).open(&list).unwrap();
             // Backdate the file, so that it does not look as if it were still being written.
             let mtime = SystemTime::now() - Duration::from_secs(60);
             file.set_modified(mtime).unwrap();
         };
-        write("198.51.100.0/24\n");
+        write_list("198.51.100.0/24\n");
         let deny_rule = format!(
             "access: [{{deny_file: {}}}]\n  default_backend: app",
             list.display()
@@ -166,10 +166,10 @@ fn updated_deny_file_needs_no_reload() {
         let spec = spec(server, "5s").replacen("default_backend: app", &deny_rule, 1);
         let first = apply(&mut proxy, &spec, 1).await;
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
-        let longer: String = (0..100_000_u32)
+        let many_addresses: String = (0..100_000_u32)
             .map(|number| format!("{}\n", std::net::Ipv4Addr::from(0xc000_0000 + number)))
             .collect();
-        write(&format!("# from a feed\n{longer}{BLOCKED_CLIENT}\n"));
+        write_list(&format!("# from a feed\n{many_addresses}{BLOCKED_CLIENT}\n"));
         let applied = apply(&mut proxy, &spec, 1).await;
         assert_eq!(
             (applied.change, applied.pid),
@@ -180,7 +180,7 @@ fn updated_deny_file_needs_no_reload() {
         assert_eq!(status_from("127.0.0.6", 8080).await, 200);
         let again = apply(&mut proxy, &spec, 1).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
-        write("nowhere\n");
+        write_list("nowhere\n");
         let rejected = apply(&mut proxy, &spec, 1).await;
         assert_eq!(rejected.change, ApplyMethod::Nothing, "{rejected:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);

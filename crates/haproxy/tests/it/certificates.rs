@@ -13,7 +13,7 @@ use crate::harness::{Home, apply, is_running, render_spec, revision, sandboxed, 
 use crate::restore::simulate_reboot;
 use crate::web::{served_by, spawn_app};
 
-/// Generates a certificate for `subject`, with its key and the SHA-1 fingerprint that HAProxy reports.
+/// Generates the fleet certificate `name` for `subject`, with its key and the SHA-1 fingerprint that HAProxy reports.
 fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(vec![subject.to_owned()]).unwrap();
@@ -84,20 +84,20 @@ fn a_certificate_is_replaced_in_the_running_process() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let app = spawn_app("a").await;
-        let one = certificate(&home, "www.pem", "one.example.com");
-        let text = spec("www.pem", "", app);
-        store(&proxy, &[&one]);
-        let first = apply(&mut proxy, &text, 1).await;
+        let original = certificate(&home, "www.pem", "one.example.com");
+        let spec_text = spec("www.pem", "", app);
+        store(&proxy, &[&original]);
+        let first = apply(&mut proxy, &spec_text, 1).await;
         assert_eq!(first.change, ApplyMethod::Start);
         assert_eq!(served_cn(8443).await, "one.example.com");
         assert_eq!(
-            apply(&mut proxy, &text, 1).await.change,
+            apply(&mut proxy, &spec_text, 1).await.change,
             ApplyMethod::Nothing
         );
 
-        let two = certificate(&home, "www.pem", "two.example.com");
-        store(&proxy, &[&two]);
-        let replaced = apply(&mut proxy, &text, 1).await;
+        let renewed = certificate(&home, "www.pem", "two.example.com");
+        store(&proxy, &[&renewed]);
+        let replaced = apply(&mut proxy, &spec_text, 1).await;
         assert_eq!(
             (replaced.change, replaced.pid),
             (ApplyMethod::Runtime, first.pid)
@@ -108,9 +108,9 @@ fn a_certificate_is_replaced_in_the_running_process() {
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let path = home.path().join("certificates/www.pem");
         let path = path.display().to_string();
-        socket.replace_certificate(&path, &one.pem).await.unwrap();
+        socket.replace_certificate(&path, &original.pem).await.unwrap();
         assert_eq!(served_cn(8443).await, "one.example.com");
-        let repaired = apply(&mut proxy, &text, 1).await;
+        let repaired = apply(&mut proxy, &spec_text, 1).await;
         assert_eq!(
             (repaired.change, repaired.pid),
             (ApplyMethod::Runtime, first.pid)
@@ -148,9 +148,8 @@ fn bind_certificates_change_at_runtime_where_supported() {
             [b.await, c.await]
         };
         apply(&mut proxy, &spec("a", "", app), 1).await;
-        // The bind's certificates, the apply method, and the names served for b.test and c.test. The first certificate
-        // is
-        // the default. Changing it or reordering the others needs a reload.
+        // Each case lists the bind's certificates, the expected apply method, and the names served for b.test and
+        // c.test. The first certificate is the default. Changing the default or reordering the others needs a reload.
         for (list, change, expected) in [
             ("a, b", runtime_if_supported, ["b.test", "a.test"]),
             ("a, c", runtime_if_supported, ["a.test", "c.test"]),
@@ -232,18 +231,18 @@ fn restarted_agent_replaces_changed_certificate() {
     sandboxed(async || {
         let home = Home::new();
         let app = spawn_app("a").await;
-        let text = spec("www.pem", "", app);
-        let (one, two) = (
+        let spec_text = spec("www.pem", "", app);
+        let (original, renewed) = (
             certificate(&home, "www.pem", "one.example.com"),
             certificate(&home, "www.pem", "two.example.com"),
         );
         let mut proxy = home.open().await;
-        store(&proxy, &[&one]);
-        let first = apply(&mut proxy, &text, 1).await;
+        store(&proxy, &[&original]);
+        let first = apply(&mut proxy, &spec_text, 1).await;
         drop(proxy);
         let mut proxy = home.open().await;
-        store(&proxy, &[&two]);
-        let replaced = apply(&mut proxy, &text, 1).await;
+        store(&proxy, &[&renewed]);
+        let replaced = apply(&mut proxy, &spec_text, 1).await;
         assert_eq!(
             (replaced.change, replaced.pid),
             (ApplyMethod::Runtime, first.pid)
@@ -284,9 +283,9 @@ fn fleet_certificate_overrides_node_file() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let app = spawn_app("a").await;
-        let file = certificate(&home, "www.pem", "file.example.com");
-        let on_node = home.path().join("certs/www.pem");
-        std::fs::write(&on_node, file.pem.expose()).unwrap();
+        let node_certificate = certificate(&home, "www.pem", "file.example.com");
+        let node_file = home.path().join("certs/www.pem");
+        std::fs::write(&node_file, node_certificate.pem.expose()).unwrap();
         let text = spec("www.pem", "", app);
         apply(&mut proxy, &text, 1).await;
         assert_eq!(served_cn(8443).await, "file.example.com");
@@ -307,7 +306,7 @@ fn fleet_certificate_overrides_node_file() {
         assert_eq!(served_cn(8443).await, "file.example.com");
         let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
         assert_eq!(remaining.count(), 0, "the fleet's files are removed");
-        assert!(on_node.exists());
+        assert!(node_file.exists());
     });
 }
 
@@ -319,7 +318,7 @@ fn certificate_too_large_for_runtime_api_is_still_served() {
         let text = spec("www.pem", "", app);
         store(&proxy, &[&certificate(&home, "www.pem", "one.example.com")]);
         let first = apply(&mut proxy, &text, 1).await;
-        let mut long = certificate(&home, "www.pem", "two.example.com");
+        let mut oversized = certificate(&home, "www.pem", "two.example.com");
         let chain: String = (0..40)
             .map(|number| certificate(&home, "x", &format!("{number}.example.com")))
             .map(|other| {
@@ -327,8 +326,8 @@ fn certificate_too_large_for_runtime_api_is_still_served() {
                 pem[..pem.find("-----BEGIN PRIVATE").unwrap()].to_owned()
             })
             .collect();
-        long.pem = Confidential::new(format!("{}{chain}", long.pem.expose()));
-        store(&proxy, &[&long]);
+        oversized.pem = Confidential::new(format!("{}{chain}", oversized.pem.expose()));
+        store(&proxy, &[&oversized]);
         let applied = apply(&mut proxy, &text, 1).await;
         // Versions after 3.2 have a larger command buffer and accept it at runtime.
         let is_runtime_change = applied.change == ApplyMethod::Runtime && applied.pid == first.pid;
@@ -348,12 +347,12 @@ fn certificate_is_validated_before_it_is_stored() {
         let other = certificate(&home, "www.pem", "two.example.com");
         let key_offset = |pem: &str| pem.find("-----BEGIN PRIVATE").unwrap();
         let (good, other) = (good.pem.expose(), other.pem.expose());
-        let mixed = format!(
+        let with_wrong_key = format!(
             "{}{}",
             &good[..key_offset(good)],
             &other[key_offset(other)..]
         );
-        let result = inspector.check_certificate(&Confidential::new(mixed)).await;
+        let result = inspector.check_certificate(&Confidential::new(with_wrong_key)).await;
         let Err(CheckError::Invalid(diagnostics)) = result else {
             panic!("{result:?}");
         };

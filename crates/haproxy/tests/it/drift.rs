@@ -21,11 +21,11 @@ async fn run_command(socket: &RuntimeSocket, command: &str) {
         .unwrap();
 }
 
-fn spec(app: u16) -> String {
+fn spec(app_port: u16) -> String {
     format!(
         "version: 1\nfrontends: [{{name: web, maxconn: 100, timeouts: {{client: 30s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
-         - {{name: app, health_check: {{type: tcp, port: {app}}}, servers: [{{name: a, address: 127.0.0.1, port: {app}, maxconn: 7}}]}}\n\
-         - {{name: other, health_check: {{type: tcp}}, servers: [{{name: b, address: 127.0.0.1, port: {app}}}]}}\n"
+         - {{name: app, health_check: {{type: tcp, port: {app_port}}}, servers: [{{name: a, address: 127.0.0.1, port: {app_port}, maxconn: 7}}]}}\n\
+         - {{name: other, health_check: {{type: tcp}}, servers: [{{name: b, address: 127.0.0.1, port: {app_port}}}]}}\n"
     )
 }
 
@@ -33,9 +33,9 @@ fn spec(app: u16) -> String {
 fn changed_limits_and_checks_are_repaired_and_reported() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let app = spawn_app("a").await.port();
-        let first = apply(&mut proxy, &spec(app), 1).await;
-        let unchanged = apply(&mut proxy, &spec(app), 1).await;
+        let app_port = spawn_app("a").await.port();
+        let first = apply(&mut proxy, &spec(app_port), 1).await;
+        let unchanged = apply(&mut proxy, &spec(app_port), 1).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
         let changes = [
             (
@@ -60,17 +60,17 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
                 "check address of other/b was changed to 127.0.0.9",
             ),
         ];
-        let running = socket(&home, 1);
+        let runtime_socket = socket(&home, 1);
         let mut expected_drift = Vec::new();
         for (manual_command, expected) in changes {
             let command: Vec<_> = manual_command.split(' ').collect();
-            match running.execute(&Command::new(&command).unwrap()).await {
+            match runtime_socket.execute(&Command::new(&command).unwrap()).await {
                 Ok(()) => expected_drift.push(expected),
                 // Some versions, including 3.4.7, reject `check-addr`.
                 Err(error) => assert!(manual_command.contains("check-addr"), "{error}"),
             }
         }
-        let applied = apply(&mut proxy, &spec(app), 1).await;
+        let applied = apply(&mut proxy, &spec(app_port), 1).await;
         let outcome = (applied.change, applied.pid);
         assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{applied:?}");
         let drift = proxy.drift();
@@ -81,9 +81,9 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
             );
         }
         assert_eq!(drift.len(), expected_drift.len(), "{drift:?}");
-        let unchanged = apply(&mut proxy, &spec(app), 1).await;
+        let unchanged = apply(&mut proxy, &spec(app_port), 1).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
-        let info = running.info().await.unwrap();
+        let info = runtime_socket.info().await.unwrap();
         assert!(info.max_connections > 50);
     });
 }
@@ -109,36 +109,36 @@ fn shut_down_frontend_is_repaired_by_reload() {
 fn admin_states_survive_restarts_and_are_not_drift() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let app = spawn_app("a").await.port();
-        let state = async |generation: u64, backend: &str, server: &str| {
+        let app_port = spawn_app("a").await.port();
+        let admin_state = async |generation: u64, backend: &str, server: &str| {
             let states = socket(&home, generation).servers_state().await.unwrap();
             states.get(backend, server).unwrap().admin()
         };
-        let first = apply(&mut proxy, &spec(app), 1).await;
-        let with_states = |proxy: &Proxy, state_of_b: AdminState, client_timeout_secs: u16| {
-            let text = spec(app).replace("30s", &format!("{client_timeout_secs}s"));
+        let first = apply(&mut proxy, &spec(app_port), 1).await;
+        let render_with_states = |proxy: &Proxy, state_of_b: AdminState, client_timeout_secs: u16| {
+            let text = spec(app_port).replace("30s", &format!("{client_timeout_secs}s"));
             let mut desired = render_spec(proxy, &text);
             assert!(desired.set_admin("app", "a", AdminState::Drain));
             assert!(desired.set_admin("other", "b", state_of_b));
             desired
         };
-        let desired = with_states(&proxy, AdminState::Maint, 30);
+        let desired = render_with_states(&proxy, AdminState::Maint, 30);
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         let outcome = (applied.change, applied.pid);
         assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{applied:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
-        assert_eq!(state(1, "app", "a").await, AdminState::Drain);
-        assert_eq!(state(1, "other", "b").await, AdminState::Maint);
+        assert_eq!(admin_state(1, "app", "a").await, AdminState::Drain);
+        assert_eq!(admin_state(1, "other", "b").await, AdminState::Maint);
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
         // A reload preserves both states. A manual start preserves only `maint`, because the file cannot express
         // `drain`.
-        let desired = with_states(&proxy, AdminState::Maint, 31);
+        let desired = render_with_states(&proxy, AdminState::Maint, 31);
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
-        assert_eq!(state(2, "app", "a").await, AdminState::Drain);
-        assert_eq!(state(2, "other", "b").await, AdminState::Maint);
+        assert_eq!(admin_state(2, "app", "a").await, AdminState::Drain);
+        assert_eq!(admin_state(2, "other", "b").await, AdminState::Maint);
         kill(applied.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(applied.pid)).await;
         let mut start = std::process::Command::new("haproxy");
@@ -147,7 +147,7 @@ fn admin_states_survive_restarts_and_are_not_drift() {
             .arg(home.path().join("haproxy.cfg"));
         start.arg("-p").arg(home.path().join("by-hand.pid"));
         assert!(start.status().unwrap().success());
-        assert_eq!(state(2, "other", "b").await, AdminState::Maint);
+        assert_eq!(admin_state(2, "other", "b").await, AdminState::Maint);
         let manual_pid = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
         let manual_pid: u32 = manual_pid.trim().parse().unwrap();
         kill(manual_pid, Signal::KILL);
@@ -159,11 +159,11 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         // A start by the agent also restores `drain`, from the first request on.
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Start);
-        assert_eq!(state(3, "app", "a").await, AdminState::Drain);
-        let ready = with_states(&proxy, AdminState::Ready, 31);
+        assert_eq!(admin_state(3, "app", "a").await, AdminState::Drain);
+        let ready = render_with_states(&proxy, AdminState::Ready, 31);
         let applied = proxy.apply(&ready, revision(4)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Runtime);
-        assert_eq!(state(3, "other", "b").await, AdminState::Ready);
+        assert_eq!(admin_state(3, "other", "b").await, AdminState::Ready);
         assert_eq!(proxy.drift(), Vec::<String>::new());
     });
 }

@@ -1,5 +1,5 @@
-//! The `drop-syn` handover delays clients without losing connections, and an agent crash leaves no rule that blocks
-//! traffic (I7).
+//! The `drop-syn` handover drops SYN packets with firewall rules during a reload, so that clients retransmit them. It
+//! loses no connections, and an agent crash leaves no rule that blocks traffic (I7).
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -18,10 +18,10 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64) -> String {
+fn spec(app_port: u16, client_timeout_secs: u64) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, {{port: 8082, address: ::1}}], \
-         timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -44,7 +44,7 @@ fn iptables_rules() -> String {
         .join("\n")
 }
 
-/// Returns whether rules are armed, that is, whether an `xt_recent` list has an entry.
+/// Returns whether the rules are armed: they match only while one of the kernel's `xt_recent` lists has a recent entry.
 fn is_armed() -> bool {
     let Ok(lists) = std::fs::read_dir("/proc/net/xt_recent") else {
         return false;
@@ -62,11 +62,11 @@ fn drop_syn_loses_no_connections() {
         let mut proxy = Proxy::open(with_drop_syn(home.settings(), Duration::from_millis(20)))
             .await
             .unwrap();
-        let a = spawn_app("a").await.port();
-        apply(&mut proxy, &spec(a, 100), 1).await;
+        let app_port = spawn_app("a").await.port();
+        apply(&mut proxy, &spec(app_port, 100), 1).await;
         let traffic = Traffic::start(web(), 8);
         traffic.wait_for_responses(100).await;
-        let applied = apply(&mut proxy, &spec(a, 101), 2).await;
+        let applied = apply(&mut proxy, &spec(app_port, 101), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(
             applied.handover.as_ref().unwrap().starts_with("drop-syn: "),
@@ -137,8 +137,8 @@ fn armed_rules_expire_after_agent_crash() {
 
         let mut proxy = home.open().await;
         assert_eq!(iptables_rules(), "", "the next agent removes the rules");
-        let a = spawn_app("a").await.port();
-        apply(&mut proxy, &spec(a, 102), 3).await;
+        let app_port = spawn_app("a").await.port();
+        apply(&mut proxy, &spec(app_port, 102), 3).await;
         assert_eq!(served_by(web(), "x", "/").await, "a");
         proxy.stop(Duration::from_secs(2)).await;
     });

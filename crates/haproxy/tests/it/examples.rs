@@ -23,7 +23,7 @@ const NETWORKS: [&str; 4] = [
     "203.0.113.0/24",
 ];
 
-/// An HAProxy that plays a spec's HTTP servers. Each responds with its name and details of the request.
+/// An HAProxy that acts as a spec's HTTP servers. Each server responds with its name and details of the request.
 struct HttpServers(Child);
 
 impl Drop for HttpServers {
@@ -265,7 +265,8 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Start the servers before the first health check, unless they share a port with HAProxy.
+            // Start the servers before the first health check. Those of `postgres` share a port with HAProxy and start
+            // later.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }
@@ -316,7 +317,7 @@ fn every_example_applies_and_serves_requests() {
                 let frontend = frontends.find(|frontend| frontend.binds[0].port == *port);
                 ObservedRequest::from_tcp(from, *port, frontend.unwrap().default_backend.clone())
             }));
-            // A dry run must predict the same results.
+            // A dry run of the same requests must predict the results that were observed.
             let tests: Vec<_> = observed
                 .iter()
                 .map(|request| request.test.clone())

@@ -28,21 +28,21 @@ fn spec(app: SocketAddr, extra_binds: &str) -> String {
 /// Starts an HAProxy with one server. Returns the proxy, the server's address and the result of the first apply.
 async fn start_serving(settings: Settings) -> (Proxy, SocketAddr, ApplyOutcome) {
     let mut proxy = Proxy::open(settings).await.unwrap();
-    let a = spawn_app("a").await;
-    let first = apply(&mut proxy, &spec(a, ""), 1).await;
-    (proxy, a, first)
+    let app = spawn_app("a").await;
+    let first = apply(&mut proxy, &spec(app, ""), 1).await;
+    (proxy, app, first)
 }
 
 #[test]
 fn port_conflict_omits_only_that_bind() {
     sandboxed(async || {
         let home = Home::new();
-        let (mut proxy, a, _) = start_serving(home.settings()).await;
+        let (mut proxy, app, _) = start_serving(home.settings()).await;
         let port_holder = TcpListener::bind("0.0.0.0:8081").unwrap();
         let traffic = Traffic::start(web(), 4);
         traffic.wait_for_responses(50).await;
 
-        let desired = render_spec(&proxy, &spec(a, ", {port: 8081, address: node}"));
+        let desired = render_spec(&proxy, &spec(app, ", {port: 8081, address: node}"));
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
         let omitted = proxy.inspector().omitted().join("\n");
@@ -71,7 +71,7 @@ fn port_conflict_omits_only_that_bind() {
 fn port_of_foreign_haproxy_is_not_shared() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let other = home.path().join("other.cfg");
         let text = "defaults\n timeout client 1s\n timeout connect 1s\n timeout server 1s\nfrontend f\n bind :8080\n";
         std::fs::write(&other, text).unwrap();
@@ -80,7 +80,7 @@ fn port_of_foreign_haproxy_is_not_shared() {
             .arg(&other)
             .status();
         assert!(started.unwrap().success());
-        let error = apply_err(&mut proxy, &spec(a, "")).await;
+        let error = apply_err(&mut proxy, &spec(app, "")).await;
         let message = error.to_string();
         assert!(
             message.contains("frontends[0].binds[0]: port 8080 is taken by haproxy (process"),
@@ -93,9 +93,9 @@ fn port_of_foreign_haproxy_is_not_shared() {
 fn failed_bind_reports_haproxy_message() {
     sandboxed(async || {
         let home = Home::new();
-        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        let (mut proxy, app, first) = start_serving(home.settings()).await;
         let before = home.config();
-        let error = apply_err(&mut proxy, &spec(a, ", {port: 8085, address: 192.0.2.77}")).await;
+        let error = apply_err(&mut proxy, &spec(app, ", {port: 8085, address: 192.0.2.77}")).await;
         let message = error.to_string();
         assert!(
             message.contains("frontends[0].binds[1]") && message.contains("192.0.2.77:8085"),
@@ -114,18 +114,18 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
         let home = Home::new();
         let mut settings = home.settings();
         settings.verify_timeout = Duration::from_millis(200);
-        let (mut proxy, a, first) = start_serving(settings).await;
+        let (mut proxy, app, first) = start_serving(settings).await;
         let before = home.config();
         let traffic = Traffic::start(web(), 4);
         traffic.wait_for_responses(50).await;
-        // A Lua task that blocks the only thread passes both the check and the start.
+        // A Lua task that blocks the only thread hangs HAProxy only after it has passed validation and started.
         let script = home.path().join("busy.lua");
         let busy = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
         let lua = format!("core.register_task(function() {busy} end)");
         std::fs::write(&script, lua).unwrap();
         let load = format!("lua-load {}", script.display());
         let global = format!("global: {{threads: 1, raw: ['{load}']}}\n");
-        let error = apply_err(&mut proxy, &format!("{}{global}", spec(a, ""))).await;
+        let error = apply_err(&mut proxy, &format!("{}{global}", spec(app, ""))).await;
         assert!(matches!(error, ApplyError::Verify(_)), "{error}");
         assert_eq!(home.config(), before);
         traffic.wait_for_responses(50).await;
@@ -141,14 +141,14 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
 fn cancelled_apply_is_repaired_by_the_next() {
     sandboxed(async || {
         let home = Home::new();
-        let (mut proxy, a, _) = start_serving(home.settings()).await;
+        let (mut proxy, app, _) = start_serving(home.settings()).await;
         let traffic = Traffic::start(web(), 4);
         for step in 1..12_u16 {
-            let desired = render_spec(&proxy, &spec(a, &format!(", {{port: {}}}", 9000 + step)));
+            let desired = render_spec(&proxy, &spec(app, &format!(", {{port: {}}}", 9000 + step)));
             let cancel_after = Duration::from_millis(10 * u64::from(step));
             let _ = tokio::time::timeout(cancel_after, proxy.apply(&desired, revision(2))).await;
         }
-        let last = apply(&mut proxy, &spec(a, ", {port: 9100}"), 3).await;
+        let last = apply(&mut proxy, &spec(app, ", {port: 9100}"), 3).await;
         wait_until("one process is left", async || {
             let status = proxy.observe().await;
             (status.pid, status.old_processes) == (Some(last.pid), 0)
@@ -162,8 +162,8 @@ fn cancelled_apply_is_repaired_by_the_next() {
                 std::fs::read_to_string(entry.path().join("comm"))
                     .is_ok_and(|name| name == "haproxy\n")
             });
-        let ids: Vec<_> = daemons.map(|entry| entry.file_name()).collect();
-        assert_eq!(ids, [last.pid.to_string().as_str()]);
+        let pids: Vec<_> = daemons.map(|entry| entry.file_name()).collect();
+        assert_eq!(pids, [last.pid.to_string().as_str()]);
         assert!(home.config().contains(":9100"));
     });
 }
@@ -172,13 +172,13 @@ fn cancelled_apply_is_repaired_by_the_next() {
 fn crashed_haproxy_is_detected_and_restarted() {
     sandboxed(async || {
         let home = Home::new();
-        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        let (mut proxy, app, first) = start_serving(home.settings()).await;
         kill(first.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(first.pid)).await;
         let status = proxy.observe().await;
         assert_eq!((status.health, status.pid), (DataPlaneHealth::Down, None));
         assert_eq!(proxy.applied_revision(), None);
-        let again = apply(&mut proxy, &spec(a, ""), 1).await;
+        let again = apply(&mut proxy, &spec(app, ""), 1).await;
         assert_eq!(again.change, ApplyMethod::Start);
         assert_eq!(served_by(web(), "x", "/").await, "a");
     });
@@ -188,14 +188,14 @@ fn crashed_haproxy_is_detected_and_restarted() {
 fn haproxy_without_runtime_socket_is_down() {
     sandboxed(async || {
         let home = Home::new();
-        let (mut proxy, a, first) = start_serving(home.settings()).await;
+        let (mut proxy, app, first) = start_serving(home.settings()).await;
         std::fs::remove_file(home.path().join("run/haproxy-1.sock")).unwrap();
         assert_eq!(
             proxy.observe().await.health,
             DataPlaneHealth::Down,
             "the runtime socket is unreachable"
         );
-        let repaired = apply(&mut proxy, &spec(a, ""), 2).await;
+        let repaired = apply(&mut proxy, &spec(app, ""), 2).await;
         assert_eq!(repaired.change, ApplyMethod::Reload);
         assert!(!repaired.handover.unwrap().starts_with("pass-fds"));
         wait_until("the old process exits", async || !is_running(first.pid)).await;
@@ -207,13 +207,13 @@ fn haproxy_without_runtime_socket_is_down() {
 fn unavailable_handover_is_rejected_before_any_change() {
     sandboxed(async || {
         let home = Home::new();
-        let a = spawn_app("a").await;
+        let app = spawn_app("a").await;
         let mut settings = home.settings();
         settings.handover = HandoverChoice::PassFds;
         let mut proxy = Proxy::open(settings).await.unwrap();
-        let first = apply(&mut proxy, &spec(a, ""), 1).await;
+        let first = apply(&mut proxy, &spec(app, ""), 1).await;
         std::fs::remove_file(home.path().join("run/haproxy-1.sock")).unwrap();
-        let error = apply_err(&mut proxy, &spec(a, ", {port: 8085}")).await;
+        let error = apply_err(&mut proxy, &spec(app, ", {port: 8085}")).await;
         assert!(
             error.is_permanent() && error.to_string().contains("pass-fds"),
             "{error}"
@@ -241,7 +241,7 @@ fn full_disk_does_not_affect_traffic() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let dir = home.mount_small_disk("1m");
-        let (mut proxy, a, first) = start_serving(settings_in(&dir)).await;
+        let (mut proxy, app, first) = start_serving(settings_in(&dir)).await;
         let config = dir.join("haproxy.cfg");
         let before = std::fs::read_to_string(&config).unwrap();
         let traffic = Traffic::start(web(), 4);
@@ -252,7 +252,7 @@ fn full_disk_does_not_affect_traffic() {
             .stderr(std::process::Stdio::null())
             .status();
         assert!(filled.unwrap().success());
-        let desired = render_spec(&proxy, &spec(a, ", {port: 8081}"));
+        let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
         assert!(is_expected_error && !error.is_permanent(), "{error}");
@@ -271,7 +271,7 @@ fn unwritable_directory_does_not_affect_traffic() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let dir = home.mount_small_disk("1m");
-        let (mut proxy, a, first) = start_serving(settings_in(&dir)).await;
+        let (mut proxy, app, first) = start_serving(settings_in(&dir)).await;
         let config = dir.join("haproxy.cfg");
         let before = std::fs::read_to_string(&config).unwrap();
         let chattr = |flag: &str| {
@@ -283,7 +283,7 @@ fn unwritable_directory_does_not_affect_traffic() {
             eprintln!("skipped: chattr cannot make a directory immutable here");
             return;
         }
-        let error = apply_err(&mut proxy, &spec(a, ", {port: 8081}")).await;
+        let error = apply_err(&mut proxy, &spec(app, ", {port: 8081}")).await;
         let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
         assert!(is_expected_error, "{error}");
         assert!(chattr("-i"));
@@ -297,7 +297,7 @@ fn replaced_binary_is_used_or_rejected() {
     sandboxed(async || {
         let home = Home::new();
         let program = home.path().join("haproxy");
-        let replace = |text: &str| {
+        let install_script = |text: &str| {
             use std::os::unix::fs::PermissionsExt as _;
             let next = home.path().join("next");
             std::fs::write(&next, format!("#!/bin/sh\n{text}\n")).unwrap();
@@ -305,29 +305,29 @@ fn replaced_binary_is_used_or_rejected() {
             std::fs::rename(&next, &program).unwrap();
         };
         let real = "exec haproxy \"$@\"";
-        replace(real);
+        install_script(real);
         let mut settings = home.settings();
         settings.binary = Some(program.clone());
-        let (mut proxy, a, first) = start_serving(settings).await;
+        let (mut proxy, app, first) = start_serving(settings).await;
         let before = home.config();
         let config = home.path().join("haproxy.cfg");
-        let desired = render_spec(&proxy, &spec(a, ", {port: 8081}"));
+        let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
 
-        replace("echo 'HA-Proxy version 1.8.0 2017/11/26'");
+        install_script("echo 'HA-Proxy version 1.8.0 2017/11/26'");
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(matches!(error, ApplyError::Binary(_)), "{error}");
         assert_unchanged(&mut proxy, &config, &before, first.pid).await;
 
-        // This binary passes the check, binds, and is then killed immediately.
+        // This script runs HAProxy, and kills it as soon as it has bound its ports. `$5` is the PID file.
         let crashing = "case \"$*\" in *-v*|*-c*) exec haproxy \"$@\";; esac\nhaproxy \"$@\" && kill -9 $(cat \"$5\")";
-        replace(crashing);
+        install_script(crashing);
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         let is_expected_error = matches!(error, ApplyError::Start(_) | ApplyError::Verify(_));
         assert!(is_expected_error, "{error}");
         assert_unchanged(&mut proxy, &config, &before, first.pid).await;
 
         let newer = "case \"$1\" in -v) echo 'HAProxy version 2.8.1 2023/07/03';; *) exec haproxy \"$@\";; esac";
-        replace(newer);
+        install_script(newer);
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
         proxy.stop(Duration::from_secs(2)).await;

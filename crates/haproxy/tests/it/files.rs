@@ -201,8 +201,8 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             "none"
         );
         request_on(&mut connection, "x", "/set").await;
-        // Entries are added, changed, removed, and inserted before others.
-        // Each case is a file, its new content, a request path and the expected response.
+        // Each case is a file, its new content, a request path and the expected response. The cases add, change and
+        // remove entries, and insert entries before others.
         let runtime_cases = [
             (
                 "hosts.map",
@@ -392,12 +392,12 @@ fn map_updated_at_runtime_equals_fresh_start() {
     sandboxed(async || {
         let converters = ["map", "map_end", "map_beg", "map_sub", "map_ip"];
         let return_rule = "http-request return status 200 content-type text/plain lf-string";
-        let spec = |texts: &[String]| {
+        let spec = |file_contents: &[String]| {
             let mut files = json!({});
             let mut lines = Vec::new();
             for (index, name) in converters.iter().enumerate() {
                 // `map_ip` accepts only addresses as keys.
-                let keys = texts[index]
+                let keys = file_contents[index]
                     .lines()
                     .filter(|line| *name != "map_ip" || line.starts_with("10"));
                 let text: String = keys.map(|line| format!("{line}\n")).collect();
@@ -406,7 +406,7 @@ fn map_updated_at_runtime_equals_fresh_start() {
                     "{return_rule} %[req.hdr(host),{name}({name}.map,-)] if {{ path /{name} }}"
                 ));
             }
-            let keys = texts[converters.len()]
+            let keys = file_contents[converters.len()]
                 .lines()
                 // Strip the one-digit value and its space, leaving the key.
                 .map(|line| &line[..line.len() - 2]);
@@ -441,13 +441,13 @@ fn map_updated_at_runtime_equals_fresh_start() {
             let desired = spec(&generate());
             let applied = apply(&mut proxy, &desired, case + 2).await;
             assert_eq!(applied.pid, last.pid, "{applied:?}");
-            let by_commands = snapshot().await;
+            let after_runtime_update = snapshot().await;
             let fresh_home = Home::new();
             proxy.stop(Duration::ZERO).await;
             drop(proxy);
             let mut fresh = fresh_home.open().await;
             apply(&mut fresh, &desired, 1).await;
-            assert_eq!(by_commands, snapshot().await, "{desired}");
+            assert_eq!(after_runtime_update, snapshot().await, "{desired}");
             fresh.stop(Duration::ZERO).await;
             proxy = home.open().await;
             last = apply(&mut proxy, &desired, case + 2).await;

@@ -1,5 +1,5 @@
-//! Runs each handover strategy under traffic with each firewall. No connection may be lost, and no rule may be left
-//! behind.
+//! Runs each handover strategy (`HandoverChoice`) under traffic with each firewall. No connection may be lost, and no
+//! firewall rule may be left behind.
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
@@ -24,11 +24,11 @@ fn v6() -> SocketAddr {
     "[::1]:8082".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64, global: &str) -> String {
+fn spec(app_port: u16, client_timeout_secs: u64, global_line: &str) -> String {
     format!(
-        "version: 1\nglobal: {{raw: [{global}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
+        "version: 1\nglobal: {{raw: [{global_line}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
          {{port: 8082, address: ::1}}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n- name: app\n  \
-         servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -44,23 +44,23 @@ fn with_handover(
 }
 
 /// Starts an HAProxy with one server. Returns the proxy, the server's port and the result of the first apply.
-async fn start_serving(settings: Settings, global: &str) -> (Proxy, u16, ApplyOutcome) {
+async fn start_serving(settings: Settings, global_line: &str) -> (Proxy, u16, ApplyOutcome) {
     let mut proxy = Proxy::open(settings).await.unwrap();
-    let a = spawn_app("a").await.port();
-    let first = apply(&mut proxy, &spec(a, 100, global), 1).await;
-    (proxy, a, first)
+    let app_port = spawn_app("a").await.port();
+    let first = apply(&mut proxy, &spec(app_port, 100, global_line), 1).await;
+    (proxy, app_port, first)
 }
 
 /// Reloads five times under IPv4 and IPv6 traffic, and returns the description of the last handover.
-async fn reload_under_traffic(settings: Settings, global: &str) -> String {
+async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
     let dir = settings.config_dir.clone();
-    let (mut proxy, a, _) = start_serving(settings, global).await;
+    let (mut proxy, app_port, _) = start_serving(settings, global_line).await;
     let (ipv4, ipv6) = (Traffic::start(v4(), 6), Traffic::start(v6(), 2));
     let mut handover = String::new();
     for sequence in 2..7 {
         ipv4.wait_for_responses(60).await;
         ipv6.wait_for_responses(20).await;
-        let applied = apply(&mut proxy, &spec(a, 100 + sequence, global), sequence).await;
+        let applied = apply(&mut proxy, &spec(app_port, 100 + sequence, global_line), sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
         // A handover's description reports any problem after "; but ".
@@ -170,11 +170,11 @@ fn noreuseport_failed_start_restores_last_configuration() {
     sandboxed_as_root(async || {
         let home = Home::new();
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
-        let (mut proxy, a, first) = start_serving(settings, "noreuseport").await;
+        let (mut proxy, app_port, first) = start_serving(settings, "noreuseport").await;
         let before = home.config();
         let traffic = Traffic::start(v4(), 4);
         traffic.wait_for_responses(50).await;
-        let text = spec(a, 101, "noreuseport").replace(
+        let text = spec(app_port, 101, "noreuseport").replace(
             "port: 8081, address: 127.0.0.1",
             "port: 8081, address: 192.0.2.77",
         );
@@ -204,11 +204,11 @@ fn keep_alive_clients_lose_no_requests() {
         for choice in [Auto, Migrate] {
             let home = Home::new();
             let settings = with_handover(home.settings(), choice, FirewallChoice::Auto);
-            let (mut proxy, a, _) = start_serving(settings, "").await;
+            let (mut proxy, app_port, _) = start_serving(settings, "").await;
             let clients = Traffic::start_keep_alive(v4(), 20);
             for sequence in 2..8 {
                 clients.wait_for_responses(100).await;
-                apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
+                apply(&mut proxy, &spec(app_port, 100 + sequence, ""), sequence).await;
             }
             clients.wait_for_responses(100).await;
             assert_eq!(clients.stop().await, Vec::<String>::new());
@@ -226,8 +226,8 @@ fn firewall_without_queue_support_fails_harmlessly() {
         }
         let home = Home::new();
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Nft);
-        let (mut proxy, a, first) = start_serving(settings, "").await;
-        let desired = render_spec(&proxy, &spec(a, 101, ""));
+        let (mut proxy, app_port, first) = start_serving(settings, "").await;
+        let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         match proxy.apply(&desired, revision(2)).await {
             Ok(_) => eprintln!("this kernel's nft has queues"),
             Err(error) => {
@@ -262,7 +262,7 @@ fn held_xtables_lock_fails_harmlessly() {
         );
         let home = Home::new();
         let settings = with_handover(home.settings(), DropSyn, FirewallChoice::IptablesLegacy);
-        let (mut proxy, a, _) = start_serving(settings, "").await;
+        let (mut proxy, app_port, _) = start_serving(settings, "").await;
         let mut holder = Command::new("flock")
             .args(["--no-fork", "/run/xtables.lock", "sleep", "60"])
             .stdin(Stdio::null())
@@ -275,7 +275,7 @@ fn held_xtables_lock_fails_harmlessly() {
         };
         wait_until("the lock is held", is_held).await;
         let traffic = Traffic::start(v4(), 4);
-        let desired = render_spec(&proxy, &spec(a, 101, ""));
+        let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         let start = Instant::now();
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(start.elapsed() < Duration::from_secs(10));
@@ -332,8 +332,8 @@ fn unprivileged_agent() {
     run_with_timeout(async || {
         for choice in [DropSyn, HoldSyn] {
             let settings = with_handover(settings_in(dir.as_ref()), choice, FirewallChoice::Auto);
-            let (mut proxy, a, first) = start_serving(settings, "").await;
-            let error = apply_err(&mut proxy, &spec(a, 101, "")).await;
+            let (mut proxy, app_port, first) = start_serving(settings, "").await;
+            let error = apply_err(&mut proxy, &spec(app_port, 101, "")).await;
             let message = error.to_string();
             assert!(
                 error.is_permanent() && message.contains("CAP_NET_ADMIN"),
@@ -349,8 +349,8 @@ fn unprivileged_agent() {
             );
             proxy.stop(Duration::from_secs(2)).await;
         }
-        let (mut proxy, a, _) = start_serving(settings_in(dir.as_ref()), "").await;
-        let applied = apply(&mut proxy, &spec(a, 101, ""), 2).await;
+        let (mut proxy, app_port, _) = start_serving(settings_in(dir.as_ref()), "").await;
+        let applied = apply(&mut proxy, &spec(app_port, 101, ""), 2).await;
         assert!(applied.handover.unwrap().starts_with("pass-fds: "));
         proxy.stop(Duration::from_secs(2)).await;
     });

@@ -92,7 +92,7 @@ pub(crate) fn run_with_timeout<F: AsyncFnOnce()>(test: F) {
     });
 }
 
-/// A temporary directory for the configuration, sockets and certificates of one HAProxy.
+/// A temporary directory for the configuration, sockets and certificates of one HAProxy and its agent.
 pub(crate) struct Home {
     dir: tempfile::TempDir,
 }
@@ -190,7 +190,7 @@ pub(crate) async fn apply(proxy: &mut Proxy, spec: &str, sequence: u64) -> Apply
     proxy.apply(&desired, revision(sequence)).await.unwrap()
 }
 
-/// Applies `spec` and returns the expected error.
+/// Applies `spec` as revision 2 and returns the error. Panics if the apply succeeds.
 pub(crate) async fn apply_err(proxy: &mut Proxy, spec: &str) -> ApplyError {
     let desired = render_spec(proxy, spec);
     proxy.apply(&desired, revision(2)).await.unwrap_err()

@@ -41,9 +41,9 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         let d = ("d", spawn_app("d").await);
         let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(8080, 100, &[b, c, d]), 1).await;
-        let first = servers_by_key(8080).await;
+        let initial_mapping = servers_by_key(8080).await;
         let counts =
-            ["b", "c", "d"].map(|name| first.values().filter(|server| *server == name).count());
+            ["b", "c", "d"].map(|name| initial_mapping.values().filter(|server| *server == name).count());
         assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
@@ -56,7 +56,7 @@ fn consistent_hash_ignores_server_order_and_reloads() {
             async || servers_by_key(8080).await == expected,
         )
         .await;
-        let moved = first
+        let moved = initial_mapping
             .iter()
             .filter(|(key, server)| expected[key] != **server);
         let had_to_move = |(key, server): (&u16, &String)| server == "d" || expected[key] == "a";

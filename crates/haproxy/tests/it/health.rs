@@ -70,8 +70,8 @@ fn loaded_check_is_toggled_at_runtime() {
         wait_for_status(&running, "down", "DOWN").await;
         assert_eq!(served_by(web(), "x", "/").await, "up");
 
-        let other = ", health_check: {type: tcp, interval: 20ms}";
-        let applied = apply(&mut proxy, &spec(up, 10, other), 6).await;
+        let tcp_check = ", health_check: {type: tcp, interval: 20ms}";
+        let applied = apply(&mut proxy, &spec(up, 10, tcp_check), 6).await;
         assert_eq!(
             applied.change,
             ApplyMethod::Reload,
@@ -98,8 +98,8 @@ async fn effective_weight(socket: &RuntimeSocket, server: &str) -> u64 {
 fn slow_start_continues_across_reload_unless_server_moved() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let other = spawn_app("other").await.port();
-        let [(one, one_port), (two, two_port)] = [reserve_port(), reserve_port()];
+        let new_port = spawn_app("other").await.port();
+        let [(one_socket, one_port), (two_socket, two_port)] = [reserve_port(), reserve_port()];
         let spec = |client_timeout_secs: u16, two_port: u16| {
             format!(
                 "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
@@ -108,42 +108,42 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             )
         };
         apply(&mut proxy, &spec(10, two_port), 1).await;
-        let before = socket(&home, 1);
+        let first_process = socket(&home, 1);
         for server in ["one", "two"] {
-            wait_for_status(&before, server, "DOWN").await;
+            wait_for_status(&first_process, server, "DOWN").await;
         }
-        let _listeners = [one.listen(64).unwrap(), two.listen(64).unwrap()];
+        let _listeners = [one_socket.listen(64).unwrap(), two_socket.listen(64).unwrap()];
         for server in ["one", "two"] {
-            wait_for_status(&before, server, "UP").await;
+            wait_for_status(&first_process, server, "UP").await;
         }
         let up_at = Instant::now();
         wait_until("server one reaches 30% of its weight", async || {
-            effective_weight(&before, "one").await >= 30
+            effective_weight(&first_process, "one").await >= 30
         })
         .await;
-        let applied = apply(&mut proxy, &spec(11, other), 2).await;
+        let applied = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
-        let after = socket(&home, 2);
-        let weight_after_reload = effective_weight(&after, "one").await;
+        let second_process = socket(&home, 2);
+        let weight_after_reload = effective_weight(&second_process, "one").await;
         assert!(
             (30..100).contains(&weight_after_reload),
             "{weight_after_reload} %"
         );
         assert_eq!(
-            effective_weight(&after, "two").await,
+            effective_weight(&second_process, "two").await,
             100,
             "the moved server's state is reset"
         );
-        let unchanged = apply(&mut proxy, &spec(11, other), 2).await;
+        let unchanged = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(
             unchanged.change,
             ApplyMethod::Nothing,
             "slow start is not drift"
         );
-        let applied = apply(&mut proxy, &spec(12, other), 3).await;
+        let applied = apply(&mut proxy, &spec(12, new_port), 3).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
-        let last = socket(&home, 3);
-        let weight_after_second_reload = effective_weight(&last, "one").await;
+        let third_process = socket(&home, 3);
+        let weight_after_second_reload = effective_weight(&third_process, "one").await;
         assert!(
             (weight_after_reload..100).contains(&weight_after_second_reload),
             "{weight_after_second_reload} %"
@@ -151,7 +151,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         wait_until("server one reaches its full weight", async || {
             // Observing lets the agent advance a slow start that a reload interrupted.
             proxy.observe().await;
-            effective_weight(&last, "one").await == 100
+            effective_weight(&third_process, "one").await == 100
         })
         .await;
         let elapsed = up_at.elapsed();

@@ -62,8 +62,8 @@ fn http3_clients_are_served_across_reloads() {
             assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
             traffic.wait_for_responses(50).await;
         }
-        // Both processes briefly read from the same UDP socket, so a connection that starts then may be split between
-        // them.
+        // During a reload, the old and new process briefly read from the same UDP socket, so the packets of a new
+        // connection may be split between them. Each client can lose one connection in each of the two reloads.
         let lost = traffic.stop().await;
         assert!(lost.len() <= 2 * CLIENTS, "{lost:?}");
     });

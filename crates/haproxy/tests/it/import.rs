@@ -54,7 +54,7 @@ listen origin
     http-request return status 200 content-type text/plain string site
 ";
 
-/// Collects the state of each proxy and server, and the responses to requests.
+/// Collects the state of each proxy and server in the `generation`th HAProxy process, and the responses to requests.
 async fn snapshot(home: &Home, generation: u64) -> BTreeSet<String> {
     let socket = RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")));
     wait_until("both servers were checked", async || {

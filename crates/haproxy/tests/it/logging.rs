@@ -1,4 +1,4 @@
-//! The agent receives HAProxy's log from a chroot without root, across reloads, and after the agent restarts.
+//! The agent receives the log of a chrooted, unprivileged HAProxy, across reloads and after the agent restarts.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -68,13 +68,13 @@ fn agent_receives_logs_from_chroot() {
         wait_for_line(&mut log, "/after").await;
         slow.write_all(b"Connection: close\r\n\r\n").await.unwrap();
         slow.read_to_end(&mut Vec::new()).await.unwrap();
-        let last = wait_for_line(&mut log, "/slow").await;
+        let last_timestamp = wait_for_line(&mut log, "/slow").await;
         wait_for_old_processes(&mut proxy).await;
 
         // A follower that resumes receives the lines logged in the meantime, without duplicates.
         follower.abort();
         served_by(web, "x", "/alone").await;
-        let (_follower, mut log) = follow(last);
+        let (_follower, mut log) = follow(last_timestamp);
         assert_eq!(log.recv().await.unwrap().line, "/alone");
     });
 }

@@ -10,7 +10,7 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::health::socket;
 use crate::web::{served_by, spawn_app};
 
-/// The tests rely on one successful check being enough, because waiting for `rise` would time out.
+/// Ten successful checks (`rise`) would outlast the tests' timeout, so they pass only if a new server needs just one.
 const CHECK: &str = "{type: tcp, interval: 4s, rise: 10}";
 
 fn web() -> SocketAddr {
@@ -63,14 +63,14 @@ fn listen(socket: TcpSocket) -> TcpListener {
 fn a_new_server_waits_for_its_first_check_while_others_serve() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
-        let old = spawn_app("old").await.port();
-        apply(&mut proxy, &spec(10, &[("old", old)]), 1).await;
+        let old_port = spawn_app("old").await.port();
+        apply(&mut proxy, &spec(10, &[("old", old_port)]), 1).await;
         // No other server exists, so the first one serves immediately.
         assert_eq!(served_by(web(), "x", "/").await, "old");
         wait_until_up(&mut proxy, &socket(&home, 1), "old").await;
 
-        let ready = spawn_app("ready").await.port();
-        let two = [("old", old), ("ready", ready)];
+        let ready_port = spawn_app("ready").await.port();
+        let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
         // Older HAProxy versions need a reload to add the server, which starts a new generation.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
@@ -78,8 +78,8 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         wait_until_up(&mut proxy, &socket(&home, generation), "ready").await;
 
         // Changing the timeout forces a reload.
-        let (reserved, late) = reserve_port();
-        let three = [("late", late), ("old", old), ("ready", ready)];
+        let (reserved, late_port) = reserve_port();
+        let three = [("late", late_port), ("old", old_port), ("ready", ready_port)];
         let reloaded = apply(&mut proxy, &spec(11, &three), 3).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
         let running = socket(&home, generation + 1);
