@@ -151,7 +151,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let edited = |text: &str| format!("{text}edit {index}\n");
     match (operation, rollout.zip(candidate)) {
         (Operation::Start, _) => {
-            let candidate = format!("{}try {index}\n", state.spec);
+            let candidate = format!("{}candidate {index}\n", state.spec);
             let rollout = Rollout {
                 changes: vec![SpecPatch::between(&state.spec, &candidate)],
                 given: digest(&candidate),
@@ -172,7 +172,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             history.push(state);
         }
         (Operation::Abort, Some(_)) => {
-            state.overrides.roll_back("it was aborted".into(), 9);
+            state.overrides.roll_back("the rollout was aborted".into(), 9);
             state.started_by = None;
             history.push(state);
         }
@@ -225,11 +225,11 @@ fn desired_config_is_correct_in_any_delivery_order() {
         // A node that misses no write runs the candidate exactly as long as the rollout is active.
         for state in &history {
             let text = desired_text("lb3", &state.spec, &state.overrides, 9);
-            let running = text.lines().rfind(|line| line.starts_with("try "));
+            let running = text.lines().rfind(|line| line.starts_with("candidate "));
             let running = running.filter(|_| text != state.spec);
             let expected = state
                 .started_by
-                .map(|started_by| format!("try {started_by}"));
+                .map(|started_by| format!("candidate {started_by}"));
             assert_eq!(running, expected.as_deref(), "{operations:?}: {text}");
         }
     }

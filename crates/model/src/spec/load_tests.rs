@@ -168,9 +168,9 @@ fn all_broken_references_are_reported() {
 #[test]
 fn later_diagnostics_are_located() {
     let loaded = load(SMALL).unwrap();
-    let diagnostic = loaded.locate(Diagnostic::new("backends[1].health_check", "no"));
+    let diagnostic = loaded.locate(Diagnostic::new("backends[1].health_check", "a message"));
     assert_eq!(diagnostic.line, Some(14));
-    let diagnostic = loaded.locate(Diagnostic::new("backends[1].raw[3]", "no"));
+    let diagnostic = loaded.locate(Diagnostic::new("backends[1].raw[3]", "a message"));
     assert_eq!(diagnostic.line, Some(13));
 }
 
