@@ -8,12 +8,13 @@ fn id(number: usize) -> NodeId {
     NodeId::new(format!("lb{number}")).unwrap()
 }
 
-/// Returns one node per entry of `eligibility`. Each can hold all of the addresses.
-fn hosts(eligibility: &[Eligibility], addresses: u8) -> Hosts {
+/// Returns the nodes lb1, lb2, …, one per entry of `eligibility`. Each node can hold all of the addresses
+/// `0..address_count`.
+fn hosts(eligibility: &[Eligibility], address_count: u8) -> Hosts {
     let hosts = eligibility.iter().enumerate().map(|(index, eligibility)| {
         let host = FailoverHost {
             eligibility: *eligibility,
-            assignable: (0..addresses).collect(),
+            assignable: (0..address_count).collect(),
             capacity: usize::MAX,
         };
         (id(index + 1), host)
@@ -29,7 +30,8 @@ fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     holders.collect()
 }
 
-/// Returns the failover order of `address` (`"312"` is lb3, lb1, lb2), and why it moves (empty if it stays).
+/// Returns the failover order of `address` as node numbers (`"312"` is lb3, lb1, lb2), and why it moves (empty if it
+/// stays).
 fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
@@ -42,7 +44,7 @@ use Eligibility::{Drained, Failing, InService, Unreachable};
 #[test]
 fn address_stays_until_holder_is_ineligible() {
     let held_by = |number| BTreeMap::from([(0, id(number))]);
-    for (eligibility, holders, nodes, reason) in [
+    for (eligibility, holders, expected_order, expected_cause) in [
         (
             [InService; 3],
             BTreeMap::new(),
@@ -74,20 +76,20 @@ fn address_stays_until_holder_is_ineligible() {
         ([Drained; 3], held_by(2), "", ""),
     ] {
         let plan = plan(&hosts(&eligibility, 1), &holders);
-        let expected = (nodes.to_owned(), reason.to_owned());
+        let expected = (expected_order.to_owned(), expected_cause.to_owned());
         assert_eq!(describe(&plan, 0), expected, "{eligibility:?} {holders:?}");
     }
 }
 
 #[test]
 fn addresses_are_balanced_across_nodes() {
-    let six = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
-    let orders: Vec<_> = (0..6).map(|address| describe(&six, address).0).collect();
+    let initial = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
+    let orders: Vec<_> = (0..6).map(|address| describe(&initial, address).0).collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
     // A recovered node gets addresses again, but an imbalance of one moves nothing.
     let without_third = holders_of(&plan(
         &hosts(&[InService, InService, Unreachable], 6),
-        &holders_of(&six),
+        &holders_of(&initial),
     ));
     let recovered = plan(&hosts(&[InService; 3], 6), &without_third);
     let moved = recovered
@@ -108,10 +110,10 @@ fn addresses_are_balanced_across_nodes() {
 
 #[test]
 fn capacity_and_assignable_addresses_are_respected() {
-    let mut all = hosts(&[InService; 2], 3);
-    all.get_mut(&id(1)).unwrap().capacity = 1;
-    all.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
-    let plan = plan(&all, &BTreeMap::from([(1, id(1)), (2, id(2))]));
+    let mut nodes = hosts(&[InService; 2], 3);
+    nodes.get_mut(&id(1)).unwrap().capacity = 1;
+    nodes.get_mut(&id(2)).unwrap().assignable = BTreeSet::from([1]);
+    let plan = plan(&nodes, &BTreeMap::from([(1, id(1)), (2, id(2))]));
     assert_eq!(describe(&plan, 0).0, "", "lb1 is at capacity");
     assert_eq!(describe(&plan, 1), ("12".into(), String::new()));
     assert_eq!(describe(&plan, 2).0, "");

@@ -23,20 +23,20 @@ pub struct NameError {
 fn validate_name(
     kind: &'static str,
     allowed: &'static str,
-    found: &str,
+    text: &str,
     is_allowed: fn(char) -> bool,
 ) -> Result<(), NameError> {
-    let starts_alphanumeric = found
+    let starts_alphanumeric = text
         .chars()
         .next()
         .is_some_and(|c| c.is_ascii_alphanumeric());
-    if starts_alphanumeric && found.len() <= MAX_NAME_LEN && found.chars().all(is_allowed) {
+    if starts_alphanumeric && text.len() <= MAX_NAME_LEN && text.chars().all(is_allowed) {
         return Ok(());
     }
     Err(NameError {
         kind,
         allowed,
-        found: found.chars().take(80).collect(),
+        found: text.chars().take(80).collect(),
     })
 }
 

@@ -24,11 +24,12 @@ crate::serde_as_text!(ServerPath);
 
 pub const MAX_OVERRIDES: usize = 10_000;
 
-/// The number of removed nodes, and of dismissed conflicts, that are remembered. The oldest are evicted first, and an
-/// evicted node that returns counts as new.
+/// The maximum length of both `Overrides::removed` and `Overrides::dismissed`. The oldest entries are evicted first. If
+/// a node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
-/// The JSON keys of the last promotion, the current rollout and the last rollback.
+/// The JSON keys of the last promotion, the current rollout and the last rollback. `tried` is the released name for a
+/// rollback.
 const PROMOTION_KEY: &str = "promotion";
 const ROLLOUT_KEY: &str = "rollout";
 const ROLLBACK_KEY: &str = "tried";
@@ -67,7 +68,6 @@ impl fmt::Display for ServerPath {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AdminState {
-    /// Receives traffic normally.
     #[default]
     Ready,
     /// Finishes existing connections, and accepts no new ones except for sticky sessions.
@@ -96,8 +96,8 @@ pub struct Provenance {
     pub comment: String,
     /// The creation time, in Unix milliseconds by the clock of the leader that wrote the document.
     pub since_ms: i64,
-    /// The expiry time by the same clock, or `None` for no expiry. A node counts the remaining time from when it stored
-    /// the document.
+    /// The expiry time by the leader's clock, or `None` for no expiry. Clocks may differ, so each node counts the
+    /// remaining time from the moment at which it stored the document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until_ms: Option<i64>,
 }
@@ -178,19 +178,18 @@ pub struct Dismissal {
 pub struct Overrides {
     pub nodes: BTreeMap<NodeId, NodeDrain>,
     pub servers: BTreeMap<ServerPath, ServerOverride>,
-    /// The nodes that were removed from the fleet.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub removed: BTreeMap<NodeId, Removal>,
-    /// The conflicts that need no further action.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub dismissed: Vec<Dismissal>,
-    /// The current rollout. A rollout that cannot be parsed is treated as absent, and preserved in `others`.
+    /// The current rollout. This field and the next two are parsed separately, so that a value from a newer version
+    /// cannot make the whole document invalid. Such a value is treated as absent, and is preserved in `others`.
     #[serde(skip)]
     pub rollout: Option<Arc<Rollout>>,
-    /// The last rollout that was rolled back.
+    /// The record of the last rollout that was rolled back.
     #[serde(skip)]
     pub tried: Option<RollbackRecord>,
-    /// The last rollout that completed.
+    /// The record of the last rollout that completed.
     #[serde(skip)]
     pub promotion: Option<Promotion>,
     /// Fields from newer versions, preserved verbatim.
@@ -226,13 +225,13 @@ impl Overrides {
     /// # Errors
     /// Fails if there are more than [`MAX_OVERRIDES`].
     pub fn check_count(&self) -> Result<(), BodyError> {
-        let found =
+        let count =
             self.nodes.len() + self.servers.len() + self.removed.len() + self.dismissed.len();
-        match found {
+        match count {
             0..=MAX_OVERRIDES => Ok(()),
             _ => Err(BodyError::TooMany {
                 kind: DocumentKind::Overrides,
-                found,
+                found: count,
                 limit: MAX_OVERRIDES,
             }),
         }
@@ -277,7 +276,7 @@ impl Overrides {
         self.dismissed.drain(..excess);
     }
 
-    /// Returns the dismissal of the revision `id`, if there is one.
+    /// Returns the dismissal of the conflict whose losing revision is `id`, if there is one.
     pub fn dismissal(&self, kind: DocumentKind, id: RevisionId) -> Option<&Dismissal> {
         let mut dismissed = self.dismissed.iter();
         dismissed.find(|dismissal| dismissal.kind == kind && dismissal.stamp == id)
@@ -308,10 +307,10 @@ impl Overrides {
         self.others.remove(ROLLOUT_KEY);
     }
 
-    /// Returns the current rollout if it applies to the spec with digest `spec`.
-    pub fn rollout_for(&self, spec: Digest) -> Option<&Arc<Rollout>> {
+    /// Returns the current rollout if it applies to the spec text with the digest `spec_digest`.
+    pub fn rollout_for(&self, spec_digest: Digest) -> Option<&Arc<Rollout>> {
         let rollout = self.rollout.as_ref();
-        rollout.filter(|rollout| rollout.patch_for(spec).is_some())
+        rollout.filter(|rollout| rollout.patch_for(spec_digest).is_some())
     }
 
     pub fn without_expired(mut self, now_ms: i64) -> Self {
@@ -324,7 +323,8 @@ impl Overrides {
         self
     }
 
-    /// Translates expiring entries to a clock that is `offset_ms` ahead, preserving their remaining time.
+    /// Converts the timestamps of expiring entries to a clock that is `offset_ms` ahead, which preserves their
+    /// remaining time.
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();

@@ -1,7 +1,7 @@
 //! The state that each node publishes about itself through gossip.
 //!
-//! A report must be small, because gossip carries each field under its own key. It describes only its own node, and
-//! never replaces a document: bodies are always fetched and verified against their digests.
+//! A report must be small, because it travels by gossip, with each field under its own key. It describes only its own
+//! node, and never replaces a document: document bodies are always fetched and verified against their digests.
 
 mod capability;
 mod traffic;
@@ -25,8 +25,9 @@ crate::serde_as_text!(InstanceName);
 pub use capability::Capability;
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 
-/// The state that one node publishes about itself. Timestamps are in Unix milliseconds, and the fields keep their
-/// released names for compatibility.
+/// The state that one node publishes about itself. Timestamps are in Unix milliseconds. The field names are part of the
+/// released format, so several use older terms: `origin` is the fleet ID, `issuer` an intermediate CA, and `tries` the
+/// canary state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub id: NodeId,
@@ -57,14 +58,16 @@ pub struct NodeReport {
     pub sealing_key: Option<String>,
     /// Why the node cannot lead; `None` if it can.
     pub unfit: Option<String>,
-    /// Whether the node can access each resource that the leader cannot, by resource digest. Absent before 0.4.0.
+    /// For each external resource that the leader cannot access, whether this node can. Keyed by resource digest.
+    /// Absent before 0.4.0.
     #[serde(default)]
     pub access: Option<BTreeMap<String, bool>>,
     /// Whether the node is still discovering its peers after a start or a stall, and so does not replace a lost leader.
     #[serde(default)]
     pub is_settling: bool,
-    /// Whether the node has neither found a majority of its seeds nor been counted in a quorum by an established
-    /// leader. A new node leads only if no other node can.
+    /// Whether the node is not yet confirmed as a member: it has not reached a majority of its seeds (the configured
+    /// peer addresses), and no established leader has counted it in a quorum. A new node leads only if no other node
+    /// can.
     #[serde(default)]
     pub is_new: bool,
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
@@ -94,8 +97,8 @@ pub struct NodeReport {
     /// The local configuration that replaces the fleet's spec on this node. No spec counts as applied while it is set.
     #[serde(default)]
     pub own_configuration: Option<LocalConfiguration>,
-    /// The candidate that the node runs, or should run, as a canary. For older agents, a canary also sets
-    /// `own_configuration`.
+    /// The candidate that the node runs, or should run, as a canary. A canary also sets `own_configuration`, because
+    /// older agents do not know this field.
     #[serde(default)]
     pub tries: Option<CanaryState>,
     /// Whether the agent supports rollouts.
@@ -124,11 +127,11 @@ pub struct NodeReport {
     /// The newest revocation list number that the node holds, by CA.
     #[serde(default)]
     pub revocations: BTreeMap<String, u64>,
-    /// A digest of all revocation lists that the node holds, by CA. Agents that report only the numbers keep just the
-    /// newest list.
+    /// A digest of all revocation lists that the node holds, by CA. Older agents, which report only `revocations`, keep
+    /// just the newest list of each CA.
     #[serde(default)]
     pub revocation_digests: BTreeMap<String, Digest>,
-    /// A digest of the node's record of admitted users and nodes; absent while that is empty, and before 0.4.0.
+    /// A digest of the node's record of admitted users and nodes; `None` while that record is empty, and before 0.4.0.
     #[serde(default)]
     pub admissions: Option<Digest>,
     /// The address of the join listener, if enabled.
@@ -140,7 +143,7 @@ pub struct NodeReport {
     /// The machine's IP addresses, excluding link-local and loopback addresses.
     #[serde(default)]
     pub machine: BTreeSet<IpAddr>,
-    /// The VIPs that the node can hold. Those that it currently holds have a value.
+    /// The VIPs that the node can hold. The value is `Some` for each VIP that the node currently holds.
     #[serde(default)]
     pub moving: BTreeMap<IpAddr, Option<VipOwnership>>,
     /// The holders of the spec's Elastic IPs, as last observed by a leader.
@@ -160,8 +163,9 @@ pub struct NodeReport {
     pub troubles: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault of a node's machine or, on the leader, a part of the spec that it cannot fulfil. The variants keep their
-/// released names for compatibility.
+/// A fault that a node reports: either a fault of its machine or, on the leader, a part of the spec that cannot be
+/// fulfilled. The variant names are part of the released format, so they cannot change; the comment on each variant
+/// gives its meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
@@ -316,17 +320,17 @@ pub struct CertificateState {
 impl CertificateState {
     /// Returns whether `now_ms` is within the [`expiry_warning_period`].
     pub fn is_expiring(&self, now_ms: i64) -> bool {
-        let remaining_at = |from: i64| {
-            let remaining_ms = self.not_after_ms.saturating_sub(from);
+        let validity_left_at = |time_ms: i64| {
+            let remaining_ms = self.not_after_ms.saturating_sub(time_ms);
             Duration::from_millis(u64::try_from(remaining_ms).unwrap_or_default())
         };
-        remaining_at(now_ms)
-            < expiry_warning_period(remaining_at(self.not_before_ms), MAX_EXPIRY_WARNING)
+        validity_left_at(now_ms)
+            < expiry_warning_period(validity_left_at(self.not_before_ms), MAX_EXPIRY_WARNING)
     }
 }
 
 impl NodeReport {
-    /// The number of entries of `access` that fit into one gossip value.
+    /// The maximum number of entries in `access`, so that the field fits into one gossip value.
     pub const MAX_ACCESS: usize = 32;
 
     /// Returns the DNS weight of a node that does not configure one.
@@ -461,7 +465,7 @@ pub struct DataPlane {
     pub version: Option<String>,
     /// The number of old processes that are draining connections.
     pub old_processes: u32,
-    /// The handover method for the next reload, and the reason for it.
+    /// How the next reload will pass the listening sockets to the new process, and why that method was chosen.
     pub handover: String,
     /// Why the process is running but not serving.
     #[serde(default)]
@@ -574,7 +578,7 @@ pub struct CertificateWarnings {
 }
 
 impl CertificateWarnings {
-    /// Drops the least important entry. Returns `false` if there was none.
+    /// Drops the least important entry, to make the report smaller. Returns `false` if both lists were already empty.
     pub fn drop_last(&mut self) -> bool {
         self.nameless.pop().is_some() || self.ending.pop().is_some()
     }

@@ -1,8 +1,9 @@
 //! The replicated state of a canary rollout.
 //!
 //! During a rollout, the spec document keeps the current spec. A [`Rollout`] in the overrides describes the *candidate*
-//! spec, the nodes that run it, and its deadline. Each node derives what to run from its documents and its clock alone
-//! ([`desired_config`]).
+//! spec, the *canary* nodes that run it, and its deadline. Each node derives what to run from its documents and its
+//! clock alone ([`desired_config`]). An *automatic* rollout advances in waves under a [`RolloutPlan`]; a *manual
+//! canary* has no plan.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,18 +17,15 @@ use crate::overrides::{Overrides, Provenance};
 use crate::revision::{Digest, Revision, RevisionId};
 use crate::spec::RolloutRules;
 
-/// The difference between a spec and its candidate, as the replacement of one byte range.
+/// The difference between a spec text and its candidate: the bytes `from..to` of the spec are replaced by `text`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpecPatch {
     /// The digest of the spec text that the patch applies to.
     pub of: Digest,
-    /// The start of the replaced range.
     from: usize,
-    /// The exclusive end of the replaced range.
     to: usize,
-    /// The replacement text.
     text: Arc<str>,
-    /// The digest of the resulting candidate.
+    /// The digest of the candidate that the patch produces.
     pub makes: Digest,
 }
 
@@ -42,7 +40,8 @@ impl fmt::Debug for SpecPatch {
 }
 
 impl SpecPatch {
-    /// The maximum size of the replacement text, which every write of the overrides sends to all nodes.
+    /// The maximum size of the replacement text. It is limited because every write of the overrides sends it to all
+    /// nodes.
     pub const MAX_BYTES: usize = 1024 * 1024;
 
     /// Computes the patch that turns `old` into `new`.
@@ -67,7 +66,6 @@ impl SpecPatch {
         (Digest::of(candidate.as_bytes()) == self.makes).then_some(candidate)
     }
 
-    /// Returns the size of the replacement text in bytes.
     pub fn size(&self) -> usize {
         self.text.len()
     }
@@ -82,7 +80,8 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate, one for each spec text that the rollout applies to.
+    /// The patches that produce the candidate. After an edit of the spec, there is one for the old spec text and one
+    /// for the new.
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
@@ -104,7 +103,8 @@ pub struct RolloutPlan {
     /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// The critical problems that predate the rollout, by ID and subject. Any other one stops it from advancing.
+    /// The critical problems, by ID and subject, that existed before the rollout. A new critical problem stops the
+    /// rollout from advancing.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<String>,
     /// The index of the current wave in `rules.waves`.
@@ -112,7 +112,8 @@ pub struct RolloutPlan {
     /// Why the rollout is waiting for a user; `None` while it advances automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
-    /// The spec revision that the candidate was promoted to. From then on it is only monitored, without canaries.
+    /// The spec revision that the candidate was promoted to. Once set, there are no canaries, and the leader only
+    /// monitors that revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
     /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
@@ -157,7 +158,8 @@ impl Conclusion {
     }
 }
 
-/// The record of the last rollout that completed. A waiting command reports success only if it finds its own.
+/// The record of the last rollout that completed. A command that waits for a rollout reports success only if this
+/// record matches the spec that the command submitted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     /// The digest of the spec as it was submitted.
@@ -217,7 +219,8 @@ impl Rollout {
         deadlines.is_some_and(|(needed, current)| needed.saturating_sub(current) > tolerance_ms)
     }
 
-    /// Returns when (in Unix milliseconds, derived from the deadline) and why the rollout was paused.
+    /// Returns the time at which the rollout was paused, in Unix milliseconds, and the reason. The time is not stored:
+    /// it is derived from the deadline, which a pause sets to `PAUSE_TIMEOUT` later.
     pub fn paused(&self) -> Option<(i64, &str)> {
         let reason = self.plan.as_ref()?.paused.as_deref()?;
         let timeout_ms = i64::try_from(PAUSE_TIMEOUT.as_millis()).ok()?;
@@ -255,22 +258,23 @@ impl Rollout {
         self.changes.is_empty()
     }
 
-    /// Returns the patch for the spec with digest `spec`, unless the rollout does not apply to it or was promoted.
-    pub fn patch_for(&self, spec: Digest) -> Option<&SpecPatch> {
+    /// Returns the patch for the spec text with `spec_digest`, or `None` if there is no such patch or the candidate was
+    /// promoted.
+    pub fn patch_for(&self, spec_digest: Digest) -> Option<&SpecPatch> {
         if self.promoted().is_some() {
             return None;
         }
-        self.changes.iter().find(|patch| patch.of == spec)
+        self.changes.iter().find(|patch| patch.of == spec_digest)
     }
 
-    /// Returns the rollout after an edit changes the spec from `old` to `new`, and the candidate to `candidate`. The
-    /// patch for `old` is kept for nodes that have not received the new spec yet (invariant I19).
-    pub fn with_edit(&self, (old, new): (&str, &str), candidate: &str) -> Self {
-        let patch = self.patch_for(Digest::of(old.as_bytes())).cloned();
-        let next = SpecPatch::between(new, candidate);
-        let earlier_patch = patch.filter(|patch| patch.of != next.of).into_iter();
+    /// Returns the rollout after an edit has changed the spec text from `old_spec` to `new_spec`, and the candidate to
+    /// `candidate`. The patch for `old_spec` is kept for nodes that have not received the new spec yet (invariant I19).
+    pub fn with_edit(&self, (old_spec, new_spec): (&str, &str), candidate: &str) -> Self {
+        let old_patch = self.patch_for(Digest::of(old_spec.as_bytes())).cloned();
+        let new_patch = SpecPatch::between(new_spec, candidate);
+        let retained_patch = old_patch.filter(|old_patch| old_patch.of != new_patch.of).into_iter();
         Self {
-            changes: earlier_patch.chain([next]).collect(),
+            changes: retained_patch.chain([new_patch]).collect(),
             ..self.clone()
         }
     }
@@ -300,21 +304,19 @@ pub struct RollbackRecord {
 /// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredConfig<'a> {
-    /// The node's local configuration.
     Local,
     /// The candidate that this patch produces from the spec.
     Candidate(&'a SpecPatch),
-    /// The current spec.
     Spec,
 }
 
 /// Determines the configuration that `node` should run (invariant I15).
 ///
-/// `spec` is the digest of the newest spec that the node has stored. `now_ms` must use the same clock as the timestamps
-/// in `overrides`.
+/// `spec_digest` identifies the newest spec that the node has stored. `now_ms` must use the same clock as the
+/// timestamps in `overrides`.
 pub fn desired_config<'a>(
     has_local_config: bool,
-    spec: Digest,
+    spec_digest: Digest,
     overrides: &'a Overrides,
     now_ms: i64,
     node: &NodeId,
@@ -325,7 +327,7 @@ pub fn desired_config<'a>(
     let rollout = overrides.rollout.as_deref();
     let rollout = rollout.filter(|rollout| rollout.provenance.is_active(now_ms));
     let rollout = rollout.filter(|rollout| rollout.nodes.contains(node));
-    let patch = rollout.and_then(|rollout| rollout.patch_for(spec));
+    let patch = rollout.and_then(|rollout| rollout.patch_for(spec_digest));
     patch.map_or(DesiredConfig::Spec, DesiredConfig::Candidate)
 }
 

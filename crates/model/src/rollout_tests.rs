@@ -33,7 +33,7 @@ fn canary_until(until_ms: i64) -> Overrides {
     }
 }
 
-/// Returns the spec text that a node should run.
+/// Returns the spec text that a node without a local configuration should run.
 fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -> String {
     match desired_config(false, digest(spec), overrides, now_ms, &node(node_id)) {
         DesiredConfig::Candidate(patch) => patch.apply(spec).unwrap(),
@@ -79,10 +79,11 @@ fn spec_edit_is_applied_to_candidate() {
     assert!(rollout.has_candidate(digest(NEW)) && rollout.has_candidate(digest(&candidate)));
     assert_eq!(rollout.given, digest(NEW));
 
-    let next = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
-    assert_eq!(next.changes.len(), 2);
+    // After a second edit, only the patches for the last two spec texts are kept.
+    let edited_twice = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
+    assert_eq!(edited_twice.changes.len(), 2);
     assert_eq!(
-        desired_text("lb3", &edited, &overrides_with(next), 9),
+        desired_text("lb3", &edited, &overrides_with(edited_twice), 9),
         candidate
     );
     // The spec already contained the edit, so only the candidate changes.
@@ -139,7 +140,8 @@ struct Snapshot {
     started_by: Option<usize>,
 }
 
-/// Performs `operation`, and appends each write to `history` in the order in which a leader makes them.
+/// Performs `operation` on the last snapshot, and appends one snapshot per write in the order in which a leader writes.
+/// Starts and edits add a line that contains `index` to the text, so that the test can trace them.
 fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
     let mut state = history.last().unwrap().clone();
     let spec_digest = digest(&state.spec);
@@ -162,13 +164,13 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             history.push(state);
         }
         (Operation::Edit, active) => {
-            let next = edited(&state.spec);
+            let next_spec = edited(&state.spec);
             if let Some((rollout, candidate)) = active {
-                let rollout = rollout.with_edit((&state.spec, &next), &edited(&candidate));
+                let rollout = rollout.with_edit((&state.spec, &next_spec), &edited(&candidate));
                 state.overrides.rollout = Some(Arc::new(rollout));
                 history.push(state.clone());
             }
-            state.spec = next;
+            state.spec = next_spec;
             history.push(state);
         }
         (Operation::Abort, Some(_)) => {
@@ -182,14 +184,14 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         }
         (Operation::Abort | Operation::Promote, None) => {}
         (Operation::Revert, _) => {
-            let next = history[0].spec.clone();
-            if next != state.spec && state.overrides.rollout_for(digest(&next)).is_some() {
+            let next_spec = history[0].spec.clone();
+            if next_spec != state.spec && state.overrides.rollout_for(digest(&next_spec)).is_some() {
                 state.overrides.roll_back("the spec was replaced".into(), 9);
                 state.started_by = None;
                 history.push(state.clone());
             }
-            state.started_by = state.started_by.filter(|_| next == state.spec);
-            state.spec = next;
+            state.started_by = state.started_by.filter(|_| next_spec == state.spec);
+            state.spec = next_spec;
             history.push(state);
         }
     }
@@ -200,8 +202,8 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
 #[test]
 fn desired_config_is_correct_in_any_delivery_order() {
     // Each base-5 number with five digits encodes one sequence of five operations.
-    let histories = 5_usize.pow(5);
-    for code in 0..histories {
+    let sequence_count = 5_usize.pow(5);
+    for code in 0..sequence_count {
         let operations = (0..5).map(|digit| OPERATIONS[code / 5_usize.pow(digit) % 5]);
         let operations: Vec<_> = operations.collect();
         let mut history = vec![Snapshot {
@@ -212,14 +214,15 @@ fn desired_config_is_correct_in_any_delivery_order() {
         for (index, operation) in operations.iter().enumerate() {
             perform(&mut history, index, *operation);
         }
+        // With any pair of revisions, the canary lb3 loses no edit of its spec, and lb1 runs the spec unchanged.
         for spec in history.iter().map(|snapshot| &snapshot.spec) {
-            for other in &history {
-                let text = desired_text("lb3", spec, &other.overrides, 9);
+            for snapshot_of_overrides in &history {
+                let text = desired_text("lb3", spec, &snapshot_of_overrides.overrides, 9);
                 let contains = |edit: &&str| text.lines().any(|line| line == *edit);
                 let edits = spec.lines().filter(|line| line.starts_with("edit "));
                 let lost: Vec<_> = edits.filter(|edit| !contains(edit)).collect();
                 assert!(lost.is_empty(), "{operations:?}: {text} lacks {lost:?}");
-                assert_eq!(desired_text("lb1", spec, &other.overrides, 9), *spec);
+                assert_eq!(desired_text("lb1", spec, &snapshot_of_overrides.overrides, 9), *spec);
             }
         }
         // A node that misses no write runs the candidate exactly as long as the rollout is active.
@@ -246,7 +249,7 @@ fn promoted_rollout_has_no_canaries() {
     assert!(!rollout.is_promoted_to(revision_id(2, NEW)));
     rollout.plan = Some(RolloutPlan::new(RolloutRules::default()));
     rollout.renew(0);
-    // The deadline is the longest analysis of a wave plus one minute.
+    // The deadline is the longest analysis of a wave (10 minutes by default) plus `DEADLINE_MARGIN`.
     assert_eq!(rollout.provenance.until_ms, Some(660_000));
     assert!(!rollout.needs_renewal(1_000));
     assert!(rollout.needs_renewal(60_000));

@@ -7,18 +7,19 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an address stays where another client put it. By then, two leaders that both assume a quorum have detected
-/// the conflict.
+/// How long a leader with a quorum waits before it moves an address that another EC2 client has just moved. If two
+/// leaders both believe that they have a quorum, they detect the conflict within this time.
 const FOREIGN_MOVE_HOLD: Duration = Duration::from_secs(10);
 
 /// How long EC2 may report the association from before a move (Amazon EC2 Developer Guide, "Eventual consistency").
 const MAX_STALENESS: Duration = Duration::from_secs(10);
 
-/// The associations that a leader has observed during its term. `A` identifies one association of an address.
+/// The Elastic IP associations that a leader has observed during its term. `A` identifies an address's link to an
+/// instance.
 #[derive(Debug)]
 pub struct Fence<A> {
     addresses: BTreeMap<String, Observation<A>>,
-    /// Whether another client moved an address while this leader had no quorum.
+    /// Whether another EC2 client, presumably a rival leader, moved an address while this leader had no quorum.
     has_rival: bool,
     /// When this leader lost its quorum, or started its term without one.
     quorum_lost_at: Option<Instant>,
@@ -31,7 +32,7 @@ struct Observation<A> {
     mover: Mover<A>,
 }
 
-/// The client that made the last change to an address.
+/// The EC2 client that made the last change to an address.
 #[derive(Debug)]
 enum Mover<A> {
     /// The address has not moved during this term, or EC2 released it from a terminated instance.
@@ -47,7 +48,7 @@ enum Mover<A> {
 pub enum HoldReason {
     #[error("another client has just moved it")]
     RecentlyMoved,
-    /// Another leader may be renewing a DNS ownership record.
+    /// This leader does not hold all DNS ownership records, so another leader may be active and renewing them.
     #[error("the leader has no quorum, and does not hold the DNS ownership records")]
     DnsNotHeld,
     #[error("the leader has no quorum, and another leader is moving addresses")]
@@ -73,7 +74,8 @@ impl<A: Clone + Eq> Fence<A> {
         self.quorum_lost_at = (!has_quorum).then(|| self.quorum_lost_at.unwrap_or(now));
     }
 
-    /// Records the association that EC2 reports for the address `id`, and corrects it if it predates this leader's own move.
+    /// Records the association that EC2 reports for the address `id`. If the report is stale, because it predates this
+    /// leader's own move, overwrites `reported` with the association that the move created.
     pub fn observe(&mut self, id: &str, reported: &mut Option<A>, has_quorum: bool, now: Instant) {
         // With a quorum, an earlier rival no longer matters.
         self.has_rival &= !has_quorum;
@@ -118,10 +120,10 @@ impl<A: Clone + Eq> Fence<A> {
         now: Instant,
     ) -> Option<HoldReason> {
         let observation = self.addresses.get(id)?;
-        let unchanged = now.saturating_duration_since(observation.since);
+        let time_since_change = now.saturating_duration_since(observation.since);
         let Some(quorum_lost_at) = self.quorum_lost_at else {
-            let is_foreign = matches!(observation.mover, Mover::OtherClient);
-            return (is_foreign && unchanged < FOREIGN_MOVE_HOLD)
+            let moved_by_other_client = matches!(observation.mover, Mover::OtherClient);
+            return (moved_by_other_client && time_since_change < FOREIGN_MOVE_HOLD)
                 .then_some(HoldReason::RecentlyMoved);
         };
         if !holds_dns {
@@ -130,8 +132,8 @@ impl<A: Clone + Eq> Fence<A> {
         if self.has_rival {
             return Some(HoldReason::Rival);
         }
-        let without_quorum = now.saturating_duration_since(quorum_lost_at);
-        (unchanged.min(without_quorum) < lease_ttl).then_some(HoldReason::LeaseRunning(lease_ttl))
+        let time_without_quorum = now.saturating_duration_since(quorum_lost_at);
+        (time_since_change.min(time_without_quorum) < lease_ttl).then_some(HoldReason::LeaseRunning(lease_ttl))
     }
 }
 
@@ -165,8 +167,8 @@ mod tests {
         fence.observe("a", &mut None, true, start);
         assert_eq!(hold(&fence, start), None, "the instance was terminated");
         fence.observe("a", &mut Some(2), true, start);
-        let almost = start + (FOREIGN_MOVE_HOLD - EPSILON);
-        assert_eq!(hold(&fence, almost), Some(HoldReason::RecentlyMoved));
+        let just_before_expiry = start + (FOREIGN_MOVE_HOLD - EPSILON);
+        assert_eq!(hold(&fence, just_before_expiry), Some(HoldReason::RecentlyMoved));
         assert_eq!(hold(&fence, start + FOREIGN_MOVE_HOLD), None);
     }
 
@@ -188,13 +190,13 @@ mod tests {
     fn wait_counts_from_the_loss_of_the_quorum() {
         let (mut fence, start) = (Fence::default(), Instant::now());
         fence.observe("a", &mut Some(1), true, start);
-        let lost = start + TTL * 9;
-        fence.set_quorum(false, lost);
-        fence.set_quorum(false, lost + TTL / 2);
-        let almost = lost + (TTL - EPSILON);
-        assert_eq!(hold(&fence, almost), Some(HoldReason::LeaseRunning(TTL)));
-        assert_eq!(hold(&fence, lost + TTL), None);
-        let later = lost + TTL * 9;
+        let quorum_lost_at = start + TTL * 9;
+        fence.set_quorum(false, quorum_lost_at);
+        fence.set_quorum(false, quorum_lost_at + TTL / 2);
+        let just_before_expiry = quorum_lost_at + (TTL - EPSILON);
+        assert_eq!(hold(&fence, just_before_expiry), Some(HoldReason::LeaseRunning(TTL)));
+        assert_eq!(hold(&fence, quorum_lost_at + TTL), None);
+        let later = quorum_lost_at + TTL * 9;
         assert_eq!(
             fence.hold_reason("a", false, TTL, later),
             Some(HoldReason::DnsNotHeld)

@@ -27,20 +27,24 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// The capabilities that this version lists in gossip. Earlier ones follow from the `knows_*` flags.
+    /// The capabilities that this version lists in `NodeReport::capabilities`. Older capabilities are gossiped as
+    /// `knows_*` flags instead.
     pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 
-    /// The spec fields that require each capability, in the notation of `tests/released/*/spec.txt`. A path covers all fields below it.
+    /// The spec fields that require each capability. An entry is a path such as `.backends[].proto`, which also covers
+    /// all fields below it. The suffix `: object` or `: "literal"` restricts the entry to such values, as in
+    /// `tests/released/*/spec.txt`.
     pub const SPEC_FIELDS: &[(Self, &[&str])] =
         &[(Self::Spec02, FIELDS_0_2), (Self::Spec03, FIELDS_0_3)];
 
-    /// Returns whether `spec`, as written, has a field that requires this capability. Agents reject even an empty unknown field.
+    /// Returns whether the untyped `spec` has a field that requires this capability. A field counts even if it is
+    /// empty, because older agents reject every unknown field.
     pub fn is_required_by(self, spec: &Value) -> bool {
         let groups = Self::SPEC_FIELDS
             .iter()
             .filter(|(capability, _)| *capability == self);
         groups.flat_map(|(_, fields)| *fields).any(|field| {
-            // An entry is `PATH`, `PATH: object` or `PATH: "literal"`. A bare path matches any value.
+            // An entry without a suffix has an empty `expected`, which matches any value.
             let (path, expected) = field.split_once(": ").unwrap_or((field, ""));
             select(spec, path).into_iter().any(|value| match expected {
                 "" => true,
@@ -52,8 +56,9 @@ impl Capability {
 }
 
 impl NodeReport {
-    /// Returns whether the node's agent has `capability`. Version numbers are unreliable for this: 0.3.0 reports itself
-    /// as 0.2.0.
+    /// Returns whether the node's agent has `capability`. Version numbers are unreliable for this, because 0.3.0
+    /// reports itself as 0.2.0. The two spec capabilities are inferred from flags that first appeared in the same
+    /// release.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.knows_origins,
@@ -65,7 +70,7 @@ impl NodeReport {
     }
 }
 
-/// Returns the values of `root` at `path`, in which `[]` stands for every item of a list.
+/// Returns the values of `root` at `path`, such as `.backends[].proto`, in which `[]` stands for every item of a list.
 fn select<'a>(root: &'a Value, path: &str) -> Vec<&'a Value> {
     path.split('.').skip(1).fold(vec![root], |values, segment| {
         let values = values.into_iter();

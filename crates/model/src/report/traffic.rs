@@ -1,4 +1,4 @@
-//! The traffic statistics that a node gossips.
+//! The traffic statistics that a node gossips. In this module, a *proxy* is an HAProxy frontend or backend.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub struct ProxyFailures {
     pub unanswered: u64,
     /// When the failures started, in Unix milliseconds by the node's clock.
     pub since_ms: i64,
-    /// The revision that had just changed the proxy at that time.
+    /// The revision that changed the proxy shortly before the failures started, if any.
     pub change: Option<Revision>,
 }
 
@@ -39,7 +39,8 @@ pub struct ChangeReport {
     pub revision: Revision,
     /// The node's requests per second before the change.
     pub load: u64,
-    /// Passed or inconclusive; absent during the analysis. Whether `alarms` fail the change depends on the other nodes.
+    /// `None` during the analysis, then passed or inconclusive. It is never failed: whether `alarms` fail the change
+    /// also depends on the reports of the other nodes.
     pub conclusion: Option<Conclusion>,
     /// The metrics that have become worse.
     pub alarms: Vec<TrafficAlarm>,
@@ -48,7 +49,7 @@ pub struct ChangeReport {
 /// A metric of a proxy that became worse after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficAlarm {
-    /// The names for which `--accept` ignores the alarm. The first is the proxy's own.
+    /// The names that a user can pass to `--accept` to ignore this alarm. The first is the name of the affected proxy.
     pub names: Vec<String>,
     pub description: String,
     /// Whether the regression started with the change, and is not the intended effect of a deny rule or a timeout.
@@ -59,7 +60,8 @@ pub struct TrafficAlarm {
 
 /// The connection failures and latency of one backend, as seen by one HAProxy.
 ///
-/// A node reports a backend if it performs badly there, or if another node has reported it and needs a comparison.
+/// A node reports a backend that is degraded on that node. It also reports a backend that another node has reported, so
+/// that the two can be compared.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendPerformance {
     pub backend: String,
@@ -71,7 +73,7 @@ pub struct BackendPerformance {
     pub tries: u64,
     /// The number of failed attempts. Clients notice a failure only if the last retry fails.
     pub failed: u64,
-    /// Since when attempts have been failing steadily, in Unix milliseconds by the node's clock.
+    /// When connection attempts started to fail steadily, in Unix milliseconds by the node's clock.
     pub failing_since_ms: Option<i64>,
     /// The minimum and maximum of the recent mean response times, in milliseconds; `None` with too few requests.
     pub times_ms: Option<(u64, u64)>,

@@ -1,4 +1,5 @@
-//! Access keys, with which API clients sign their requests.
+//! Access keys, with which API clients sign their requests. They are stored as JSON among the PEM certificates of the
+//! secrets.
 
 use serde::{Deserialize, Serialize};
 

@@ -6,9 +6,9 @@ use std::str::FromStr;
 /// The maximum length of a name, in bytes.
 const MAX_LEN: usize = 128;
 
-/// The extensions of files that HAProxy automatically loads next to a certificate (Configuration Manual, section 5.1,
-/// `crt`, and section 3.1, `ssl-load-extra-files`). A certificate with such a name would be mistaken for part of
-/// another one.
+/// The extensions of the extra files that HAProxy automatically loads next to a certificate (Configuration Manual,
+/// section 5.1, `crt`, and section 3.1, `ssl-load-extra-files`). HAProxy would mistake a certificate named `a.key` for
+/// the key of certificate `a`.
 const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -31,17 +31,18 @@ pub struct MovingAddress {
 }
 
 impl MovingAddress {
-    /// The maximum number of VIPs. A node reports those that it holds in a single gossip message.
+    /// The maximum number of VIPs. It is limited because a node reports all of its VIPs in a single gossip message.
     pub const MAX_VIPS: usize = 12;
 
-    /// Returns the VIP and its VRRP virtual router ID, or `None` for an Elastic IP. Validation rejects the ID 0.
+    /// Returns the VIP and its VRRP virtual router ID, or `None` for an Elastic IP. The ID is never 0 in a validated
+    /// spec.
     pub fn virtual_router(&self) -> Option<(IpAddr, u8)> {
         let ip = self.ip?;
-        let last = match ip {
+        let last_byte = match ip {
             IpAddr::V4(ip) => ip.octets()[3],
             IpAddr::V6(ip) => ip.octets()[15],
         };
-        Some((ip, self.id.unwrap_or(last)))
+        Some((ip, self.id.unwrap_or(last_byte)))
     }
 }
 

@@ -54,14 +54,14 @@ impl Diagnostics {
 
     /// Collects the first [`Self::MAX`] diagnostics, followed by a count of the rest.
     pub fn truncated(mut diagnostics: impl ExactSizeIterator<Item = Diagnostic>) -> Self {
-        let mut first: Vec<_> = diagnostics.by_ref().take(Self::MAX).collect();
+        let mut reported: Vec<_> = diagnostics.by_ref().take(Self::MAX).collect();
         if let more @ 1.. = diagnostics.len() {
-            first.push(Diagnostic::new(
+            reported.push(Diagnostic::new(
                 "",
                 format!("{more} more errors are not shown"),
             ));
         }
-        Self(first)
+        Self(reported)
     }
 
     /// Formats one diagnostic per line in compiler style, as `FILE:LINE:COLUMN: …`.

@@ -47,7 +47,8 @@ impl SpecFile {
         }
     }
 
-    /// Returns the digest of the content if it is stored as an attachment.
+    /// Returns the digest of the content if the file is an attachment, which is replicated separately from the spec
+    /// text.
     pub fn attachment_digest(&self) -> Option<Digest> {
         match self {
             Self::Text(_) => None,
@@ -90,7 +91,8 @@ impl SpecFile {
         has_key.then(|| PRIVATE_KEY_MESSAGE.to_owned())
     }
 
-    /// Returns a message if `content` has both PEM boundaries of a private key anywhere, such as in a JSON string.
+    /// Returns a message if `content` has the BEGIN and END markers of a PEM private key anywhere, such as in a JSON
+    /// string. This is stricter than [`Self::content_error`], which only finds a marker at the start of a line.
     pub(super) fn embedded_key_error(content: &str) -> Option<&'static str> {
         let has_boundary = |boundary: &str| {
             let mut labels = content.split(boundary).skip(1);
@@ -107,8 +109,8 @@ impl PartialEq for SpecFile {
     /// Compares pointers first, because shared content can be many megabytes.
     fn eq(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Text(left), Self::Text(other)) => Arc::ptr_eq(left, other) || left == other,
-            (Self::Kept(left), Self::Kept(other)) => left == other,
+            (Self::Text(left), Self::Text(right)) => Arc::ptr_eq(left, right) || left == right,
+            (Self::Kept(left), Self::Kept(right)) => left == right,
             _ => false,
         }
     }

@@ -1,4 +1,4 @@
-//! Wraps a complete HAProxy configuration in a spec.
+//! Wraps a complete `haproxy.cfg` in a spec, as the value of its `haproxy_cfg` field.
 
 use serde_json::{Value, json};
 
@@ -49,7 +49,7 @@ pub fn wrap_haproxy_cfg(configuration: &str, previous: &Spec) -> String {
     }
 }
 
-/// Returns the copied sections of `spec` that differ from their defaults.
+/// Returns the name and value of each preserved section of `spec` that differs from its default.
 fn non_default_sections(spec: &Spec) -> Vec<(&'static str, Value)> {
     let mut sections = Vec::new();
     if spec.dns != Publication::default() {
@@ -84,7 +84,8 @@ fn yaml_header(sections: &[(&str, Value)]) -> String {
 
 fn to_yaml(configuration: &str, sections: &[(&str, Value)]) -> String {
     let mut text = yaml_header(sections);
-    // `2` fixes the indentation, in case the first line is indented, and `+` keeps trailing blank lines.
+    // `|` starts a block scalar. `2` sets its indentation, in case the first line is indented, and `+` keeps trailing
+    // blank lines.
     text.push_str("haproxy_cfg: |2+\n");
     for line in configuration.lines() {
         match line {

@@ -1,10 +1,11 @@
 //! Incremental parsing of a spec that differs little from one that is already loaded.
 //!
-//! There are two fast paths. If only some servers of one backend changed, only their lines are parsed. Otherwise,
-//! backends whose text is unchanged are reused, and the rest is parsed.
+//! There are two fast paths. `with_changed_servers` applies if only some servers of one backend changed, and parses
+//! only their lines. Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the
+//! rest.
 //!
-//! Both require block-style lists. For the first, the changed lines must be whole servers in both texts, and the old
-//! lines must parse to the servers of the previous spec. In any other case, the whole text is parsed.
+//! Both require block-style YAML lists, in which each *item* starts on a new line with `- `. If neither applies, the
+//! whole text is parsed. A *value count* is a number of YAML nodes, which `MAX_SPEC_VALUES` limits.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -19,41 +20,43 @@ use super::{Backend, Diagnostics, Server, Spec, validate};
 /// Returns the same diagnostics as [`load`].
 pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec, Diagnostics> {
     match with_changed_servers(text, previous).or_else(|| with_reused_backends(text, previous)) {
-        Some((spec, values)) => Ok(LoadedSpec {
+        Some((spec, value_count)) => Ok(LoadedSpec {
             spec,
             text: text.into(),
-            value_count: values,
+            value_count: value_count,
             positions: OnceLock::new(),
         }),
         None => load(text),
     }
 }
 
-/// Returns the lines of `servers` in the block-style backend at index `backend`, excluding comments above them.
+/// Returns the line indices of the servers with the indices `servers` in the backend at `backend_index`, excluding
+/// comments above them. Returns `None` unless both lists are in block style.
 pub fn server_line_range(
     text: &str,
-    backend: usize,
+    backend_index: usize,
     servers: Range<usize>,
 ) -> Option<Range<usize>> {
     let lines: Vec<_> = text.lines().collect();
-    let backend = find_items(&lines, "backends", backend..backend + 1)?;
-    let first = lines.get(backend.start)?;
-    let indent = first.len() - first.trim_start_matches([' ', '-']).len();
-    let mut backend_lines = backend.clone();
-    let key_line = backend_lines.find(|line_index| {
+    let backend_range = find_items(&lines, "backends", backend_index..backend_index + 1)?;
+    let first_line = lines.get(backend_range.start)?;
+    let key_indent = first_line.len() - first_line.trim_start_matches([' ', '-']).len();
+    let mut line_indices = backend_range.clone();
+    let key_line = line_indices.find(|line_index| {
         let line = lines.get(*line_index).copied().unwrap_or_default();
-        line.trim() == "servers:" && indent_of(line) == indent
+        line.trim() == "servers:" && indent_of(line) == key_indent
     })?;
-    let first = find_item(&lines, key_line + 1..backend.end, servers.start)?;
+    let first = find_item(&lines, key_line + 1..backend_range.end, servers.start)?;
     let last = find_item(
         &lines,
-        first.start..backend.end,
+        first.start..backend_range.end,
         servers.len().checked_sub(1)?,
     )?;
     Some(first.start..last.end)
 }
 
-/// Returns the lines of `items` in the block-style top-level `list`, excluding comments above them.
+/// Returns the line indices of the `items` of the block-style list under the top-level key `list`, excluding comments
+/// above them.
 pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     find_items(&text.lines().collect::<Vec<_>>(), list, items)
 }
@@ -89,7 +92,8 @@ fn find_item(lines: &[&str], range: Range<usize>, index: usize) -> Option<Range<
     item_lines
 }
 
-/// Parses only the changed servers. Returns the spec and an upper bound on its value count, if this fast path applies.
+/// Parses only the changed servers, and returns the spec with an upper bound on its value count. Returns `None` unless
+/// the changed lines are whole servers in both texts, and the old lines parse to the servers of the previous spec.
 fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     if text.len() > MAX_SPEC_BYTES || text.contains('\r') {
         return None;
@@ -104,10 +108,10 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     let suffix_len = backwards.take_while(is_equal).count();
 
     // Extend the range back to the first line of a server.
-    let first = old.get(prefix_len..old.len() - suffix_len)?.first();
-    let first = first.or_else(|| new.get(prefix_len))?;
-    let (mut start, mut indent) = (prefix_len, indent_of(first));
-    if !is_item(first) {
+    let first_changed = old.get(prefix_len..old.len() - suffix_len)?.first();
+    let first_changed = first_changed.or_else(|| new.get(prefix_len))?;
+    let (mut start, mut indent) = (prefix_len, indent_of(first_changed));
+    if !is_item(first_changed) {
         start = (0..prefix_len).rev().find(|line_index| {
             let line = old.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent
@@ -125,11 +129,11 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     // Unchanged lines that continue the last changed server must be parsed with it.
     let suffix = old.get(old.len() - suffix_len..)?;
     let is_continuation = |line: &&str| !is_blank(line) && indent_of(line) > indent;
-    let next = suffix
+    let next_item_offset = suffix
         .iter()
         .position(|line| !is_blank(line) && !is_continuation(line));
-    let tail = suffix.get(..next.unwrap_or(suffix.len()))?;
-    let extra_lines = tail
+    let tail = suffix.get(..next_item_offset.unwrap_or(suffix.len()))?;
+    let continuation_lines = tail
         .iter()
         .rposition(is_continuation)
         .map_or(0, |last| last + 1);
@@ -137,11 +141,11 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     // Parse both versions, and replace the servers only if the old lines match the previous spec.
     let list = ServerList::containing(&old, start, indent)?;
     let (old_servers, _) = parse_servers(
-        old.get(start..old.len() - suffix_len + extra_lines)?,
+        old.get(start..old.len() - suffix_len + continuation_lines)?,
         indent,
     )?;
-    let (new_servers, values) = parse_servers(
-        new.get(start..new.len() - suffix_len + extra_lines)?,
+    let (new_servers, value_count) = parse_servers(
+        new.get(start..new.len() - suffix_len + continuation_lines)?,
         indent,
     )?;
     let old_range = list.server_index..list.server_index + old_servers.len();
@@ -154,12 +158,13 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         return None;
     }
     backend_servers.splice(old_range, new_servers);
-    // An empty block list parses as null, which is an error. Only a full parse gives errors their line numbers.
+    // Leave errors to the full parse, which gives them line numbers. An empty block list is an error too: it parses as
+    // null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
-    let values = previous.value_count + values;
-    (values <= MAX_SPEC_VALUES).then_some((spec, values))
+    let value_count = previous.value_count + value_count;
+    (value_count <= MAX_SPEC_VALUES).then_some((spec, value_count))
 }
 
 /// Parses `lines` as a block list of servers at `indent`, and returns the servers with their value count.
@@ -174,15 +179,16 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
         return None;
     }
     let value = parse_yaml(&lines.join("\n"), MAX_SPEC_VALUES).ok()?;
-    let values = count_values(&value);
-    Some((serde_json::from_value(value).ok()?, values))
+    let value_count = count_values(&value);
+    Some((serde_json::from_value(value).ok()?, value_count))
 }
 
 /// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
 /// this fast path does not apply.
 ///
-/// Each run of unchanged backends is replaced by one placeholder before parsing. Finding every placeholder in the
-/// result proves that the replaced lines are still backends, and not part of another value.
+/// Before parsing, each run of consecutive unchanged backends is replaced by one placeholder backend. If every
+/// placeholder appears in the parsed list, the replaced lines are still backends, and have not become part of another
+/// value such as a quoted string.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     const PLACEHOLDER: &str = "(left out)";
     // Without anchors, a backend's meaning does not depend on other lines.
@@ -200,7 +206,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     let previous_backends: HashMap<_, _> =
         old.items.into_iter().zip(&previous.spec.backends).collect();
-    let mut reduced = new.before.to_owned();
+    let mut reduced_text = new.before.to_owned();
     // For each backend in the reduced text, the backends that it replaces; empty if it is not a placeholder.
     let mut runs: Vec<Vec<&Backend>> = Vec::new();
     for item in new.items {
@@ -208,22 +214,22 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
             (Some(backend), Some(run)) if !run.is_empty() => run.push(backend),
             (Some(backend), _) => {
                 let indent = item.get(..indent_of(item))?;
-                reduced.extend([indent, "- {name: ", PLACEHOLDER, "}\n"]);
+                reduced_text.extend([indent, "- {name: ", PLACEHOLDER, "}\n"]);
                 runs.push(vec![backend]);
             }
             (None, _) => {
-                reduced.push_str(item);
+                reduced_text.push_str(item);
                 runs.push(Vec::new());
             }
         }
     }
-    reduced.push_str(new.after);
-    let value = parse_yaml(&reduced, MAX_SPEC_VALUES).ok()?;
+    reduced_text.push_str(new.after);
+    let value = parse_yaml(&reduced_text, MAX_SPEC_VALUES).ok()?;
     // A text cannot contain more than two values per byte.
-    let values = (previous.value_count + count_values(&value)).min(2 * text.len());
+    let value_count = (previous.value_count + count_values(&value)).min(2 * text.len());
     let mut spec: Spec = serde_json::from_value(value).ok()?;
     let parsed = std::mem::take(&mut spec.backends);
-    if parsed.len() != runs.len() || values > MAX_SPEC_VALUES {
+    if parsed.len() != runs.len() || value_count > MAX_SPEC_VALUES {
         return None;
     }
     // Expand each placeholder into the backends that it replaced.
@@ -236,7 +242,7 @@ fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
     }
     validate::validate(&spec)
         .is_empty()
-        .then_some((spec, values))
+        .then_some((spec, value_count))
 }
 
 /// A spec text, split around the items of its block-style `backends` list.
@@ -255,9 +261,9 @@ impl<'t> BackendTexts<'t> {
         });
         let mut lines = lines.filter(|(_, line)| !is_blank(line));
         lines.find(|(_, line)| line.trim_end() == "backends:")?;
-        let (first, line) = lines.next().filter(|(_, line)| is_item(line))?;
+        let (list_start, line) = lines.next().filter(|(_, line)| is_item(line))?;
         let indent = indent_of(line);
-        let (mut items, mut start, mut end) = (Vec::new(), first, text.len());
+        let (mut items, mut start, mut end) = (Vec::new(), list_start, text.len());
         for (offset, line) in lines.filter(|(_, line)| indent_of(line) <= indent) {
             if indent_of(line) < indent || !is_item(line) {
                 end = offset;
@@ -268,7 +274,7 @@ impl<'t> BackendTexts<'t> {
         }
         items.push(text.get(start..end)?);
         Some(Self {
-            before: text.get(..first)?,
+            before: text.get(..list_start)?,
             items,
             after: text.get(end..)?,
         })
@@ -279,15 +285,15 @@ impl<'t> BackendTexts<'t> {
 struct ServerList {
     /// The index of the backend.
     backend: usize,
-    /// The index of the server that was looked up.
+    /// The index, within the list, of the server that was passed to [`Self::containing`].
     server_index: usize,
     length: usize,
 }
 
 impl ServerList {
-    /// Locates the list that contains the server which starts at `line_index` with `indent`.
+    /// Locates the list that contains the server which starts at `line_index` with the indentation `indent`.
     fn containing(lines: &[&str], line_index: usize, indent: usize) -> Option<Self> {
-        let (before, key_line) = items_before(lines, 0..line_index, indent)?;
+        let (servers_before, key_line) = items_before(lines, 0..line_index, indent)?;
         let key = lines.get(key_line)?;
         if key.trim() != "servers:" {
             return None;
@@ -296,28 +302,29 @@ impl ServerList {
             let line = lines.get(*line_index).copied().unwrap_or_default();
             is_item(line) && indent_of(line) < indent_of(key)
         })?;
-        let (backend, key_line) =
+        let (backend_index, key_line) =
             items_before(lines, 0..backend_line, indent_of(lines.get(backend_line)?))?;
         if lines.get(key_line)?.trim_end() != "backends:" {
             return None;
         }
-        let after = lines
+        let remaining_lines = lines
             .get(line_index..)?
             .iter()
             .filter(|line| !is_blank(line));
-        let after = after.take_while(|line| {
+        let list_lines = remaining_lines.take_while(|line| {
             indent_of(line) > indent || (indent_of(line) == indent && is_item(line))
         });
-        let after = after.filter(|line| indent_of(line) == indent).count();
+        let remaining_servers = list_lines.filter(|line| indent_of(line) == indent).count();
         Some(Self {
-            backend,
-            server_index: before,
-            length: before + after,
+            backend: backend_index,
+            server_index: servers_before,
+            length: servers_before + remaining_servers,
         })
     }
 }
 
-/// Counts the items with `indent` at the end of `range`. Also returns the index of the line above them.
+/// Counts the consecutive list items with `indent` at the end of `range`. Returns the count and the index of the line
+/// above them.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
     for line_index in range.rev() {

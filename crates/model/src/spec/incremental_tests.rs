@@ -48,18 +48,18 @@ fn assert_matches_full_load(text: &str) -> bool {
 
 #[test]
 fn changed_servers_use_fast_path() {
-    let flow = "  - {name: c, address: 10.0.0.3, port: 80}\n";
-    let block = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
+    let flow_style_server = "  - {name: c, address: 10.0.0.3, port: 80}\n";
+    let block_style_server = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
     for (from, to) in [
-        ("backup: true}\n", format!("backup: true}}\n{flow}")),
-        ("  # the spare one\n", format!("{flow}  # the spare one\n")),
+        ("backup: true}\n", format!("backup: true}}\n{flow_style_server}")),
+        ("  # the spare one\n", format!("{flow_style_server}  # the spare one\n")),
         ("backup: true", "backup: false, weight: 3".to_owned()),
         (
             "  - {name: b, address: 10.0.0.2, port: 80, backup: true}\n",
             String::new(),
         ),
-        ("    - name: b\n", format!("{block}    - name: b\n")),
-        ("      weight: 7\n", format!("      weight: 7\n{block}")),
+        ("    - name: b\n", format!("{block_style_server}    - name: b\n")),
+        ("      weight: 7\n", format!("      weight: 7\n{block_style_server}")),
         ("      weight: 7\n", "      weight: 9\n".to_owned()),
         (
             "\n      port: 80\n    - name: b",
@@ -70,7 +70,7 @@ fn changed_servers_use_fast_path() {
         assert_ne!(text, TEXT);
         assert!(assert_matches_full_load(&text), "{text}");
     }
-    assert!(assert_matches_full_load(&format!("{TEXT}{flow}")));
+    assert!(assert_matches_full_load(&format!("{TEXT}{flow_style_server}")));
 }
 
 #[test]
@@ -100,8 +100,8 @@ fn other_changes_match_full_load() {
 #[test]
 fn unchanged_backends_are_reused() {
     let previous = load(TEXT).unwrap();
-    let last = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
-    for (from, to, is_valid) in [
+    let server_of_last_backend = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
+    for (from, to, expect_reuse) in [
         ("- name: blocks", "- {name: more}\n- name: blocks", true),
         ("leastconn", "roundrobin", true),
         ("port: 80}]", "port: 81}]", true),
@@ -114,8 +114,8 @@ fn unchanged_backends_are_reused() {
         assert_matches_full_load(&text);
         let result = with_reused_backends(&text, &previous);
         let is_reused =
-            result.is_some_and(|(spec, _)| Arc::ptr_eq(&last(&spec), &last(&previous.spec)));
-        assert_eq!(is_reused, is_valid, "{text}");
+            result.is_some_and(|(spec, _)| Arc::ptr_eq(&server_of_last_backend(&spec), &server_of_last_backend(&previous.spec)));
+        assert_eq!(is_reused, expect_reuse, "{text}");
     }
 }
 
@@ -126,14 +126,14 @@ fn server_line_ranges_are_found() {
         let lines: Vec<_> = TEXT.lines().take(lines.end).skip(lines.start).collect();
         Some(lines.join("\n"))
     };
-    let b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
-    assert_eq!(lines(0, 1..2).as_deref(), Some(b));
-    let a = "  - {name: a, address: 10.0.0.1, port: 80}";
-    let both = format!("{a}\n  # the spare one\n{b}");
+    let server_b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
+    assert_eq!(lines(0, 1..2).as_deref(), Some(server_b));
+    let server_a = "  - {name: a, address: 10.0.0.1, port: 80}";
+    let both = format!("{server_a}\n  # the spare one\n{server_b}");
     assert_eq!(lines(0, 0..2), Some(both));
-    let a_block = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
-    assert_eq!(lines(1, 0..1).as_deref(), Some(a_block));
-    assert_eq!(lines(2, 0..1).as_deref(), Some(a));
+    let block_style_server_a = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
+    assert_eq!(lines(1, 0..1).as_deref(), Some(block_style_server_a));
+    assert_eq!(lines(2, 0..1).as_deref(), Some(server_a));
     assert_eq!(lines(2, 1..2), None);
     assert_eq!(lines(3, 0..1), None);
 }

@@ -14,8 +14,8 @@ use super::{Spec, schema_errors, syntax_errors, validate};
 /// The maximum size of a spec's text.
 pub const MAX_SPEC_BYTES: usize = 16 * 1024 * 1024;
 
-/// The maximum number of YAML nodes in a spec, counting lists, mappings, keys and scalars. A server with an address, a
-/// port and a check has nine.
+/// The maximum number of *values* (YAML nodes) in a spec, counting lists, mappings, keys and scalars. For example, a
+/// server with a name, an address, a port and `check` has nine.
 pub const MAX_SPEC_VALUES: usize = 600_000;
 
 /// The maximum nesting depth of lists and mappings.
@@ -69,7 +69,7 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
     }
     let value = parse_yaml(text, MAX_SPEC_VALUES)
         .map_err(|errors| paste_artifact(text).unwrap_or(errors))?;
-    let values = count_values(&value);
+    let value_count = count_values(&value);
     if !value.is_object() {
         let message =
             "expected a mapping with `version: 1` and sections such as `frontends` and `backends`";
@@ -92,7 +92,7 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
         return Ok(LoadedSpec {
             spec,
             text: text.into(),
-            value_count: values,
+            value_count: value_count,
             positions: OnceLock::new(),
         });
     }
@@ -143,7 +143,8 @@ fn paste_artifact(text: &str) -> Option<Diagnostics> {
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
-    // Tracking positions doubles the parsing time, so it is done only after an error.
+    // Tracking positions doubles the parsing time, so the text is parsed with positions only after a syntax error, to
+    // locate it.
     deserialize(text, budget(max_values)).or_else(|error| {
         match exceeded_limit(&error, max_values) {
             Some(_) => Err(syntax_diagnostic(&error, max_values).into()),
@@ -181,7 +182,8 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
         .map_err(|error| syntax_diagnostic(&error, max_values).into())
 }
 
-/// Returns the parser's limits. Aliases need none of their own, because everything that they expand to is counted.
+/// Returns the parser's limits. The alias limits are effectively disabled, because every value that an alias expands to
+/// is counted.
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;

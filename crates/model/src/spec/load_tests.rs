@@ -170,6 +170,7 @@ fn later_diagnostics_are_located() {
     let loaded = load(SMALL).unwrap();
     let diagnostic = loaded.locate(Diagnostic::new("backends[1].health_check", "a message"));
     assert_eq!(diagnostic.line, Some(14));
+    // The text has no `raw` field, so the diagnostic gets the line of the enclosing backend.
     let diagnostic = loaded.locate(Diagnostic::new("backends[1].raw[3]", "a message"));
     assert_eq!(diagnostic.line, Some(13));
 }
@@ -177,9 +178,9 @@ fn later_diagnostics_are_located() {
 #[test]
 fn position_tracking_does_not_change_values() {
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
-    let plain: Value = deserialize(text, budget(100)).unwrap();
+    let without_positions: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(
-        plain,
+        without_positions,
         parse_with_positions(text, 100).unwrap().value.to_value()
     );
 }
@@ -200,9 +201,9 @@ fn anchor_can_be_used_any_number_of_times() {
         format!("version: 1\nvars: {{office: &office 192.0.2.0/24, all: [{aliases}]}}\n")
     };
     // Older agents allow about 100 aliases of a single anchor.
-    for (aliases, needs_new_agents) in [(99, false), (101, true), (60_000, true)] {
+    for (aliases, rejected_by_older_agents) in [(99, false), (101, true), (60_000, true)] {
         load(&spec(aliases)).unwrap();
-        assert_eq!(needs_unlimited_aliases(&spec(aliases)), needs_new_agents);
+        assert_eq!(needs_unlimited_aliases(&spec(aliases)), rejected_by_older_agents);
     }
 }
 
@@ -211,7 +212,7 @@ fn each_yaml_limit_is_named() {
     let nested = |depth: usize| format!("a: {}{}\n", "[".repeat(depth), "]".repeat(depth));
     let doubling = (1..20).map(|level| format!("a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1));
     let bomb = format!("a0: &a0 x\n{}", doubling.collect::<String>());
-    let long = format!(
+    let long_when_expanded = format!(
         "a: &a {}\nb: [{}]\n",
         "x".repeat(1 << 20),
         ["*a"; 70].join(", ")
@@ -221,7 +222,7 @@ fn each_yaml_limit_is_named() {
         (nested(300), "64 levels"),
         (bomb, "1000 values"),
         (format!("a: [{}]", "1, ".repeat(1_001)), "1000 values"),
-        (long, "64 MiB"),
+        (long_when_expanded, "64 MiB"),
     ] {
         let message = parse_yaml(&text, 1_000).unwrap_err().to_string();
         assert!(message.contains(limit), "{limit}: {message}");

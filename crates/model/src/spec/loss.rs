@@ -33,13 +33,13 @@ fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
         .load_balancers
         .iter()
         .flat_map(|balancer| &balancer.listeners);
-    let fields = binds
+    let structured_ports = binds
         .map(|bind| bind.port)
         .chain(listeners.map(|listener| listener.port));
-    let lines = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
-    let texts = lines.chain(&spec.raw).chain(&spec.haproxy_cfg);
-    let raw = texts.flat_map(|text| raw_binds(text));
-    Some(fields.chain(raw.flat_map(|bind| bind.ports)).collect())
+    let frontend_raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
+    let raw_texts = frontend_raw.chain(&spec.raw).chain(&spec.haproxy_cfg);
+    let binds_in_raw_text = raw_texts.flat_map(|text| raw_binds(text));
+    Some(structured_ports.chain(binds_in_raw_text.flat_map(|bind| bind.ports)).collect())
 }
 
 fn dns_names(spec: &Spec) -> BTreeSet<&str> {
@@ -51,11 +51,11 @@ fn dns_names(spec: &Spec) -> BTreeSet<&str> {
     names.collect()
 }
 
-/// Describes the backends that lose their traffic. A backend survives if its name, a server or a source is still in
-/// use.
+/// Describes the backends that lose their traffic. A backend is not lost if a backend in use in `after` has the same
+/// name, or shares a server address or a discovery source with it.
 fn lost_backends(before: &Spec, after: &Spec) -> Vec<String> {
-    let is_unknown = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
-    if is_unknown(before) || is_unknown(after) {
+    let has_unknown_servers = |spec: &Spec| spec.template.is_some() || spec.haproxy_cfg.is_some();
+    if has_unknown_servers(before) || has_unknown_servers(after) {
         return Vec::new();
     }
     let remaining = backends_in_use(after);
@@ -87,8 +87,8 @@ fn backends_in_use(spec: &Spec) -> Vec<&Backend> {
         let names = routes.chain(&frontend.default_backend).map(String::as_str);
         names.chain(frontend.raw.iter().flat_map(|text| text.split_whitespace()))
     });
-    let words = spec.raw.iter().flat_map(|text| text.split_whitespace());
-    let referenced: HashSet<&str> = referenced.chain(words).collect();
+    let raw_words = spec.raw.iter().flat_map(|text| text.split_whitespace());
+    let referenced: HashSet<&str> = referenced.chain(raw_words).collect();
     let has_servers = |backend: &&Backend| {
         let mut lines = backend.raw.iter().flat_map(|text| text.lines());
         !active_addresses(backend).is_empty()
@@ -122,7 +122,7 @@ pub fn removed_servers(before: &Spec, after: &Spec) -> Vec<ServerPath> {
         let remaining = after
             .get(&backend.name)
             .map(|after| active_addresses(after));
-        // A new address counts as a replacement for the removed ones.
+        // If the backend gains any new address, that counts as a replacement, and none of its servers is reported.
         let remaining = remaining.filter(|remaining| {
             !remaining.is_empty() && remaining.is_subset(&active_addresses(backend))
         });
@@ -188,15 +188,15 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         );
         let spare = BASE_SPEC.find("- {name: spare").unwrap()..BASE_SPEC.find("dns:").unwrap();
         assert_eq!(lost(&BASE_SPEC.replace(&BASE_SPEC[spare], "")), [""; 0]);
-        let raw = "raw: [server s1 192.0.2.1:80]";
-        let listed = "servers: [{name: s1, address: 192.0.2.1, port: 80}]";
-        assert_eq!(lost(&BASE_SPEC.replace(listed, raw)), [""; 0]);
-        let more = BASE_SPEC.replace("port: 443}", "port: 443}, {port: 8080}");
-        assert_eq!(lost(&more), [""; 0]);
-        let names = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
-        let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{names}\n");
-        let listens = "frontend web\\n bind :80\\n bind :443\\n";
-        assert_eq!(lost(&haproxy_cfg(listens)), [""; 0]);
+        let raw_server = "raw: [server s1 192.0.2.1:80]";
+        let structured_server = "servers: [{name: s1, address: 192.0.2.1, port: 80}]";
+        assert_eq!(lost(&BASE_SPEC.replace(structured_server, raw_server)), [""; 0]);
+        let extra_port = BASE_SPEC.replace("port: 443}", "port: 443}, {port: 8080}");
+        assert_eq!(lost(&extra_port), [""; 0]);
+        let dns_section = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
+        let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{dns_section}\n");
+        let both_binds = "frontend web\\n bind :80\\n bind :443\\n";
+        assert_eq!(lost(&haproxy_cfg(both_binds)), [""; 0]);
         assert_eq!(
             lost(&haproxy_cfg("frontend web\\n bind :80\\n")),
             ["port 443"]
@@ -210,8 +210,8 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
             let removed = removed_servers(&spec(BASE_SPEC), &spec(after)).into_iter();
             removed.map(|server| server.to_string()).collect::<Vec<_>>()
         };
-        let second = ", {name: s2, address: 192.0.2.3, port: 80}";
-        assert_eq!(removed(&BASE_SPEC.replace(second, "")), ["api/s2"]);
+        let second_server = ", {name: s2, address: 192.0.2.3, port: 80}";
+        assert_eq!(removed(&BASE_SPEC.replace(second_server, "")), ["api/s2"]);
         assert_eq!(
             removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")),
             [""; 0]

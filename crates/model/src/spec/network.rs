@@ -48,16 +48,18 @@ impl Network {
         std::iter::successors(self.0.supernet(), IpNet::supernet).map(Self)
     }
 
-    /// Returns whether the network contains the IPv4-mapped range, against which HAProxy also matches every IPv4 client.
+    /// Returns whether the network contains all IPv4 addresses, either directly or as the IPv4-mapped IPv6 range
+    /// (`::ffff:0:0/96`), against which HAProxy also matches IPv4 clients.
     pub fn contains_all_of_ipv4(&self) -> bool {
-        let ends = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
-        ends.iter().all(|end| self.contains((*end).into()))
-            || ends
+        let first_and_last = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
+        first_and_last.iter().all(|end| self.contains((*end).into()))
+            || first_and_last
                 .iter()
                 .all(|end| self.contains(end.to_ipv6_mapped().into()))
     }
 
-    /// Widens an IPv6 address to its /64, from which the same client can pick any other address.
+    /// Widens an IPv6 address to its /64, because a client can usually pick any address in that subnet. Wider networks
+    /// and IPv4 are unchanged.
     #[must_use]
     pub fn widen_to_client(self) -> Self {
         match self.0 {

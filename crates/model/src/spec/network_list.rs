@@ -19,7 +19,8 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use super::{Network, SpecFile};
 use crate::ParseValueError;
 
-/// A list with at least this many networks is probably broken if it loses most of them.
+/// The smallest list for which losing more than half of its networks causes a warning, because the feed is then
+/// probably broken.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The number of problems that a message describes in full.
 const MAX_REPORTED: usize = 3;
@@ -31,7 +32,8 @@ const INVALID: &str = "is not an address, CIDR or range";
 pub struct NetworkList {
     /// The list in the format that HAProxy reads.
     pub text: String,
-    /// The first few lines that were not accepted in full, each described with its number.
+    /// Descriptions of the first [`MAX_REPORTED`] lines that were not accepted in full. `problem_count` counts all such
+    /// lines.
     problems: Vec<String>,
     problem_count: usize,
 }
@@ -79,7 +81,7 @@ impl NetworkList {
                 });
                 continue;
             }
-            let length = list.text.len();
+            let length_before_line = list.text.len();
             let mut rejections = networks
                 .iter()
                 .filter_map(|network| Some((network, reject(*network)?)));
@@ -92,7 +94,7 @@ impl NetworkList {
                 None => list.push(&networks),
             }
             if list.text.len() > SpecFile::MAX_BYTES {
-                list.text.truncate(length);
+                list.text.truncate(length_before_line);
                 // This problem matters most, so it goes first and is never truncated.
                 let problem = format!(
                     "line {number} and all following lines are skipped, because {}",
@@ -153,9 +155,9 @@ impl NetworkList {
         }
     }
 
-    /// Returns the networks that 0.3.0 read from `text`: the first word of each line, if that is an address or a CIDR.
+    /// Returns the first word of each line that starts with an address or a CIDR. Release 0.3.0 read lists in this way.
     ///
-    /// These are all the networks of a list that this module has produced.
+    /// For a list that this module has produced, the result is complete, because every line has at most one network.
     pub fn leading_networks(text: &str) -> impl Iterator<Item = Network> {
         text.lines().filter_map(|line| {
             let is_end = |c: char| c.is_whitespace() || "#;".contains(c);
@@ -183,10 +185,10 @@ impl NetworkList {
 
     /// Describes the lines that were not accepted in full.
     pub fn problems(&self) -> Option<String> {
-        let first = self.problems.join("; ");
+        let reported = self.problems.join("; ");
         match self.problem_count.saturating_sub(MAX_REPORTED) {
-            0 => (self.problem_count > 0).then_some(first),
-            more => Some(format!("{first}; and {more} more lines have problems")),
+            0 => (self.problem_count > 0).then_some(reported),
+            more => Some(format!("{reported}; and {more} more lines have problems")),
         }
     }
 
@@ -227,13 +229,14 @@ pub fn parse_networks(text: &str) -> Result<Vec<Network>, ParseValueError> {
     }
 }
 
-/// Returns whether `line` starts with something like `198.51.100.9/4`, which is a truncated `/24` rather than a 16th of all addresses.
+/// Returns whether `line` starts with a very short prefix that has host bits set, such as `198.51.100.9/4`. That is
+/// probably a truncated `/24`, and would match a 16th of all addresses.
 fn has_stray_prefix(line: &str) -> bool {
     let word = line.trim().split([' ', '\t', '#', ';']).next();
     let network = word.and_then(|word| word.parse::<IpNet>().ok());
     network.is_some_and(|network| {
-        let shortest = if network.addr().is_ipv4() { 8 } else { 16 };
-        network.prefix_len() < shortest && network != network.trunc()
+        let min_plausible_prefix = if network.addr().is_ipv4() { 8 } else { 16 };
+        network.prefix_len() < min_plausible_prefix && network != network.trunc()
     })
 }
 
@@ -296,12 +299,14 @@ fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a start and an end in two columns. They must span exactly one CIDR, because two unrelated addresses look the same.
+/// Parses a range written as two columns. It must span exactly one CIDR, because otherwise the columns may be two
+/// unrelated addresses.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }
 
-/// Parses the columns of a DShield list, whose octets may be padded with zeros. All three must describe the same network.
+/// Parses the start, end and prefix length columns of the DShield feed, whose octets may be zero-padded. All three must
+/// describe the same network.
 fn parse_dshield_columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
     let address = |text: &str| {
         let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();

@@ -34,7 +34,7 @@ fn published_formats_become_cidrs() {
 
 #[test]
 fn line_that_is_not_fully_understood_is_reported() {
-    for (line, kept) in [
+    for (line, expected_text) in [
         ("192.0.2.20 - 192.0.2.10", "192.0.2.20\n"),
         ("192.0.2.1 198.51.100.1", "192.0.2.1\n"),
         ("192.0.2.0 0.0.0.255", "192.0.2.0\n"),
@@ -49,7 +49,7 @@ fn line_that_is_not_fully_understood_is_reported() {
     ] {
         let text = format!("; feed\n{line}\n");
         let list = NetworkList::parse(&text);
-        assert_eq!(list.text, kept, "{line}");
+        assert_eq!(list.text, expected_text, "{line}");
         assert!(list.problems().unwrap().starts_with("line 2 "), "{line}");
         assert!(
             NetworkList::convert(&text)

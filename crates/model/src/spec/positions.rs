@@ -15,7 +15,8 @@ pub(super) type Position = (u64, u64);
 /// The source position of each field path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
-    /// The position of a scalar or a list item, or else of the key that introduces the value.
+    /// The position of each path's value. For a field whose value is a list or a mapping, this is the position of the
+    /// field's key.
     values: BTreeMap<String, Position>,
     keys: BTreeMap<String, Position>,
 }
@@ -54,7 +55,6 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// Converts the tree to a JSON value without positions.
     pub(super) fn to_value(&self) -> Value {
         match self {
             Self::Scalar(value) => value.clone(),

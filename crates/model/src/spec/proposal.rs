@@ -3,8 +3,8 @@
 //! Validating a spec makes HAProxy and the template engine evaluate the files, variables and code that it refers to. A
 //! caller who may not apply specs must therefore not introduce such content. Other checks catch likely mistakes.
 //!
-//! Every check exempts what the fleet's newest spec already contains, so that a rule added in a later release never
-//! blocks changes to an existing fleet.
+//! Every check exempts what the fleet's current spec (the parameter `newest`) already contains, so that a rule added in
+//! a later release never blocks changes to an existing fleet.
 
 mod binds;
 mod lints;
@@ -81,7 +81,7 @@ pub fn hash_type_warnings(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic>
         .collect()
 }
 
-/// Returns the hosts of routes, redirects, access rules and rate limits, with their paths.
+/// Returns the field path and the value of each `host` in routes, redirects, access rules and rate limits.
 fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     let frontends = spec.frontends.iter().enumerate();
     frontends.flat_map(|(frontend_index, frontend)| {
@@ -97,8 +97,8 @@ fn hosts(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
             .chain(redirects)
             .chain(access)
             .chain(limits)
-            .filter_map(move |(kind, (index, host))| {
-                let path = format!("frontends[{frontend_index}].{kind}[{index}].host");
+            .filter_map(move |(list_name, (index, host))| {
+                let path = format!("frontends[{frontend_index}].{list_name}[{index}].host");
                 Some((path, host.as_deref()?))
             })
     })
@@ -141,10 +141,11 @@ fn is_valid_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// The kind of section or field, and a text in it that HAProxy or the template engine evaluates verbatim.
+/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field name, text)`, such as
+/// `("global", "daemon")`.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
-/// Returns all verbatim texts of `spec`, with their paths.
+/// Returns all verbatim texts of `spec`, each preceded by its field path.
 pub(super) fn verbatim_texts(spec: &Spec) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let frontends = frontends.flat_map(|(index, frontend)| {
@@ -195,7 +196,8 @@ fn raw_lines<'a>(
     raw.map(move |(index, text)| (format!("{path}.raw[{index}]"), (section, text.as_str())))
 }
 
-/// Returns the address list files of access rules. HAProxy's errors quote invalid lines, which can disclose any file.
+/// Returns the `allow_file` and `deny_file` paths of access rules. They count as verbatim texts because HAProxy quotes
+/// invalid lines of these files in its errors, which could disclose any file on the node.
 fn list_files(path: String, access: &[Access]) -> impl Iterator<Item = (String, Verbatim<'_>)> {
     access.iter().enumerate().flat_map(move |(index, access)| {
         let fields = [
@@ -281,7 +283,8 @@ pub fn check_evaluated_files(
     }
 }
 
-/// Finds private keys that are indented or quoted in a new or changed file. Stored specs may contain those, and must still load.
+/// Finds private keys in new or changed files, even if indented or quoted. `load` accepts such keys, because stored
+/// specs may contain them.
 fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, newest)
         .filter_map(|(name, file)| {
@@ -304,7 +307,8 @@ fn changed_files<'a>(
 /// The number of characters of a verbatim text that a diagnostic quotes.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first template variable that differs from `newest`, because the template can turn it into directives.
+/// Reports the first section that differs from `newest` and is a template variable, because the template can turn it
+/// into directives.
 fn changed_template_input(spec: &Spec, newest: Option<&Spec>) -> Option<Diagnostic> {
     let newest = newest?;
     let variables = [
