@@ -251,7 +251,7 @@ mod tests {
         );
         assert!(entry.has_server && entry.state == "SC");
         assert_eq!(
-            LogEntry::parse("[NOTICE] a program in Lua says something"),
+            LogEntry::parse("[NOTICE] a message from a Lua script"),
             None
         );
     }

@@ -126,13 +126,13 @@ mod tests {
         assert_eq!(first.strategy, Strategy::PassFds);
         assert!(first.migrates);
         for (ruled_out, next) in PREFERENCE_ORDER.iter().zip(&PREFERENCE_ORDER[1..]) {
-            obstacles.rule_out(*ruled_out, format!("no {ruled_out} today"));
+            obstacles.rule_out(*ruled_out, format!("{ruled_out} failed"));
             let choice = choose_auto(&obstacles);
             assert_eq!(choice.strategy, *next);
             assert!(
                 choice
                     .reason
-                    .contains(&format!("not {ruled_out} (no {ruled_out} today)"))
+                    .contains(&format!("not {ruled_out} ({ruled_out} failed)"))
             );
         }
     }
@@ -162,7 +162,7 @@ mod tests {
             ..HandoverObstacles::default()
         };
         assert!(!choose_auto(&obstacles).stops_old_first);
-        obstacles.rule_out(Strategy::PassFds, "gone".into());
+        obstacles.rule_out(Strategy::PassFds, "no runtime socket".into());
         let choice = choose_auto(&obstacles);
         assert_eq!(
             (choice.strategy, choice.stops_old_first),
