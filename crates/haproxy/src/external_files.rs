@@ -12,7 +12,7 @@ use crate::files::FileFingerprint;
 use crate::render::RenderedConfig;
 use crate::text::{FileKind, named_files};
 
-/// The minimum age of a change. A more recently modified file, or a related one, may still be being written.
+/// The minimum age of a change. A newer file, or a related one such as its key, may still be in the middle of a write.
 const MIN_FILE_AGE: Duration = Duration::from_secs(2);
 
 /// The external files that a process has loaded, with their fingerprints at that time.
@@ -41,8 +41,8 @@ impl ExternalFiles {
         Self(collector.fingerprints)
     }
 
-    /// Returns the files that have changed, or none if any of them was modified too recently. A deleted file does not
-    /// count as changed.
+    /// Returns the files that have changed since they were loaded. The result is empty while any change is newer than
+    /// [`MIN_FILE_AGE`]. A deleted file does not count as changed.
     pub(crate) fn changed(&self) -> Self {
         let now = SystemTime::now();
         let mut changed = BTreeMap::new();
@@ -73,8 +73,8 @@ impl ExternalFiles {
         self.0.keys().map(|path| path.display().to_string())
     }
 
-    /// Updates the fingerprint of `name` after its content was sent to the process. A file that was modified too
-    /// recently keeps its old fingerprint.
+    /// Updates the fingerprint of `name` after its content was sent to the process. A file newer than [`MIN_FILE_AGE`]
+    /// keeps its old fingerprint, so that it is reported as changed again later.
     pub(crate) fn mark_reloaded(&mut self, name: &str) {
         let path = Path::new(name);
         let Some(fingerprint) = self.0.get_mut(path) else {
@@ -119,7 +119,7 @@ impl FileCollector {
         }
     }
 
-    /// Adds the file `name`. For a directory or a `crt-list`, also adds its entries.
+    /// Adds the file `name`, if it exists. For a certificate or CA directory or a `crt-list`, also adds its entries.
     fn add(&mut self, kind: FileKind, name: &str) {
         let [certificates, authorities] = &self.bases;
         let base = match kind {

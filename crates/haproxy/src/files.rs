@@ -1,5 +1,5 @@
 //! The on-disk files of an HAProxy instance: the current and previous configuration and the applied state. All are
-//! replaced atomically.
+//! replaced atomically. A *service* is an HAProxy that a service manager, such as systemd, starts instead of the agent.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,8 +19,8 @@ pub(crate) const MAX_SOCKET_PATH: usize = 107 - ".4194304.tmp".len();
 /// The digits reserved in a socket path for the generation, which numbers the HAProxy processes started on this node.
 const GENERATION_DIGITS: usize = 8;
 
-/// The name prefixes of temporary files and directories: candidates for validation, and files that are being written
-/// ([`write`]).
+/// The name prefixes of temporary files and directories: `candidate-` for configurations being validated, and `.tmp`
+/// for files that [`write`] has not yet renamed into place.
 const TEMPORARY_PREFIXES: [&str; 2] = ["candidate-", ".tmp"];
 
 /// A failure to access a file or to use a directory.
@@ -128,7 +128,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Uses `path`, if set, as the configuration file. This is where a service reads its configuration.
+    /// Uses `path`, if set, as the configuration file. It is the file from which a service reads its configuration.
     #[must_use]
     pub(crate) fn with_config(self, path: Option<&Path>) -> Self {
         Self {
@@ -181,12 +181,10 @@ impl Files {
         self.dir.join("haproxy.cfg.previous")
     }
 
-    /// Reads the current configuration, if it exists.
     pub(crate) fn read_config(&self) -> Result<Option<String>, FileError> {
         read(&self.config())
     }
 
-    /// Reads the previous configuration, if it exists.
     pub(crate) fn read_previous(&self) -> Result<Option<String>, FileError> {
         read(&self.previous())
     }
@@ -303,7 +301,7 @@ impl UnsyncedFiles {
 }
 
 impl Drop for UnsyncedFiles {
-    /// Syncs even after a failure, because a retry finds the files up to date and does not write them again.
+    /// Syncs the files even if the apply failed, because a retry would find them up to date and never sync them.
     fn drop(&mut self) {
         let _ = self.sync();
     }

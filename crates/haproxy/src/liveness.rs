@@ -29,6 +29,7 @@ pub struct LivenessProbe {
     socket: Option<RuntimeSocket>,
 }
 
+/// The only field of `applied.json` that the probe needs.
 #[derive(Deserialize)]
 struct RecordedSocket {
     socket: PathBuf,

@@ -29,7 +29,7 @@ pub(crate) use invocation::{CheckInvocation, StartContext, read_truncated};
 pub(crate) use message::{Severity, parse_diagnostics};
 pub(crate) use redact::redact_diagnostics;
 
-/// The maximum number of HAProxy runs while hostnames are being replaced by addresses.
+/// The maximum number of `haproxy -c` runs in which unresolved hostnames are replaced by addresses.
 const MAX_ROUNDS: usize = 3;
 
 /// A failure to run the check. It is transient and says nothing about the configuration.
@@ -76,7 +76,7 @@ pub struct Checker<'a> {
     pub dir: &'a Path,
     /// The certificate directories that any spec may refer to.
     pub certificates: &'a [PathBuf],
-    /// The agent's own files and directories, which no configuration may read. The other paths here may be below them.
+    /// The agent's private paths, which no configuration may read. The other paths in this struct may be inside them.
     pub hidden: &'a [PathBuf],
     /// The time limit for a whole check or dry run.
     pub timeout: Duration,
@@ -113,6 +113,7 @@ impl Checker<'_> {
             is_rejected,
             messages,
         } = outcome;
+        // If the configuration is rejected, report only the alerts and omit the warnings.
         let diagnostics = messages.into_iter();
         let diagnostics =
             diagnostics.filter(|(severity, _)| !is_rejected || *severity == Severity::Alert);
@@ -127,7 +128,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Returns what HAProxy may read for a user with `permission`, or `None` for an admin, who is not restricted.
+    /// Returns the files and variables that HAProxy may read for a user who may only preview a spec. Returns `None` for
+    /// a user who may apply it, who is not restricted.
     pub(crate) fn grant(
         &self,
         rendered: &RenderedConfig,
@@ -154,11 +156,12 @@ impl Checker<'_> {
             builder.prefix("candidate-");
             builder
         };
+        // Write the candidate configuration and its auxiliary files to temporary paths.
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
-        let state = aux_dir.path().join("server-state");
-        aux_files::write_transient(&state, EMPTY).map_err(write_error)?;
+        let state_file = aux_dir.path().join("server-state");
+        aux_files::write_transient(&state_file, EMPTY).map_err(write_error)?;
         aux_files::write_aux_files(aux_dir.path(), rendered).map_err(write_error)?;
-        let prelude = Prelude::new(self.socket, aux_dir.path(), &state).map_err(|error| {
+        let prelude = Prelude::new(self.socket, aux_dir.path(), &state_file).map_err(|error| {
             CheckError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
         })?;
         let prelude = prelude.for_body(rendered.body(), self.binary.version);
@@ -193,7 +196,7 @@ impl Checker<'_> {
         let all_resolved = resolver.resolve_servers(&output.stderr).await;
         let failure = output.failure();
         let stderr = match failure.is_none() && !all_resolved {
-            // Rerun without `-dr`, so that HAProxy decides whether a server may lack an address.
+            // `-dr` made HAProxy ignore unresolved servers. Rerun without it to learn whether they are tolerated.
             true => invocation.run(true).await?.stderr,
             false => output.stderr,
         };
@@ -206,6 +209,7 @@ impl Checker<'_> {
         let has_alert = messages
             .iter()
             .any(|(severity, _)| *severity == Severity::Alert);
+        // HAProxy failed without printing an alert, so report the failure itself.
         if let Some(failure) = failure.filter(|_| !has_alert) {
             messages.push((Severity::Alert, Diagnostic::new("", failure)));
         }

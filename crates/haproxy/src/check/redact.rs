@@ -80,8 +80,8 @@ const KEYWORDS: [&str; 62] = [
     "userlist",
 ];
 
-/// Redacts each quoted part that contains a word that is neither in `configuration`, nor in a spec file that the
-/// diagnostics refer to, nor a keyword.
+/// Redacts quoted text in `diagnostics`. A quotation is kept only if it consists of keywords, or if all its words occur
+/// in `configuration` or in a spec file that the diagnostics refer to.
 pub(crate) fn redact_diagnostics(
     diagnostics: Vec<Diagnostic>,
     configuration: &RenderedConfig,
@@ -116,33 +116,33 @@ fn redact_message(message: &str, visible_words: &BTreeSet<&str>) -> String {
     let mut redacted = String::new();
     let mut rest = message;
     while let Some((start, end)) = find_quoted(rest) {
-        let inner = &rest[start..end];
+        let quoted = &rest[start..end];
         redacted.push_str(&rest[..start]);
-        let are_keywords = inner.split(' ').all(|word| KEYWORDS.contains(&word));
-        match are_keywords || words(inner).all(|word| visible_words.contains(word)) {
-            true => redacted.push_str(inner),
+        let are_keywords = quoted.split(' ').all(|word| KEYWORDS.contains(&word));
+        match are_keywords || words(quoted).all(|word| visible_words.contains(word)) {
+            true => redacted.push_str(quoted),
             false => redacted.push_str(REDACTED),
         }
         // Consume the closing quote too, so that it is not taken for an opening one.
-        let after = rest[end..]
+        let after_quote = rest[end..]
             .chars()
             .next()
             .map_or(end, |quote| end + quote.len_utf8());
-        redacted.push_str(&rest[end..after]);
-        rest = &rest[after..];
+        redacted.push_str(&rest[end..after_quote]);
+        rest = &rest[after_quote..];
     }
     redacted.push_str(rest);
     redacted
 }
 
-/// Returns the byte range of the first quoted part of `text`, without its quotes. Quoted text may itself contain
-/// quotes, so an unmatched closing quote extends the preceding part.
+/// Returns the start and end offsets of the first quotation in `text`, excluding its quote marks. A quotation may
+/// itself contain quote marks, so it extends to the last closing mark before the next quotation opens.
 fn find_quoted(text: &str) -> Option<(usize, usize)> {
     let marks: Vec<_> = quote_marks(text).collect();
-    let open = marks.iter().position(|mark| mark.may_open)?;
-    let start = marks[open].offset + 1;
+    let opening_index = marks.iter().position(|mark| mark.may_open)?;
+    let start = marks[opening_index].offset + 1;
     let mut end = None;
-    for mark in &marks[open + 1..] {
+    for mark in &marks[opening_index + 1..] {
         match end {
             // The next quoted part starts here.
             Some(_) if mark.may_open && !mark.may_close => break,

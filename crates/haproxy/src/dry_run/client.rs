@@ -40,9 +40,9 @@ pub(super) struct LogEntry {
     /// Equal to the frontend if no backend was selected.
     pub(super) backend: String,
     pub(super) has_server: bool,
-    /// The line of the last backend selection rule that was evaluated, or 0.
+    /// The line number of the last backend selection rule that HAProxy evaluated, or 0 if there was none.
     pub(super) backend_rule_line: usize,
-    /// The line of the last other rule that was evaluated, or 0.
+    /// The line number of the last rule of any other kind, such as `http-request`, or 0 if there was none.
     pub(super) other_rule_line: usize,
 }
 
@@ -121,20 +121,21 @@ impl Clients {
             .await;
     }
 
-    /// Sends the request of `test` over the socket with index `socket`, as if from `port` to `destination`. Returns the
-    /// response and the log entry, each if there is one, or an error if HAProxy does not respond in time.
+    /// Sends the request of `test` over `self.sockets[socket_index]`, as if from `source_port` to `destination`.
+    /// Returns the response and the log entry, either of which may be missing. Fails if HAProxy does not respond in
+    /// time.
     pub(super) async fn send(
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket, destination): (usize, Option<IpAddr>),
-        port: u16,
+        (socket_index, destination): (usize, Option<IpAddr>),
+        source_port: u16,
     ) -> Result<(Option<ResponseHead>, Option<LogEntry>), String> {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.lock().insert(port, sender);
+        self.waiting.lock().insert(source_port, sender);
         let response = timeout(
             RESPONSE_TIMEOUT,
-            self.exchange(test, target, (socket, destination), port),
+            self.exchange(test, target, (socket_index, destination), source_port),
         )
         .await;
         let Ok(response) = response else {
@@ -152,16 +153,16 @@ impl Clients {
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket, destination): (usize, Option<IpAddr>),
-        port: u16,
+        (socket_index, destination): (usize, Option<IpAddr>),
+        source_port: u16,
     ) -> Result<Option<ResponseHead>, Box<dyn std::error::Error + Send + Sync>> {
         let path = self
             .sockets
-            .get(socket)
+            .get(socket_index)
             .ok_or("socket index out of range")?;
         let mut stream = UnixStream::connect(path).await?;
         let source = test.from.unwrap_or(DEFAULT_CLIENT_ADDRESS);
-        let header = proxy_header(source, destination, port, target.port);
+        let header = proxy_header(source, destination, source_port, target.port);
         stream.write_all(header.as_bytes()).await?;
         match target.protocol {
             ClientProtocol::Http => send_http_request(stream, test, target).await.map(Some),

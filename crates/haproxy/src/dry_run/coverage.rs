@@ -9,8 +9,8 @@ use super::trace::{HAPROXY_CFG_PATH, RouteTrace};
 use crate::render::RenderedConfig;
 use crate::text::plain_words;
 
-/// Returns the spec path of the rule at `line` (counted from 1) of `rendered`, whose lines are `lines`. The message
-/// contains the rule's text if the path alone does not identify it.
+/// Identifies the rule at the 1-based `line` of `rendered`, whose body is split into `lines`. The returned `Diagnostic`
+/// is only a location: the rule's spec path and, if the path alone is ambiguous, the rule's text as its message.
 pub(super) fn rule_at(
     rendered: &RenderedConfig,
     lines: &[&str],
@@ -62,8 +62,8 @@ pub fn coverage_warnings(mut rules: Vec<Diagnostic>) -> Vec<Diagnostic> {
     listed.chain(summary).collect()
 }
 
-/// Returns the backend selection rules of `input` that none of `traces` used. Percentage routes are excluded, because a
-/// dry run never takes them.
+/// Returns the backend selection rules of `input` that none of `traces` used. Routes that take a percentage of the
+/// traffic are excluded, because a dry run never takes them.
 pub fn uncovered_rules(
     input: DryRunInput<'_>,
     traces: &[Result<RouteTrace, String>],
@@ -77,7 +77,7 @@ pub fn uncovered_rules(
             ["use_backend" | "default_backend", ..]
         );
         let rule = selects_backend.then(|| rule_at(input.rendered, &lines, line))??;
-        // Such a line implements any number of routes, which are listed separately below.
+        // A `.routes` path denotes one map lookup that implements many routes. `mapped_routes` lists them singly.
         (!rule.path.ends_with(".routes")).then_some(rule)
     });
     let routes = input

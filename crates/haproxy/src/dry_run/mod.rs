@@ -1,7 +1,8 @@
 //! Traces how HAProxy would route requests under a configuration that is not deployed yet.
 //!
 //! A sandboxed HAProxy runs the configuration's rules with unreachable servers ([`hafleet_haproxy_config::dry_run`]).
-//! The agent sends it the requests and learns from its log which rules decided.
+//! The agent sends it the requests and learns from its log which rules decided each one. A rule is represented as a
+//! [`Diagnostic`], which holds its spec path and, where needed, its text.
 
 mod client;
 mod coverage;
@@ -99,10 +100,11 @@ impl Checker<'_> {
         let prelude = Prelude::new(self.socket, dir, &dir.join("state"))
             .map_err(|error| tool_error(error.to_string()))?;
         let prelude = prelude.for_body(rendered.body(), self.binary.version);
-        let run = DryRun::new(&rendered.file(&prelude), &quoted_certificate);
+        let dry_run = DryRun::new(&rendered.file(&prelude), &quoted_certificate);
         let config = dir.join("haproxy.cfg");
-        aux_files::write_transient(&config, &run.text).map_err(write_error)?;
+        aux_files::write_transient(&config, &dry_run.text).map_err(write_error)?;
 
+        // Start HAProxy in the sandbox, with a UNIX socket in place of each bind.
         let invocation = CheckInvocation {
             checker: self,
             context: &StartContext::default(),
@@ -110,7 +112,7 @@ impl Checker<'_> {
             aux_dir: dir,
             grant: self.grant(rendered, permission, dir, &StartContext::default()),
         };
-        let sockets = (0..run.binds.len()).map(|index| dir.join(format!("{index}.sock")));
+        let sockets = (0..dry_run.binds.len()).map(|index| dir.join(format!("{index}.sock")));
         let sockets: Vec<_> = sockets.collect();
         let request = SandboxRequest::Answer(DryRunRequest {
             checking: invocation.check_request(),
@@ -124,9 +126,10 @@ impl Checker<'_> {
         let clients = Clients::new(sockets, trust);
         let tracer = RouteTracer {
             input,
-            run: &run,
+            run: &dry_run,
             lines: rendered.body().lines().collect(),
         };
+        // Send all requests. If HAProxy exits first, its standard error explains why.
         let exited = async {
             let (stderr, _) = tokio::join!(read_truncated(stderr_pipe), clients.read_log(log));
             stderr.unwrap_or_default()
@@ -149,7 +152,7 @@ impl Checker<'_> {
         };
         let traces = tokio::select! {
             biased;
-            stderr = exited => Err(self.exit_error(&stderr, &config, &run, input)),
+            stderr = exited => Err(self.exit_error(&stderr, &config, &dry_run, input)),
             traces = send_all => Ok(traces),
         };
         // Wait for HAProxy to exit before its temporary files are removed.
@@ -169,10 +172,10 @@ impl Checker<'_> {
         &self,
         stderr: &str,
         config: &Path,
-        run: &DryRun,
+        dry_run: &DryRun,
         input: DryRunInput<'_>,
     ) -> CheckError {
-        let stderr = restore_line_numbers(stderr, config, &run.lines);
+        let stderr = restore_line_numbers(stderr, config, &dry_run.lines);
         let messages = parse_diagnostics(&stderr, config, input.rendered).into_iter();
         let alerts = messages.filter(|(severity, _)| *severity == Severity::Alert);
         let alerts: Vec<_> = alerts.map(|(_, diagnostic)| diagnostic).collect();
@@ -186,8 +189,8 @@ impl Checker<'_> {
     }
 }
 
-/// Maps the line numbers of the dry-run file `config` in `stderr` to those of the original configuration.
-fn restore_line_numbers(stderr: &str, config: &Path, lines: &[usize]) -> String {
+/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration, using `original_lines`.
+fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);
     let mut translated = parts.next().unwrap_or_default().to_owned();
@@ -197,7 +200,7 @@ fn restore_line_numbers(stderr: &str, config: &Path, lines: &[usize]) -> String 
             .unwrap_or(part.len());
         let (number, rest) = part.split_at(end);
         let number = number.parse::<usize>().unwrap_or_default();
-        let original = lines.get(number.saturating_sub(1)).copied();
+        let original = original_lines.get(number.saturating_sub(1)).copied();
         translated.push_str(&format!("{marker}{}{rest}", original.unwrap_or_default()));
     }
     translated
@@ -231,16 +234,16 @@ impl RouteTracer<'_> {
         &self,
         clients: &Clients,
         test: &RouteTest,
-        port: u16,
+        source_port: u16,
     ) -> Result<RouteTrace, String> {
         let target = test.target()?;
         let destination = test.to.or_else(|| target.host.parse().ok());
-        let socket = self.run.socket_for(target.port, destination)?;
+        let socket_index = self.run.socket_for(target.port, destination)?;
         let (response, entry) = clients
-            .send(test, &target, (socket, destination), port)
+            .send(test, &target, (socket_index, destination), source_port)
             .await?;
-        let listener = self.run.binds.get(socket);
-        let frontend = listener.map(|listener| listener.frontend.as_str());
+        let bind = self.run.binds.get(socket_index);
+        let frontend = bind.map(|bind| bind.frontend.as_str());
         let entry = entry.unwrap_or_else(|| LogEntry::unlogged(frontend.unwrap_or_default()));
         Ok(self.build_trace(test, &target, response, entry))
     }
@@ -276,13 +279,13 @@ impl RouteTracer<'_> {
                 line => Some(line),
             };
             let rule = line.and_then(|line| self.rule_at(line));
-            // A dynamic `use_backend` may name no backend, in which case the default applies.
+            // A `use_backend %[…]` expression may name no existing backend, so `default_backend` may have decided too.
             let is_dynamic = |rule: &Diagnostic| rule.message.contains("use_backend %[");
-            let default = rule.as_ref().filter(|rule| is_dynamic(rule));
-            let default =
-                default.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
+            let default_rule = rule.as_ref().filter(|rule| is_dynamic(rule));
+            let default_rule =
+                default_rule.and_then(|_| self.rule_at(self.run.default_backend_line(&frontend)?));
             rules.extend(rule.map(|rule| self.with_route(rule, backend, test, target)));
-            rules.extend(default);
+            rules.extend(default_rule);
         }
         if is_local_response && other_rule_line > 0 {
             rules.extend(self.rule_at(other_rule_line));
@@ -301,7 +304,7 @@ impl RouteTracer<'_> {
         }
     }
 
-    /// Returns the rule at `line` of the configuration file, including its prelude.
+    /// Returns the rule at `line` of the configuration file. The line count includes the file's prelude.
     fn rule_at(&self, line: usize) -> Option<Diagnostic> {
         coverage::rule_at(
             self.input.rendered,
@@ -310,7 +313,7 @@ impl RouteTracer<'_> {
         )
     }
 
-    /// Narrows `rule` to the deciding route if its line implements several routes.
+    /// If `rule` is a frontend's map lookup, which implements many routes, narrows it to the route that matched.
     fn with_route(
         &self,
         rule: Diagnostic,
@@ -328,10 +331,10 @@ impl RouteTracer<'_> {
         let mut headers = test.headers.iter();
         let host = headers.find(|(name, _)| name.eq_ignore_ascii_case("host"));
         let host = host.map_or(target.authority.as_str(), |(_, host)| host);
-        let name = host
+        let host_and_port = host
             .rsplit_once(':')
             .filter(|(_, port)| port.parse::<u16>().is_ok());
-        let host = name.map_or(host, |(name, _)| name);
+        let host = host_and_port.map_or(host, |(name, _)| name);
         let path = target.path.split('?').next().unwrap_or_default();
         match find_matching_route(&frontend.routes, host, path, backend) {
             Some(route) => Diagnostic::new(format!("{}[{route}]", rule.path), rule.message),

@@ -17,8 +17,8 @@ pub struct RouteTrace {
     /// The selected backend, or `None` if HAProxy responds before it selects one.
     pub backend: Option<String>,
     pub outcome: RouteOutcome,
-    /// The spec paths of the deciding rules, in order. The message contains the rule's text if the path alone does not
-    /// identify it.
+    /// The rules that decided the route, in order. Each `Diagnostic` is only a location: the rule's spec path and, if
+    /// the path alone is ambiguous, the rule's text as its message.
     pub rules: Vec<Diagnostic>,
     /// Rules on this route that behave differently in a dry run than in production.
     pub differences: Vec<(Diagnostic, DryRunDifference)>,
@@ -35,7 +35,7 @@ pub enum RouteOutcome {
 }
 
 impl RouteTrace {
-    /// Adds spec line numbers to all rules with `locate`.
+    /// Passes each rule through `locate`, which adds the rule's line number in the spec.
     #[must_use]
     pub fn with_line_numbers(mut self, locate: impl Fn(Diagnostic) -> Diagnostic) -> Self {
         self.rules = self.rules.into_iter().map(&locate).collect();
@@ -68,32 +68,32 @@ impl RouteTrace {
 
     /// Describes how the trace differs from what `test` expects, or returns `None` if the test passes.
     pub fn mismatch(&self, test: &RouteTest) -> Option<String> {
-        let mut expected = Vec::new();
+        let mut unmet_expectations = Vec::new();
         let expects_status_or_redirect = test.status.is_some() || test.redirect.is_some();
         if let Some(backend) = &test.backend {
             let is_selected = self.backend.as_ref() == Some(backend);
-            // A test that specifies only a backend expects the request to reach a server.
+            // A test that specifies only a backend also expects the request to reach a server.
             let expects_local_response =
                 expects_status_or_redirect || !test.response_headers.is_empty();
             if !is_selected || (!expects_local_response && self.outcome != RouteOutcome::Server) {
-                expected.push(format!("backend {backend}"));
+                unmet_expectations.push(format!("backend {backend}"));
             }
         }
         if let Some(status) = test.status.filter(|status| self.status() != Some(*status)) {
-            expected.push(format!("status {status} from HAProxy"));
+            unmet_expectations.push(format!("status {status} from HAProxy"));
         }
         let redirect = test.redirect.as_deref();
         if let Some(redirect) = redirect.filter(|redirect| self.redirect() != Some(*redirect)) {
-            expected.push(format!("a redirect to {redirect}"));
+            unmet_expectations.push(format!("a redirect to {redirect}"));
         }
         for (name, value) in &test.response_headers {
             match self.header(name) {
                 Some(actual) if actual == value => {}
-                Some(actual) => expected.push(format!("{name}: {value} (actual: {actual:?})")),
-                None => expected.push(format!("{name}: {value}")),
+                Some(actual) => unmet_expectations.push(format!("{name}: {value} (actual: {actual:?})")),
+                None => unmet_expectations.push(format!("{name}: {value}")),
             }
         }
-        (!expected.is_empty()).then(|| {
+        (!unmet_expectations.is_empty()).then(|| {
             let deciding_rules: Vec<_> = self.rules.iter().map(describe_rule).collect();
             let deciding_rules = match deciding_rules.is_empty() {
                 true => String::new(),
@@ -101,7 +101,7 @@ impl RouteTrace {
             };
             format!(
                 "expected {}, got {self}{deciding_rules}",
-                expected.join(" and ")
+                unmet_expectations.join(" and ")
             )
         })
     }

@@ -1,16 +1,16 @@
 //! Selects the handover strategy: the configured one, or else the best one available. The selection is pure; callers
-//! detect the obstacles.
+//! detect the *obstacles*, which are the reasons why a mechanism is unavailable.
 
 use super::{HandoverChoice, HandoverError, SelectedHandover, Strategy};
 
 /// The reason why each mechanism is unavailable for this reload, or `None` if it is available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct HandoverObstacles {
-    /// Prevents the old process from passing its sockets.
+    /// Why the old process cannot pass its sockets.
     pub(crate) pass_fds: Option<String>,
-    /// Prevents both processes from listening on the same ports (`SO_REUSEPORT`).
+    /// Why the two processes cannot listen on the same ports (`SO_REUSEPORT`).
     pub(crate) reuse_port: Option<String>,
-    /// Prevents the kernel from migrating connections.
+    /// Why the kernel cannot migrate connections.
     pub(crate) migrate: Option<String>,
     pub(crate) hold_syn: Option<String>,
     pub(crate) drop_syn: Option<String>,

@@ -39,8 +39,8 @@ pub(crate) use migrate::{enable as enable_migration, obstacle as migration_obsta
 pub(crate) use soft_stop::{close_sockets, settle_time};
 pub(crate) use window::{SynAction, Window};
 
-/// The maximum *settle* time, which handshakes in progress get to complete. It leaves room within [`ARM_TTL`] for the
-/// remaining steps.
+/// The maximum *settle* time: how long TCP handshakes in progress get to complete before the old sockets close. It is
+/// below [`ARM_TTL`], so that the remaining steps finish before the firewall rules expire.
 pub(crate) const MAX_SETTLE: Duration = Duration::from_millis(1_500);
 
 /// The method by which the old process hands its listeners over to the new one.
@@ -87,20 +87,16 @@ impl fmt::Display for Strategy {
     }
 }
 
-/// The configured handover: a specific strategy, or automatic selection.
+/// The `handover` setting: automatic selection, or the [`Strategy`] of the same name with no fallback.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum HandoverChoice {
     /// Selects, at each reload, the best strategy that the machine and the running process support.
     #[default]
     Auto,
-    /// Only [`Strategy::PassFds`].
     PassFds,
-    /// Only [`Strategy::Migrate`].
     Migrate,
-    /// Only [`Strategy::HoldSyn`].
     HoldSyn,
-    /// Only [`Strategy::DropSyn`].
     DropSyn,
     /// [`Strategy::None`], even if a better strategy is available.
     None,

@@ -66,8 +66,8 @@ impl SynQueue {
         self.number
     }
 
-    /// Drains packet notifications periodically and never completes. The receive buffer holds far more than arrive in
-    /// one interval. Cancel-safe.
+    /// Periodically discards packet notifications, and never completes. The receive buffer holds far more notifications
+    /// than arrive in one interval. Cancel-safe.
     pub(super) async fn drain_forever(&self) {
         loop {
             tokio::time::sleep(DRAIN_INTERVAL).await;

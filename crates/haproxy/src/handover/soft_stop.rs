@@ -1,5 +1,5 @@
-//! Soft-stops the old process and waits for it to close its listeners. This is the second half of `-sf`, done by the
-//! agent.
+//! Soft-stops the old process and waits for it to close its listeners. HAProxy's `-sf` option would signal the old
+//! process itself; the agent does so instead, once it has verified the new process.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -12,8 +12,8 @@ use crate::process::{ListeningSocket, ProcessId, listening, max_rtt, still_open}
 
 /// Sends SIGUSR1 to `old` and returns whether it closed its listening sockets within `timeout`.
 ///
-/// If there is a `window`, it is opened first, and handshakes in progress get at least `settle` to complete. The window
-/// is **left open** until [`Window::close`], but for at most `max_window`.
+/// If there is a `window`, it is opened first, which blocks new SYNs, and handshakes in progress get at least `settle`
+/// to complete. The window is **left open** until [`Window::close`], but for at most `max_window`.
 ///
 /// # Errors
 /// Fails if the process cannot be signalled or the window cannot be opened. In the latter case the process is still
@@ -37,13 +37,13 @@ pub(crate) async fn close_sockets(
             tokio::time::sleep(settle).await;
         }
     }
-    let is_signalled = old
+    let was_running = old
         .signal(Signal::USR1)
         .map_err(|source| HandoverError::Signal {
             pid: old.pid,
             source,
         })?;
-    let is_closed = !is_signalled || closed_within(old, &sockets, timeout).await;
+    let is_closed = !was_running || closed_within(old, &sockets, timeout).await;
     open_result?;
     Ok(is_closed)
 }

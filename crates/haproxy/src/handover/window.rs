@@ -1,5 +1,5 @@
-//! The time window during which SYNs are dropped or held. It is prepared with unarmed rules, opened, closed, and then
-//! removed.
+//! The time window during which SYNs are dropped or held while the old process closes its sockets. Its firewall rules
+//! match only while they are *armed*: opening the window arms them, and closing it disarms them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -60,8 +60,9 @@ impl Window {
         })
     }
 
-    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`, because an
-    /// overloaded machine can outlast one arming. If arming fails, all packets pass.
+    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. The kernel
+    /// disarms them after 2 s, and a handover on an overloaded machine can take longer. If arming fails, all packets
+    /// pass.
     pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
         if let Err(error) = self.firewall.arm().await {
             // The address families are armed one after the other, so IPv4 may already be armed.

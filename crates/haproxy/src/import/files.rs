@@ -89,12 +89,12 @@ impl ReferencedFile {
 
 /// Returns the files that the configuration `text` refers to, in order and without duplicates.
 pub fn referenced_files(text: &str, base_dirs: &BaseDirs) -> Vec<ReferencedFile> {
-    let (mut base, mut ca_base) = (base_dirs.working_dir.clone(), PathBuf::new());
+    let (mut default_path, mut ca_base) = (base_dirs.working_dir.clone(), PathBuf::new());
     for line in text.lines() {
         match plain_words(line).as_slice() {
-            ["default-path", "config", ..] => base.clone_from(&base_dirs.config),
-            ["default-path", "parent", ..] => base = base_dirs.config.join(".."),
-            ["default-path", "origin", dir, ..] => base = base_dirs.working_dir.join(dir),
+            ["default-path", "config", ..] => default_path.clone_from(&base_dirs.config),
+            ["default-path", "parent", ..] => default_path = base_dirs.config.join(".."),
+            ["default-path", "origin", dir, ..] => default_path = base_dirs.working_dir.join(dir),
             ["ca-base", dir, ..] => ca_base = PathBuf::from(dir),
             _ => {}
         }
@@ -107,7 +107,7 @@ pub fn referenced_files(text: &str, base_dirs: &BaseDirs) -> Vec<ReferencedFile>
             FileKind::Authority => ca_base.join(file.name),
             _ => PathBuf::from(file.name),
         };
-        let path = base.join(&name);
+        let path = default_path.join(&name);
         let in_config_dir = base_dirs.config.join(&name);
         ReferencedFile {
             line: file.line,
@@ -121,15 +121,15 @@ pub fn referenced_files(text: &str, base_dirs: &BaseDirs) -> Vec<ReferencedFile>
 
 /// Returns the configuration `text` with file references replaced. `names` maps old names to new ones.
 pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
-    let (mut output, mut end) = (String::new(), 0);
+    let (mut output, mut copied_up_to) = (String::new(), 0);
     for file in named_files(text) {
         if let Some(name) = names.get(file.name) {
-            output.push_str(text.get(end..file.range.start).unwrap_or_default());
+            output.push_str(text.get(copied_up_to..file.range.start).unwrap_or_default());
             output.push_str(name);
-            end = file.range.end;
+            copied_up_to = file.range.end;
         }
     }
-    output + text.get(end..).unwrap_or_default()
+    output + text.get(copied_up_to..).unwrap_or_default()
 }
 
 /// The contents of the files collected for a new spec, by unique name.
@@ -137,17 +137,17 @@ pub fn rename_files(text: &str, names: &BTreeMap<String, String>) -> String {
 pub struct ImportedFiles(pub BTreeMap<String, String>);
 
 impl ImportedFiles {
-    /// Adds the `content` of `path` and returns its name in the spec. That is the sanitized file name, with `suffix`
-    /// appended if different content already has the name.
+    /// Adds the `content` of `path` and returns its name in the spec: the sanitized file name. If a file with different
+    /// content already has that name, `suffix` is appended to the stem, followed by a counter if necessary.
     pub fn add(&mut self, path: &Path, kind: FileKind, content: &str, suffix: &str) -> String {
-        let file = path.file_name().unwrap_or_default().to_string_lossy();
+        let file_name = path.file_name().unwrap_or_default().to_string_lossy();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         let sanitize = |text: &str| text.replace(|c: char| !is_allowed(c), "-");
-        let (stem, extension) = match file.rsplit_once('.') {
+        let (stem, extension) = match file_name.rsplit_once('.') {
             Some((stem, extension)) if !stem.is_empty() && !extension.is_empty() => {
                 (stem, extension)
             }
-            _ => (&*file, default_extension(kind)),
+            _ => (&*file_name, default_extension(kind)),
         };
         let stem = sanitize(stem);
         let stem = stem.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());

@@ -43,7 +43,7 @@ pub struct HaproxyInstance {
     /// The process that serves traffic. Equal to `process` without a master.
     pub worker: ProcessId,
     pub supervisor: Supervisor,
-    /// The configuration files in load order, as paths that this process can open.
+    /// The configuration files in load order, translated to paths that hafleet can open from outside a container.
     pub files: Vec<PathBuf>,
     /// The configuration directories given with `-f`.
     pub directories: Vec<PathBuf>,
@@ -52,7 +52,7 @@ pub struct HaproxyInstance {
     /// The master CLI socket (`-S`), if it is a UNIX socket path.
     pub master_socket: Option<PathBuf>,
     pub listen_addresses: Vec<SocketAddr>,
-    /// The effective UID with which it opens sockets and files.
+    /// The effective UID with which HAProxy opens sockets and files.
     pub user: u32,
 }
 
@@ -88,7 +88,7 @@ pub enum ExecutableError {
 }
 
 impl HaproxyInstance {
-    /// Returns all instances on this machine that this process may inspect, including those in containers.
+    /// Returns all instances on this machine that hafleet is permitted to inspect, including those in containers.
     pub fn find() -> Vec<Self> {
         let haproxies: Vec<_> = all().filter(|process| is_haproxy(*process)).collect();
         let is_child = |process: &ProcessId| {
@@ -104,12 +104,12 @@ impl HaproxyInstance {
             })
             .collect();
         // Without a master, reloads leave old processes that accept no new connections. Keep only the newest.
-        let is_newest = |instance: &Self, all: &[Self]| {
-            let mut same_config = all.iter().filter(|other| other.files == instance.files);
+        let is_newest = |instance: &Self, candidates: &[Self]| {
+            let mut same_config = candidates.iter().filter(|other| other.files == instance.files);
             same_config.all(|other| other.process.started <= instance.process.started)
         };
-        let all = instances.clone();
-        instances.retain(|instance| instance.has_master || is_newest(instance, &all));
+        let all_instances = instances.clone();
+        instances.retain(|instance| instance.has_master || is_newest(instance, &all_instances));
         instances
     }
 
@@ -125,6 +125,7 @@ impl HaproxyInstance {
         let addresses: BTreeSet<_> = listening_in_namespace(worker.pid).into_iter().collect();
         let (files, directories) = config_files_and_dirs(process, &arguments);
         let config_dir = files.first().and_then(|path| path.parent());
+        // A process with its own mount and PID namespaces is in a container.
         let container = config_dir.filter(|_| !process.shares("mnt") && !process.shares("pid"));
         let container = container.map(|directory| ContainerConfig {
             directory: directory.to_owned(),
@@ -186,6 +187,7 @@ impl HaproxyInstance {
         let bytes = bytes.strip_suffix(b" (deleted)").unwrap_or(bytes);
         let path = PathBuf::from(OsStr::from_bytes(bytes));
         let metadata = executable.running.metadata().map_err(inaccessible)?;
+        // Look for a path that a non-root user could modify: the open file, or else a component of its path.
         let writable = match file::is_writable_only_by_root(&metadata) {
             true if path.exists() => file::find_writable_by_non_root(&path),
             true => file::find_writable_by_non_root(file::parent_directory(&path)),
@@ -203,7 +205,8 @@ impl HaproxyInstance {
         files.any(|file| file == path || is_same_file(file, path))
     }
 
-    /// Finds this instance again. Without a master, each reload changes its process.
+    /// Returns the current state of this instance. Without a master, each reload replaces the process, so the instance
+    /// is also recognised by its first configuration file.
     pub fn rediscover(&self) -> Option<Self> {
         let is_same_instance = |instance: &Self| {
             instance.process == self.process
@@ -222,7 +225,7 @@ impl HaproxyInstance {
         !self.socket_locator().sockets(text).is_empty()
     }
 
-    /// Returns the statistics pages in the configuration `text` that are reachable from this process.
+    /// Returns the statistics pages in the configuration `text` that are reachable on a local address.
     pub fn stats_pages(&self, text: &str) -> Vec<StatisticsPage> {
         let mut pages = statistics_pages(text);
         pages.retain(|page| self.shares_network() && is_local_address(page.address.ip()));
@@ -237,12 +240,12 @@ impl HaproxyInstance {
         }
     }
 
-    /// Returns whether the instance is in this process's network namespace.
+    /// Returns whether the instance is in hafleet's network namespace.
     fn shares_network(&self) -> bool {
         self.process.shares("net")
     }
 
-    /// Translates `path` from the instance's mount namespace into a path that this process can open.
+    /// Translates `path` from the instance's mount namespace into a path that hafleet can open.
     pub fn host_path(&self, path: &Path) -> PathBuf {
         match self.container {
             Some(_) => self.process.host_path(path),
@@ -404,9 +407,9 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(program.path, system);
-        let mut via_fd = std::process::Command::new(program.fd_path());
+        let mut command = std::process::Command::new(program.fd_path());
         assert!(
-            via_fd.arg("0").status().unwrap().success(),
+            command.arg("0").status().unwrap().success(),
             "the executable is still open"
         );
 

@@ -1,4 +1,4 @@
-//! Translates paths between this process's mount namespace and that of another process.
+//! Translates paths between hafleet's mount namespace and that of another process, such as a containerized HAProxy.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -30,7 +30,7 @@ pub enum SocketDirProblem {
 }
 
 impl ContainerConfig {
-    /// Translates `path` in the container of `process` into a path that this process can open.
+    /// Translates `path` in the container of `process` into a path that hafleet can open.
     pub(super) fn host_path(&self, process: ProcessId, path: &Path) -> PathBuf {
         let relative = path.strip_prefix(&self.directory).ok();
         let mounted = self.mounted_from.as_ref().zip(relative);
@@ -58,15 +58,15 @@ impl HaproxyInstance {
     }
 }
 
-/// A line of `/proc/PID/mountinfo` (proc(5)).
+/// A line of `/proc/PID/mountinfo` (proc(5)): the directory `root` of `device` is mounted at `mount_point`.
 struct Mount {
     device: String,
     root: PathBuf,
     mount_point: PathBuf,
 }
 
-fn mounts(process: &str) -> Vec<Mount> {
-    let text = fs::read_to_string(format!("/proc/{process}/mountinfo")).unwrap_or_default();
+fn mounts(pid_or_self: &str) -> Vec<Mount> {
+    let text = fs::read_to_string(format!("/proc/{pid_or_self}/mountinfo")).unwrap_or_default();
     let mounts = text.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(2);
         let device = fields.next()?.to_owned();
@@ -90,7 +90,7 @@ pub(super) fn is_same_file(first: &Path, second: &Path) -> bool {
 }
 
 impl ProcessId {
-    /// Returns whether the process shares this process's namespace of `kind`, such as `mnt` (namespaces(7)). A
+    /// Returns whether the process is in the same namespace of `kind`, such as `mnt`, as hafleet (namespaces(7)). A
     /// namespace that cannot be inspected counts as shared.
     pub(crate) fn shares(self, kind: &str) -> bool {
         let own_namespace = fs::read_link(format!("/proc/self/ns/{kind}"));
@@ -101,7 +101,8 @@ impl ProcessId {
             .is_none_or(|(own_namespace, other_namespace)| own_namespace == other_namespace)
     }
 
-    /// Returns the host directory that is mounted at `path` in the process's container, if any.
+    /// Returns the host directory that is mounted at `path` in the process's container, if any. It locates `path` on
+    /// its device, then looks for a host mount of that device that exposes the same directory.
     pub(super) fn mounted_from(self, path: &Path) -> Option<PathBuf> {
         let container_mounts = mounts(&self.pid.to_string());
         let container_mounts = container_mounts
@@ -121,8 +122,9 @@ impl ProcessId {
         candidates.find(|candidate| is_same_file(candidate, &target))
     }
 
-    /// Translates the absolute `path`, as the process saw it at startup, into a path that this process can open. A
-    /// process that has dropped privileges may have changed its root since (`chroot`).
+    /// Translates the absolute `path`, as the process saw it at startup, into a path that hafleet can open. A process
+    /// in hafleet's mount namespace may have called `chroot` since, so `/proc/PID/root` is used only for other
+    /// namespaces.
     pub(crate) fn host_path(self, path: &Path) -> PathBuf {
         if self.shares("mnt") {
             return path.to_owned();

@@ -30,8 +30,8 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
         return Supervisor::Agent;
     }
     match parse_unit(&cgroups) {
-        // A process started by an agent, a supervisor or a login session inherits their unit, so the unit alone is not
-        // enough.
+        // A child process inherits its parent's cgroup, so the unit may be that of an agent, another supervisor or a
+        // login session. The unit supervises HAProxy only if systemd is HAProxy's parent.
         Some(unit) if process.parent() == Some(1) || is_main_process_of(&unit, process) => {
             Supervisor::Unit(unit)
         }
@@ -39,7 +39,7 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
     }
 }
 
-/// Returns whether `process` is the main process of `unit`, that is, whether its parent is systemd under any PID.
+/// Returns whether `process` is the main process of the service `unit`: its parent is systemd, even if not as PID 1.
 fn is_main_process_of(unit: &str, process: ProcessId) -> bool {
     let parent = process.parent().and_then(ProcessId::of);
     let arguments = parent.map(ProcessId::command_line).unwrap_or_default();
@@ -102,12 +102,12 @@ mod tests {
         assert_eq!(unit(legacy), "haproxy@web.service");
         assert_eq!(unit("0::/user.slice/session-3.scope\n"), "");
         let id = "0123456789abcdef".repeat(4);
-        for group in [
+        for cgroups in [
             format!("0::/system.slice/docker-{id}.scope\n"),
             format!("4:memory:/docker/{id}\n"),
             format!("0::/machine.slice/libpod-{id}.scope/container\n"),
         ] {
-            assert_eq!(parse_container_id(&group).as_deref(), Some("0123456789ab"));
+            assert_eq!(parse_container_id(&cgroups).as_deref(), Some("0123456789ab"));
         }
         assert_eq!(parse_container_id("0::/\n"), None);
     }

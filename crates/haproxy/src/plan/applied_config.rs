@@ -1,7 +1,8 @@
 //! A summary of the applied configuration. It holds the facts that the Runtime API does not report.
 //!
-//! A *raw* server is defined in HAProxy configuration text instead of the spec's fields. Field names are part of the
-//! stored format: `kinds` means backend templates, `given` attached files, and `text` raw servers.
+//! A *raw* server is defined in HAProxy configuration text instead of the spec's fields, and a server's *form* is the
+//! set of its options that cannot be changed at runtime. Field names are part of the stored format: `kinds` means
+//! backend templates, `given` attached files, `text` raw servers, and `leaving` pending deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +25,6 @@ pub struct AppliedConfig {
     /// The parts of the configuration that only a reload can change.
     #[serde(rename = "skeleton")]
     pub reload_signature: ReloadSignature,
-    /// The form of each server, meaning the settings that cannot be changed at runtime.
     #[serde(default)]
     pub servers: ServerForms,
     /// The backup servers of each backend that has any, in HAProxy's order of preference. This is `None` if an older
@@ -49,8 +49,8 @@ pub struct AppliedConfig {
     /// Whether any server has a `maxconn`.
     #[serde(default)]
     pub(crate) has_limits: bool,
-    /// The requested admin states, by `BACKEND/SERVER`: those of spec servers that are not `ready`, and those of raw
-    /// servers with any override.
+    /// The requested admin states, by `BACKEND/SERVER`. A server of the spec is listed unless it is `ready`; a raw
+    /// server is listed if it has an override.
     #[serde(default)]
     pub admin: BTreeMap<String, AdminState>,
     /// The digest of each fleet certificate, including its chain and key, by path.
@@ -105,7 +105,7 @@ impl AppliedConfig {
     }
 
     /// Returns whether the configuration may contain the server `name` in `backend`. The result is always `true` for a
-    /// raw backend.
+    /// backend that the spec's fields do not define, because `servers` does not list it.
     pub(crate) fn may_have_server(&self, backend: &str, name: &str) -> bool {
         let forms = self.servers.0.get(backend);
         forms.is_none_or(|forms| forms.values().flatten().any(|server| **server == *name))
@@ -116,9 +116,9 @@ impl AppliedConfig {
         !self.kinds.is_empty()
     }
 
-    /// Returns the current or previously removed raw servers that `desired` does not contain.
+    /// Returns the raw servers that `desired` does not contain, out of those that are applied or pending deletion.
     fn removed_raw_servers(&self, desired: &RenderedConfig) -> BTreeSet<String> {
-        let targets_of = |backends: &TextBackends| -> BTreeSet<String> {
+        let server_refs = |backends: &TextBackends| -> BTreeSet<String> {
             let pairs = backends.iter().flat_map(|(backend, raw_backend)| {
                 raw_backend
                     .servers
@@ -127,8 +127,8 @@ impl AppliedConfig {
             });
             pairs.map(|target| target.to_string()).collect()
         };
-        let retained = targets_of(desired.text_backends());
-        let candidates = self.leaving.iter().cloned().chain(targets_of(&self.text));
+        let retained = server_refs(desired.text_backends());
+        let candidates = self.leaving.iter().cloned().chain(server_refs(&self.text));
         candidates
             .filter(|target| !retained.contains(target))
             .collect()
@@ -150,7 +150,7 @@ impl AppliedConfig {
         line_in(&self.text) == line_in(desired.text_backends())
     }
 
-    /// Returns whether each raw server of `desired` has options that HAProxy has already accepted in the same backend.
+    /// Returns whether each raw server of `desired` has the same options as some applied server of the same backend.
     pub(crate) fn has_accepted_options_of(&self, desired: &RenderedConfig) -> bool {
         desired.text_backends().iter().all(|(name, backend)| {
             let accepted = self.text.get(name).map(|accepted| &accepted.servers);
@@ -182,7 +182,8 @@ impl AppliedConfig {
     /// Returns the summary after this process has been updated to `rendered` at runtime.
     pub(crate) fn updated_to(&self, rendered: &RenderedConfig) -> Self {
         let mut loaded_checks = rendered.health_check_digests();
-        // A new backend gets its health check from its template.
+        // Only a new backend loads a health check, from its template. An existing backend keeps the check it had
+        // loaded.
         loaded_checks.retain(|name, _| !self.servers.has_backend(name));
         let retained = rendered.backends().iter().filter_map(|backend| {
             let loaded = self.loaded_checks.get(&backend.name)?;
@@ -228,8 +229,8 @@ fn requested_admin_states(rendered: &RenderedConfig) -> BTreeMap<String, AdminSt
         .collect()
 }
 
-/// Server names, grouped by backend and form ([`crate::RenderedServer::fixed_options`]). This is compact because the servers of
-/// a backend usually share one form.
+/// Server names, by backend and then by form ([`crate::RenderedServer::fixed_options`]). Grouping keeps the stored
+/// state small, because the servers of a backend usually share one form.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ServerForms(BTreeMap<String, BTreeMap<Arc<str>, Vec<Arc<str>>>>);

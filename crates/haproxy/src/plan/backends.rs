@@ -22,7 +22,8 @@ pub(super) fn reload_reason(
     })
 }
 
-/// Describes the first difference between `applied` and `desired` that cannot be applied at runtime.
+/// Describes the first difference between `applied` and `desired` that requires a reload. Backends that can be added or
+/// removed at runtime are left out of the comparison.
 pub(crate) fn static_difference(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -54,7 +55,7 @@ fn can_add_at_runtime(applied: &AppliedConfig, backend: &RenderedBackend) -> boo
         && backend.servers.iter().all(|server| server.is_dynamic)
 }
 
-/// Suggests how a similar change could avoid the reload. Returns `None` if more than backends has changed.
+/// Suggests how a similar change could avoid the reload. Returns `None` if anything other than backends has changed.
 fn reload_hint(
     applied: &AppliedConfig,
     desired: &RenderedConfig,
@@ -73,8 +74,8 @@ fn reload_hint(
         });
     }
     let backends = desired.backends().iter();
-    let mut new = backends.filter(|backend| !old_names.contains(&*backend.name));
-    let static_backend = new.find(|backend| !can_add_at_runtime(applied, backend))?;
+    let mut added = backends.filter(|backend| !old_names.contains(&*backend.name));
+    let static_backend = added.find(|backend| !can_add_at_runtime(applied, backend))?;
     let name = &static_backend.name;
     Some(match &static_backend.template {
         None => format!(
@@ -125,7 +126,8 @@ fn contains_name(text: &str, name: &str) -> bool {
     })
 }
 
-/// Returns whether `backend` has to be added to the process, or the reason why a reload is required.
+/// Returns whether `backend` has to be added to the process, or the reason why a reload is required. Records drift in
+/// `builder` if the backend was removed outside hafleet.
 pub(super) fn is_missing(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

@@ -7,7 +7,7 @@ use crate::fixture::node;
 use crate::render::{AddressFamilies, HaproxyPlatform, render_on};
 use crate::sandbox::Sandbox;
 
-/// Renders `backends` for HAProxy 3.4. `routes` are inserted before a catch-all route to the backend `a`.
+/// Renders `backends` for HAProxy 3.4.4. `routes` are inserted before a catch-all route to the backend `a`.
 fn rendered(backends: &[&str], routes: &str) -> RenderedConfig {
     let backends = backends.iter().map(|backend| format!("- {{{backend}}}\n"));
     let text = format!(
@@ -28,11 +28,11 @@ fn backend_is_added_before_and_removed_after_its_route() {
         rendered(&[A], ""),
         rendered(&[NEW, A], "{host: n.com, backend: new}, "),
     );
-    let ids = with_new.maps().iter().zip(1..);
-    let ids = ids.map(|(map, id)| (map.name.clone(), id)).collect();
+    let map_ids = with_new.maps().iter().zip(1..);
+    let map_ids = map_ids.map(|(map, id)| (map.name.clone(), id)).collect();
     let steps = |previous: &RenderedConfig, desired: &RenderedConfig| -> Vec<String> {
         let plan =
-            plan_incrementally(previous, desired, &AppliedConfig::new(previous), &ids).unwrap();
+            plan_incrementally(previous, desired, &AppliedConfig::new(previous), &map_ids).unwrap();
         plan.steps.iter().map(ToString::to_string).collect()
     };
     let add_steps = [
@@ -60,30 +60,30 @@ fn reload_reason_includes_a_hint() {
         let desired = rendered(backends, "");
         reload_reason(&applied, &desired, version).unwrap_or_default()
     };
-    let raw = "name: raw, raw: [retries 2]";
-    let other = "name: other, balance: leastconn";
-    let local = "name: local, servers: [{name: one, address: /run/app.sock}]";
+    let with_raw_lines = "name: raw, raw: [retries 2]";
+    let with_new_template = "name: other, balance: leastconn";
+    let with_unix_server = "name: local, servers: [{name: one, address: /run/app.sock}]";
     // The added backend, the HAProxy version, and the start of the reload reason, or "" if no reload is needed.
     let cases = [
         (NEW, DYNAMIC_BACKENDS_SINCE, ""),
         (NEW, Version::new(3, 2, 0), ""),
         (
-            raw,
+            with_raw_lines,
             DYNAMIC_BACKENDS_SINCE,
             "backend raw added; raw could be added without a reload if it had no raw lines",
         ),
         (
-            other,
+            with_new_template,
             DYNAMIC_BACKENDS_SINCE,
             "backend other added; other is the first backend with these settings",
         ),
         (
-            other,
+            with_new_template,
             Version::new(3, 2, 0),
             "backend other added; HAProxy 3.4.4 and newer",
         ),
         (
-            local,
+            with_unix_server,
             DYNAMIC_BACKENDS_SINCE,
             "backend local added; local could be added without a reload if it had no UNIX socket",
         ),

@@ -4,7 +4,7 @@ use super::{AppliedConfig, PlanBuilder, ServerRef, Step};
 use crate::render::{RenderedBackend, RenderedServer};
 use crate::runtime::ServerState;
 
-/// The health check context shared by the servers of a backend.
+/// The facts about a backend's health checks that planning needs for each of its servers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HealthChecks {
     /// Whether the applied configuration had any health check for the backend.
@@ -14,7 +14,7 @@ pub(super) struct HealthChecks {
 }
 
 impl HealthChecks {
-    /// Creates the context for `backend`. Returns a reload reason if the process has not loaded the desired check,
+    /// Collects the facts for `backend`. Returns a reload reason if the process has not loaded the desired check,
     /// because only a loaded check can be enabled.
     pub(super) fn for_backend(
         applied: &AppliedConfig,
@@ -62,7 +62,7 @@ impl HealthChecks {
             }
             return Ok(());
         }
-        // From here on, the server should have no health check.
+        // The server should have no health check. Nothing can be done about that unless checks can be toggled.
         if !self.can_toggle {
             return Ok(());
         }

@@ -18,11 +18,11 @@ pub(super) fn digests(rendered: &RenderedConfig) -> BTreeMap<String, Digest> {
 }
 
 /// Adds the steps that update the attached files from `applied_digests` to `desired`. A file is edited incrementally if
-/// its old content is in `previous`, and replaced otherwise.
+/// its applied content is in `previous_files`, and replaced otherwise.
 pub(super) fn compare(
     builder: &mut PlanBuilder,
     applied_digests: &BTreeMap<String, Digest>,
-    previous: &[RenderedSpecFile],
+    previous_files: &[RenderedSpecFile],
     desired: &RenderedConfig,
 ) {
     for file in desired.spec_files() {
@@ -33,10 +33,10 @@ pub(super) fn compare(
         if applied_digest == Some(&file.digest()) {
             continue;
         }
-        let mut previous = previous
+        let mut same_name = previous_files
             .iter()
             .filter(|previous| previous.name() == file.name());
-        let previous = previous.find(|previous| Some(&previous.digest()) == applied_digest);
+        let previous = same_name.find(|previous| Some(&previous.digest()) == applied_digest);
         let edit = match previous {
             Some(previous) => PatternEdit::between(previous.text(), file.text(), usage),
             None => Some(PatternEdit::Replace(file.text().clone())),

@@ -11,9 +11,9 @@ use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backe
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
 /// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if HAProxy has to be
-/// queried.
+/// queried for a full plan.
 ///
-/// `map_ids` is needed only if the maps differ.
+/// `map_ids` holds the Runtime API ID of each map, by name. It is needed only if the maps differ.
 pub(crate) fn plan_incrementally(
     previous: &RenderedConfig,
     desired: &RenderedConfig,
@@ -37,22 +37,23 @@ pub(crate) fn plan_incrementally(
             });
         }
     }
-    let old = previous.backends().iter();
-    let mut old: BTreeMap<_, _> = old.map(|backend| (&*backend.name, backend)).collect();
-    for desired in desired.backends() {
-        match old.remove(&*desired.name) {
-            Some(previous) => compare(&mut builder, previous, desired)?,
-            None => backends::add(&mut builder, desired).ok()?,
+    let old_backends = previous.backends().iter();
+    let mut old_backends: BTreeMap<_, _> = old_backends.map(|backend| (&*backend.name, backend)).collect();
+    for desired_backend in desired.backends() {
+        match old_backends.remove(&*desired_backend.name) {
+            Some(previous_backend) => compare(&mut builder, previous_backend, desired_backend)?,
+            None => backends::add(&mut builder, desired_backend).ok()?,
         }
     }
     if previous.maps() != desired.maps() {
-        let running = previous.maps().iter().filter_map(|map| {
+        let running_maps = previous.maps().iter().filter_map(|map| {
             let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut builder, &running.collect(), desired, false).ok()?;
+        maps::compare(&mut builder, &running_maps.collect(), desired, false).ok()?;
     }
-    for (name, removed) in old {
+    // The backends that are left in `old_backends` are no longer desired.
+    for (name, removed) in old_backends {
         builder.remove_backend(name, removed.servers.iter().map(|server| &*server.name));
     }
     for (previous, desired) in previous.certificates().iter().zip(desired.certificates()) {
@@ -74,8 +75,8 @@ pub(crate) fn plan_incrementally(
     Some(builder.ordered().ok()?.into_plan(false))
 }
 
-/// Adds the steps for the servers of one backend by merging the two sorted lists. Returns `None` if a full plan is
-/// needed.
+/// Adds the steps for the servers of one backend by walking both server lists, which are sorted by name. Returns `None`
+/// if a full plan is needed.
 fn compare(
     builder: &mut PlanBuilder,
     previous: &RenderedBackend,
@@ -85,7 +86,7 @@ fn compare(
     if previous.backups != desired.backups || settings(previous) != settings(desired) {
         return None;
     }
-    let mut old = previous.servers.iter().peekable();
+    let mut old_servers = previous.servers.iter().peekable();
     let remove = |builder: &mut PlanBuilder, server: &RenderedServer| {
         builder
             .steps
@@ -94,13 +95,13 @@ fn compare(
     };
     for server in &desired.servers {
         // Fast path: rendering shares unchanged servers between configurations.
-        if old.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
+        if old_servers.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
             continue;
         }
-        while let Some(removed) = old.next_if(|old| old.name < server.name) {
+        while let Some(removed) = old_servers.next_if(|old| old.name < server.name) {
             remove(builder, removed)?;
         }
-        match old.next_if(|old| old.name == server.name) {
+        match old_servers.next_if(|old| old.name == server.name) {
             Some(existing) if existing == server => {}
             Some(existing) => compare_server(builder, existing, server)?,
             None => {
@@ -114,10 +115,10 @@ fn compare(
             }
         }
     }
-    old.try_for_each(|removed| remove(builder, removed))
+    old_servers.try_for_each(|removed| remove(builder, removed))
 }
 
-/// Adds the steps for a server that exists in both configurations.
+/// Adds the steps for a server that exists in both configurations. Returns `None` if a full plan is needed.
 fn compare_server(
     builder: &mut PlanBuilder,
     previous: &RenderedServer,
@@ -127,7 +128,7 @@ fn compare_server(
         && previous.check_options == desired.check_options
         && (previous.address, previous.port) == (desired.address, desired.port)
         && previous.check_port == desired.check_port;
-    // After an address change, the server's current health decides whether it must be marked up.
+    // After an address change, the server may have to be marked up, and only a query reveals whether it is down.
     if !is_same_endpoint || !desired.can_set_weight {
         return None;
     }

@@ -10,7 +10,7 @@ use crate::fixture::node;
 use crate::runtime::{AdminState, ServersState};
 use crate::sandbox::Sandbox;
 
-/// Servers by number, each with the last octet of its address, its weight, and whether it is draining.
+/// Generated servers by number. Server 3 is named `s3`.
 type Servers = BTreeMap<u8, (u8, u16, bool)>;
 
 fn rendered(servers: &Servers, balance: &str) -> RenderedConfig {

@@ -46,8 +46,9 @@ pub(super) fn compare(
     for server in desired.servers() {
         let target = ServerRef::for_server(server);
         let actual = running.server_limits.get(&target).copied();
-        let exists = || running.servers.get(&server.backend, &server.name).is_some();
-        if server.maxconn == actual || !exists() {
+        let is_running = || running.servers.get(&server.backend, &server.name).is_some();
+        // A server that is not running yet gets its limit from `add server`.
+        if server.maxconn == actual || !is_running() {
             continue;
         }
         if is_unchanged {

@@ -6,7 +6,8 @@ use super::step::MapRef;
 use super::{PlanBuilder, RunningMap, Step};
 use crate::render::{RenderedConfig, RenderedMap};
 
-/// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required.
+/// Adds the steps that reconcile the `running` maps with `desired`, or returns the reason why a reload is required. If
+/// the configuration `is_unchanged`, any difference is reported as drift.
 ///
 /// Maps are listed in dependency order: a host's paths are added before the host. Removals run in reverse order.
 pub(super) fn compare(
@@ -55,14 +56,14 @@ fn compare_entries(
     map: &RenderedMap,
     loaded: &RunningMap,
 ) {
-    let mut actual: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut loaded_values: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, value) in &loaded.entries {
-        actual.entry(key).or_default().push(value);
+        loaded_values.entry(key).or_default().push(value);
     }
     for (key, value) in &map.entries {
         let (map, owned_key) = (map_ref(map, loaded), key.clone());
         let owned_value = value.clone();
-        match actual.remove(key.as_str()).as_deref() {
+        match loaded_values.remove(key.as_str()).as_deref() {
             Some([only]) if only == value => {}
             Some([_]) => steps.push(Step::SetEntry {
                 map,
@@ -88,7 +89,7 @@ fn compare_entries(
             ]),
         }
     }
-    removals.extend(actual.into_keys().map(|key| Step::RemoveEntry {
+    removals.extend(loaded_values.into_keys().map(|key| Step::RemoveEntry {
         map: map_ref(map, loaded),
         key: key.to_owned(),
     }));

@@ -55,15 +55,15 @@ pub struct RuntimeState {
     pub frontends: Vec<RunningFrontend>,
     /// The `maxconn` of each server that has one. This is empty if the limits were not queried.
     pub server_limits: BTreeMap<ServerRef, u32>,
-    /// The global `maxconn`, if it was lowered at runtime.
+    /// The current global `maxconn`, if it was lowered at runtime.
     pub lowered_maxconn: Option<u64>,
     /// The servers whose weight the agent is ramping up.
     pub(crate) slow_starts: SlowStarts,
-    /// The SHA-1 fingerprint of each queried fleet certificate, by path, or `None` if the file is not loaded.
+    /// The SHA-1 fingerprint of each queried hafleet-managed certificate, by path, or `None` if it is not loaded.
     pub certificates: BTreeMap<String, Option<String>>,
     /// The certificate lists that can be changed at runtime, by bind name.
     pub certificate_lists: BTreeMap<String, RunningCrtList>,
-    /// The attached files of the configuration last applied, if they are still in memory.
+    /// The files attached to the spec that was last applied. Empty if the agent no longer has them in memory.
     pub(crate) attached_files: Vec<RenderedSpecFile>,
 }
 
@@ -90,7 +90,7 @@ impl RuntimeState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrontendState {
-    /// Accepting connections, or full. Being full is not drift.
+    /// Accepting connections, or at its `maxconn`. Reaching that limit is not drift.
     Open,
     /// Paused with `disable frontend`.
     Paused,
@@ -227,9 +227,9 @@ impl PlanBuilder {
 
     /// Builds the plan. `is_unchanged` means that the desired configuration equals the applied one.
     fn into_plan(self, is_unchanged: bool) -> Plan {
-        let is_server =
+        let adds_or_removes_server =
             |step: &&Step| matches!(step, Step::AddServer { .. } | Step::RemoveServer(_));
-        let servers = self.steps.iter().filter(is_server).count();
+        let servers = self.steps.iter().filter(adds_or_removes_server).count();
         if servers > MAX_RUNTIME_SERVER_CHANGES {
             let reason =
                 format!("{servers} servers are added or removed, which is faster with a reload");
@@ -248,7 +248,8 @@ impl PlanBuilder {
                 "HAProxy is already in the desired state".to_owned(),
             ),
             (steps, _) => {
-                // An override can require steps without changing the configuration, and is not drift.
+                // A new override, such as a drain, also produces steps for an unchanged configuration, but is not
+                // drift.
                 let is_drift = is_unchanged && !self.drift.is_empty();
                 (ApplyMethod::Runtime, summarize(steps, is_drift))
             }

@@ -15,8 +15,9 @@ fn rendered(servers: &str) -> RenderedConfig {
 const VERSION_2_6: Version = DYNAMIC_SERVERS;
 const SERVER_A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
 
-/// Returns the state of a process that was started with `servers` and reports `rows` in `show servers state`. After the
-/// address, a row has the operational state (0 down, 2 up), the admin state (0 ready, 1 maint, 8 drain) and the weight.
+/// Returns the state of a process that was started with `servers` and reports `rows` in `show servers state`. A row has
+/// the backend's ID and name, the server's ID, name and address, the operational state (0 down, 2 up), the admin state
+/// (0 ready, 1 maint, 8 drain), the weight, the FQDN (`-` for none), the port and optionally the check state.
 fn running(servers: &str, rows: &[&str]) -> RuntimeState {
     let previous = rendered(servers);
     let header = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_fqdn srv_port srv_check_state\n";
@@ -133,18 +134,19 @@ fn servers_are_added_and_removed_at_runtime() {
         result.steps,
         [Step::RemoveServer(ServerRef::new("app", "b"))]
     );
-    let old = RuntimeState {
+    let old_haproxy = RuntimeState {
         version: Version::OLDEST,
         ..running(SERVER_A, &rows)
     };
     assert_eq!(
-        plan(Some(&old), &rendered(&two_servers)).change,
+        plan(Some(&old_haproxy), &rendered(&two_servers)).change,
         ApplyMethod::Reload
     );
 }
 
 #[test]
 fn drift_is_reverted_and_reported() {
+    // The rows that HAProxy reports, and a fragment of the expected drift message.
     let cases = [
         (
             &["1 app 1 a 192.0.2.1 0 1 10 - 80 0"][..],
@@ -207,25 +209,25 @@ fn rendered_with_check(check: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-/// Returns the state of a process that was started with `loaded` and then updated to `current`. `bits` is its server's
-/// `srv_check_state`: 0 without a check, 2 if the check is disabled, and 6 if it is enabled.
-fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, bits: u8) -> RuntimeState {
+/// Returns the state of a process that was started with `loaded` and then updated to `current`. Its server reports
+/// `check_state`.
+fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, check_state: u8) -> RuntimeState {
     RuntimeState {
         applied: Some(AppliedConfig::new(loaded).updated_to(current).into()),
         ..running(
             SERVER_A,
-            &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {bits}")],
+            &[&format!("1 app 1 a 192.0.2.1 2 0 10 - 80 {check_state}")],
         )
     }
 }
 
 #[test]
 fn loaded_checks_are_toggled_at_runtime() {
-    let (off, on) = (
+    let (unchecked, checked) = (
         rendered_with_check(""),
         rendered_with_check(", health_check: {type: http}"),
     );
-    let other = rendered_with_check(", health_check: {type: http, path: /x}");
+    let other_check = rendered_with_check(", health_check: {type: http, path: /x}");
     let outcome = |running: &RuntimeState, desired: &RenderedConfig| {
         let result = plan(Some(running), desired);
         assert_eq!(result.drift, [""; 0]);
@@ -238,22 +240,22 @@ fn loaded_checks_are_toggled_at_runtime() {
     let disable = "disable health check of app/a";
     let enable = "enable health check of app/a";
     let unloaded = "HAProxy has not loaded the health check of";
-    assert_eq!(outcome(&running_with_check(&on, &on, 6), &off), disable);
-    assert_eq!(outcome(&running_with_check(&on, &off, 2), &off), "");
-    assert_eq!(outcome(&running_with_check(&on, &off, 2), &on), enable);
-    assert!(outcome(&running_with_check(&on, &off, 2), &other).contains(unloaded));
-    assert!(outcome(&running_with_check(&on, &on, 6), &other).contains(unloaded));
-    assert!(outcome(&running_with_check(&off, &off, 0), &on).contains(unloaded));
+    assert_eq!(outcome(&running_with_check(&checked, &checked, 6), &unchecked), disable);
+    assert_eq!(outcome(&running_with_check(&checked, &unchecked, 2), &unchecked), "");
+    assert_eq!(outcome(&running_with_check(&checked, &unchecked, 2), &checked), enable);
+    assert!(outcome(&running_with_check(&checked, &unchecked, 2), &other_check).contains(unloaded));
+    assert!(outcome(&running_with_check(&checked, &checked, 6), &other_check).contains(unloaded));
+    assert!(outcome(&running_with_check(&unchecked, &unchecked, 0), &checked).contains(unloaded));
     // The server was added while checks were disabled.
-    assert!(outcome(&running_with_check(&on, &off, 0), &on).contains(unloaded));
+    assert!(outcome(&running_with_check(&checked, &unchecked, 0), &checked).contains(unloaded));
 }
 
 #[test]
 fn unchecked_server_is_marked_up() {
-    let off = rendered_with_check("");
-    let mut down = running_with_check(&off, &off, 0);
+    let unchecked = rendered_with_check("");
+    let mut down = running_with_check(&unchecked, &unchecked, 0);
     down.servers = running(SERVER_A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
-    let result = plan(Some(&down), &off);
+    let result = plan(Some(&down), &unchecked);
     assert_eq!(result.steps[0].to_string(), "mark app/a as up");
     assert!(
         result.drift[0].contains("marked down"),
@@ -315,8 +317,8 @@ fn other_changes_reload_with_a_reason() {
     let expected = "settings of app/a other than address, weight and maxconn changed; renaming the server would avoid the reload";
     assert_eq!(result.reason, expected);
 
-    let local = format!("{SERVER_A}, {{name: b, address: /run/app.sock}}");
-    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&local));
+    let with_unix_server = format!("{SERVER_A}, {{name: b, address: /run/app.sock}}");
+    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&with_unix_server));
     assert_eq!(result.reason, "backend app changed");
 
     let unknown = RuntimeState {
@@ -369,6 +371,7 @@ fn loaded_certificate_is_replaced_at_runtime() {
     let previous = with_certificate("one", "aa");
     let same = plan(Some(&serving(&previous, Some(Some("AA")))), &previous);
     assert_eq!(same.change, ApplyMethod::Nothing, "{same:?}");
+    // A description, the desired configuration, and the fingerprint that HAProxy reports.
     let cases = [
         (
             "new certificate",
@@ -407,10 +410,10 @@ fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     rendered
 }
 
-/// Plans the change from `previous` to `desired`. `bits` is the `srv_admin_state` of the servers `a` and `b`: 0 for
-/// ready, 8 for drain, and 5 for maintenance because of `disabled`.
-fn plan_raw_servers(previous: &RenderedConfig, bits: [u32; 2], desired: &RenderedConfig) -> Plan {
-    let [a, b] = bits;
+/// Plans the change from `previous` to `desired`, with `admin_states` as the reported states of the servers `a` and
+/// `b`.
+fn plan_raw_servers(previous: &RenderedConfig, admin_states: [u32; 2], desired: &RenderedConfig) -> Plan {
+    let [a, b] = admin_states;
     let rows = [
         format!("1 app 1 a 192.0.2.1 2 {a} 1 - 80"),
         format!("1 app 2 b 192.0.2.2 0 {b} 1 - 80"),
@@ -424,11 +427,12 @@ fn plan_raw_servers(previous: &RenderedConfig, bits: [u32; 2], desired: &Rendere
 
 #[test]
 fn raw_server_overrides_apply_and_revert_at_runtime() {
-    let (none, drained) = (raw_config(&[]), raw_config(&[("a", AdminState::Drain)]));
+    let (no_override, drained) = (raw_config(&[]), raw_config(&[("a", AdminState::Drain)]));
     let maint = raw_config(&[("a", AdminState::Maint)]);
+    // The applied configuration, the reported states, the desired configuration, and the expected commands.
     let cases = [
         (
-            &none,
+            &no_override,
             [0, 5],
             &drained,
             vec!["set server app/a state drain"],
@@ -437,7 +441,7 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
         (
             &drained,
             [8, 5],
-            &none,
+            &no_override,
             vec!["set server app/a state ready"],
         ),
         (
@@ -447,10 +451,10 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
             vec!["set server app/a state maint"],
         ),
         // Without an override, external changes to a raw server are left alone.
-        (&none, [8, 0], &none, vec![]),
+        (&no_override, [8, 0], &no_override, vec![]),
     ];
-    for (previous, bits, desired, commands) in cases {
-        let result = plan_raw_servers(previous, bits, desired);
+    for (previous, admin_states, desired, commands) in cases {
+        let result = plan_raw_servers(previous, admin_states, desired);
         let steps = result.steps.iter().map(|step| step.command().unwrap());
         let steps: Vec<_> = steps.map(|command| command.to_string()).collect();
         assert_eq!(steps, commands, "{result:#?}");

@@ -1,4 +1,5 @@
 //! Plans runtime changes to raw servers, which are defined in HAProxy configuration text instead of the spec's fields.
+//! A [`TextServer`] is such a server's parsed line, and `desired.raw_servers()` holds its override.
 //!
 //! Only lines that were changed, added or removed since the last apply produce steps. External runtime changes to these
 //! servers are not treated as drift.
@@ -16,49 +17,49 @@ pub(super) fn compare(
     desired: &RenderedConfig,
 ) -> Result<(), String> {
     let is_unchanged = desired.digest() == applied.digest;
-    for (name, backend) in desired.text_backends() {
-        let previous = match applied.text.get(name) {
+    for (backend_name, backend) in desired.text_backends() {
+        let previous_servers = match applied.text.get(backend_name) {
             Some(previous) => &previous.servers,
             // An older agent did not record raw servers.
             None if is_unchanged => continue,
-            None => return Err(format!("the running servers of {name} are unknown")),
+            None => return Err(format!("the running servers of {backend_name} are unknown")),
         };
         for (server_name, server) in &backend.servers {
-            let target = ServerRef::new(name, server_name);
+            let target = ServerRef::new(backend_name, server_name);
             let raw_server = || {
-                let mut raw_server = desired.raw_servers().iter();
-                raw_server.find(|raw_server| {
-                    (&raw_server.backend, &raw_server.name) == (name, server_name)
+                let mut raw_servers = desired.raw_servers().iter();
+                raw_servers.find(|raw_server| {
+                    (&raw_server.backend, &raw_server.name) == (backend_name, server_name)
                 })
             };
-            match previous.get(server_name) {
+            match previous_servers.get(server_name) {
                 Some(previous) if previous == server => {}
                 Some(previous) => {
                     compare_server(builder, backend, target.clone(), previous, server)?;
                     // An override takes precedence over `disabled`.
                     let has_override = raw_server().is_some_and(|raw_server| {
-                        let previous = applied.raw_server_override(raw_server);
-                        raw_server.admin_override.or(previous).is_some()
+                        let previous_override = applied.raw_server_override(raw_server);
+                        raw_server.admin_override.or(previous_override).is_some()
                     });
                     if previous.is_disabled != server.is_disabled && !has_override {
                         let state = configured_state(server);
                         builder.steps.push(Step::SetState { target, state });
                     }
                 }
-                None if running.servers.get(name, server_name).is_some() => {
+                None if running.servers.get(backend_name, server_name).is_some() => {
                     return Err(format!("server {target} already exists"));
                 }
                 None => {
-                    let requested = raw_server().and_then(|raw_server| raw_server.admin_override);
-                    add(builder, running, backend, target, (server, requested))?;
+                    let admin_override = raw_server().and_then(|raw_server| raw_server.admin_override);
+                    add(builder, running, backend, target, (server, admin_override))?;
                 }
             }
         }
-        let is_removed = |server: &str| {
-            let target = ServerRef::new(name, server).to_string();
-            previous.contains_key(server) || applied.leaving.contains(&target)
+        let was_applied = |server: &str| {
+            let target = ServerRef::new(backend_name, server).to_string();
+            previous_servers.contains_key(server) || applied.leaving.contains(&target)
         };
-        remove(builder, running, (name, backend), is_removed)?;
+        remove(builder, running, (backend_name, backend), was_applied)?;
     }
     Ok(())
 }
@@ -117,14 +118,14 @@ fn add(
 fn remove(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
-    (name, backend): (&str, &TextBackend),
-    is_removed: impl Fn(&str) -> bool,
+    (backend_name, backend): (&str, &TextBackend),
+    was_applied: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
-    for state in running.servers.in_backend(name) {
-        if backend.servers.contains_key(&state.name) || !is_removed(&state.name) {
+    for state in running.servers.in_backend(backend_name) {
+        if backend.servers.contains_key(&state.name) || !was_applied(&state.name) {
             continue;
         }
-        let target = ServerRef::new(name, &state.name);
+        let target = ServerRef::new(backend_name, &state.name);
         if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
             return Err(format!("server {target} cannot be removed at runtime"));
         }

@@ -22,12 +22,12 @@ pub(super) fn compare(
         let forms = applied.servers.forms(&backend.name);
         let checks = HealthChecks::for_backend(applied, backend)?;
         for server in &backend.servers {
-            let form = forms.get(&*server.name).copied();
+            let applied_form = forms.get(&*server.name).copied();
             match running.servers.get(&server.backend, &server.name) {
-                None => add(builder, running, server, form.is_some())?,
-                // An older agent may have recorded the same form in a different spelling.
+                None => add(builder, running, server, applied_form.is_some())?,
+                // An unchanged configuration needs no form comparison: an older agent may have spelled it differently.
                 Some(state)
-                    if form == Some(&*server.fixed_options) || (is_unchanged && form.is_some()) =>
+                    if applied_form == Some(&*server.fixed_options) || (is_unchanged && applied_form.is_some()) =>
                 {
                     let history = ServerHistory {
                         is_unchanged,
@@ -37,7 +37,7 @@ pub(super) fn compare(
                     compare_server(builder, server, state, history);
                     checks.compare(builder, server, state)?;
                 }
-                Some(_) if form.is_some() => {
+                Some(_) if applied_form.is_some() => {
                     let hint = match server.is_dynamic && running.version >= DYNAMIC_SERVERS {
                         true => "; renaming the server would avoid the reload",
                         false => "",
@@ -64,7 +64,8 @@ pub(super) fn compare(
     Ok(())
 }
 
-/// Returns a reload reason unless the backup servers end up in the desired order. New ones are appended in name order.
+/// Returns a reload reason unless runtime changes leave the backup servers in the desired order. HAProxy appends each
+/// added server, and the plan adds them in name order.
 fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Result<(), String> {
     let Some(applied) = &applied.backups else {
         // An older agent did not record the order.
@@ -72,10 +73,10 @@ fn check_backup_order(applied: &AppliedConfig, desired: &RenderedBackend) -> Res
     };
     let applied = applied.get(&desired.name).map_or(&[][..], Vec::as_slice);
     let retained = applied.iter().filter(|name| desired.backups.contains(name));
-    let mut new: Vec<_> = desired.backups.iter().collect();
-    new.retain(|name| !applied.contains(name));
-    new.sort_unstable();
-    match retained.chain(new).eq(&desired.backups) {
+    let mut added: Vec<_> = desired.backups.iter().collect();
+    added.retain(|name| !applied.contains(name));
+    added.sort_unstable();
+    match retained.chain(added).eq(&desired.backups) {
         true => Ok(()),
         false => Err(format!(
             "the order of the backup servers of {} changed",
@@ -92,14 +93,14 @@ fn compare_raw_override(
     applied: &AppliedConfig,
     server: &RawServer,
 ) {
-    let previous = applied.raw_server_override(server);
+    let previous_override = applied.raw_server_override(server);
     // The server or its backend may be inside an `.if` block whose condition is false on this node.
     let state = running.servers.get(&server.backend, &server.name);
     let (Some(state), Some(desired)) = (
         state,
         server
             .admin_override
-            .or(previous.map(|_| server.configured_state)),
+            .or(previous_override.map(|_| server.configured_state)),
     ) else {
         return;
     };
@@ -109,7 +110,7 @@ fn compare_raw_override(
     }
     let target = ServerRef::new(&server.backend, &server.name);
     // If the override has not changed, the difference is drift.
-    if previous == server.admin_override {
+    if previous_override == server.admin_override {
         let actual = actual.as_str();
         builder.drift.push(format!("{target} is in state {actual}"));
     }
@@ -210,7 +211,7 @@ fn compare_server(
     }
 }
 
-/// Removes servers that are not in the spec, provided that the spec defines all servers of the backend.
+/// Removes running servers that are not in the spec. Does nothing unless the backend's servers can change at runtime.
 fn remove(
     builder: &mut PlanBuilder,
     running: &RuntimeState,

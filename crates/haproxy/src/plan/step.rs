@@ -46,8 +46,8 @@ impl MapRef {
         format!("#{}", self.id)
     }
 
-    /// Classifies the map's entries by the last component of its name. The frontend name may contain dots, but that
-    /// component does not.
+    /// Returns the map's category for a plan's reason, based on the part of its name after the last dot (`web.paths`).
+    /// The frontend name may contain dots, but that part does not.
     fn subject(&self) -> &'static str {
         let purpose = self.name.rsplit('.').next().unwrap_or_default();
         match purpose.split(':').next().unwrap_or_default() {
@@ -131,7 +131,6 @@ pub enum Step {
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
     ReplaceMap {
         map: MapRef,
-        /// The complete new content.
         entries: Vec<MapEntry>,
     },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
@@ -228,7 +227,7 @@ impl Step {
                 Command::new(&["del", "map", &map.command_arg(), key])
             }
             Self::ReplaceMap { map, .. } => Command::new(&["prepare", "map", &map.command_arg()]),
-            // The edit starts by looking up the file's ID.
+            // An edit takes several commands. The first one looks up the file's ID.
             Self::EditFile { .. } => Ok(Command::from_static("show map")),
             Self::EnableFrontend { frontend } => Command::new(&["enable", "frontend", frontend]),
             Self::SetFrontendMaxconn { frontend, maxconn } => {
@@ -258,8 +257,8 @@ impl Step {
         }
     }
 
-    /// Returns whether the step has taken effect by the time HAProxy confirms it. Address changes, for example, are
-    /// asynchronous since 2.9.
+    /// Returns whether the step has taken effect by the time HAProxy confirms it. Other steps must be polled for:
+    /// address changes, for example, are asynchronous since HAProxy 2.9.
     pub(crate) fn is_immediate(&self) -> bool {
         matches!(
             self,

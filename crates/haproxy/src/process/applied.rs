@@ -18,16 +18,14 @@ use crate::runtime::AdminState;
 /// The last applied configuration, as stored in `applied.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedState {
-    /// The file format version.
     pub(crate) version: u32,
     pub(crate) revision: Revision,
-    /// The configuration that the process runs.
+    /// The configuration that the process runs. The field names of this struct are fixed by the file format.
     pub(crate) known: Arc<AppliedConfig>,
-    /// The digest of the whole file, with its prelude.
+    /// The digest of the whole `haproxy.cfg`, including the prelude that the agent prepends.
     pub(crate) file_digest: Digest,
     /// Incremented each time a process is started.
     pub(crate) generation: u64,
-    /// The process's runtime socket.
     pub(crate) socket: PathBuf,
     pub(crate) process: ProcessId,
     /// The version of the HAProxy that was started.
@@ -38,7 +36,7 @@ pub(crate) struct AppliedState {
     /// record them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) sockets: Option<Vec<ListeningSocket>>,
-    /// The parts of the configuration that were omitted at startup, each as one line with the reason.
+    /// The parts of the configuration that were omitted at startup, each described in one line with the reason.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) left_out: Vec<String>,
     /// The servers that were taken out of service outside hafleet, by `BACKEND/SERVER`.
@@ -111,7 +109,7 @@ pub(crate) fn find_managed(files: &Files) -> Vec<ManagedProcess> {
     processes
 }
 
-/// Returns the configuration and PID file of a process started by any agent, or `None` for other processes.
+/// Returns the paths of the configuration and the PID file if an agent started `process`, or `None` otherwise.
 pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)> {
     let arguments = process.command_line();
     let [
@@ -130,7 +128,7 @@ pub(crate) fn agent_start_paths(process: ProcessId) -> Option<(PathBuf, PathBuf)
     is_agent_command.then(|| (config.into(), pid_file.into()))
 }
 
-/// Returns whether `process` is in this process's PID namespace. A process that cannot be inspected is assumed to be.
+/// Returns whether `process` is in hafleet's PID namespace. A process that cannot be inspected is assumed to be in it.
 pub(crate) fn shares_pid_namespace(process: ProcessId) -> bool {
     let own_namespace = fs::read_link("/proc/self/ns/pid");
     let other_namespace = fs::read_link(format!("/proc/{}/ns/pid", process.pid));

@@ -107,7 +107,7 @@ impl ProcessId {
         self.is_alive().then_some(uid)
     }
 
-    /// Returns whether the process was started as `path` in this mount namespace.
+    /// Returns whether the process has `path` as its `argv[0]` and is in hafleet's mount namespace.
     pub(crate) fn was_started_as(self, path: &Path) -> bool {
         let arguments = self.command_line();
         arguments
@@ -141,7 +141,6 @@ impl ProcessId {
     }
 }
 
-/// Returns all running processes.
 pub(crate) fn all() -> impl Iterator<Item = ProcessId> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -175,7 +174,7 @@ impl Stat {
         // The command name may contain any character, including `)`.
         let (_, fields) = text.rsplit_once(") ")?;
         let mut fields = fields.split_whitespace();
-        // These are fields 3, 4, 6, 20 and 22.
+        // In proc(5), these are fields 3, 4, 6, 20 and 22. `nth` skips the fields in between.
         Some(Self {
             state: fields.next()?.chars().next()?,
             parent: fields.next()?.parse().ok()?,
@@ -202,8 +201,8 @@ pub(crate) fn adopt_daemons() {
     }
 }
 
-/// Reaps the adopted daemons and their descendants that have exited, other than `except`. Children in this process's
-/// own session are skipped, because they are commands that other code waits for.
+/// Reaps the adopted daemons and their descendants that have exited, other than `except`. Children in the agent's own
+/// session are skipped, because they are commands that other code waits for.
 pub(crate) fn reap_daemons(except: Option<ProcessId>) {
     let Some(own_stat) = Stat::read(std::process::id()) else {
         return;
@@ -286,17 +285,17 @@ mod tests {
     fn stopped_process_is_detected() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let process = ProcessId::of(child.id()).unwrap();
-        let wait_until_stopped_is = |stopped| {
+        let wait_for_state = |expect_stopped| {
             (0..500).any(|_| {
                 std::thread::sleep(std::time::Duration::from_millis(10));
-                process.is_stopped() == stopped
+                process.is_stopped() == expect_stopped
             })
         };
         assert!(!process.is_stopped());
         assert!(process.signal(Signal::STOP).unwrap());
-        assert!(wait_until_stopped_is(true));
+        assert!(wait_for_state(true));
         assert!(process.signal(Signal::CONT).unwrap());
-        assert!(wait_until_stopped_is(false));
+        assert!(wait_for_state(false));
         child.kill().unwrap();
         child.wait().unwrap();
     }

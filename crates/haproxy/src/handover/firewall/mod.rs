@@ -43,7 +43,6 @@ pub enum FirewallChoice {
     IptablesLegacy,
     /// `iptables-nft` and `ip6tables-nft`.
     IptablesNft,
-    /// `nft`.
     Nft,
 }
 
@@ -80,7 +79,7 @@ impl FirewallChoice {
         }
     }
 
-    /// Returns a missing program of the first candidate, unless some candidate is fully installed.
+    /// Returns a program that the preferred firewall lacks, or `None` if any candidate firewall is fully installed.
     pub(crate) fn missing_program(self) -> Option<&'static str> {
         let mut missing = self.candidates().iter().map(|candidate| {
             let is_installed = |name: &&str| search_paths(name).iter().any(|path| path.is_file());
@@ -138,7 +137,7 @@ pub(crate) fn chain_name(node: &NodeId) -> String {
     format!("HAFLEET-{}", &fingerprint(node)[..12])
 }
 
-/// Returns the first NFQUEUE number that the node tries, in a range that other programs rarely use.
+/// Derives the first NFQUEUE number to try from the hash in `chain`, in a range that other programs rarely use.
 pub(crate) fn first_queue(chain: &str) -> u16 {
     let digits = chain.rsplit('-').next().and_then(|text| text.get(..3));
     let number = digits.and_then(|text| u16::from_str_radix(text, 16).ok());
@@ -188,11 +187,11 @@ impl Firewall {
         }
     }
 
-    /// Removes the node's rules from the firewall `kind`, including those of earlier runs, and returns whether none are
-    /// left.
+    /// Removes the node's rules from the firewall `kind`, including those of earlier agent runs, and returns whether
+    /// none are left.
     ///
-    /// Missing rules are not an error. Rules that remain, for example while another program holds the lock, are unarmed
-    /// and block nothing.
+    /// Missing rules are not an error. Rules that remain, for example while another program holds the xtables lock, are
+    /// unarmed and block nothing.
     pub(crate) async fn remove(kind: FirewallChoice, chain: &str) -> bool {
         match kind {
             FirewallChoice::Nft => NftTable::remove(chain).await,

@@ -1,5 +1,5 @@
-//! The nftables implementation. Rules match while their port is in a set whose elements have a timeout (nft(8),
-//! "Sets").
+//! The nftables firewall. A rule matches only while its port is in the set `armed`, whose elements the kernel expires
+//! (nft(8), "Sets"). To *arm* the rules is to add the ports to that set.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

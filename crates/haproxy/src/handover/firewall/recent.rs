@@ -1,5 +1,6 @@
-//! The iptables implementation. Rules match while the kernel's `recent` list has a fresh entry (iptables-extensions(8),
-//! `recent`). Arming is a single write to `/proc/net/xt_recent`, which takes microseconds.
+//! The iptables firewall. Rules match only while a list of the `recent` module has a fresh entry
+//! (iptables-extensions(8)). *Arming* the rules adds that entry with one write to `/proc/net/xt_recent`, which takes
+//! microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -20,6 +21,7 @@ pub(crate) struct RecentRules {
     families: Vec<Family>,
 }
 
+/// The iptables program and list settings of one address family, IPv4 or IPv6.
 #[derive(Debug, Clone, Copy)]
 struct Family {
     program: &'static str,
@@ -54,8 +56,8 @@ impl RecentRules {
     ) -> Result<Self, FirewallError> {
         if !Self::remove(programs, chain).await {
             // `remove` does not report why it failed. This call fails for the same reason, with iptables' own message.
-            let [first, _] = both_families(programs);
-            first.run(&["-N", chain]).await?;
+            let [ipv4, _] = both_families(programs);
+            ipv4.run(&["-N", chain]).await?;
         }
         let mut families = Vec::new();
         for family in both_families(programs) {
@@ -105,7 +107,7 @@ impl RecentRules {
     }
 
     pub(super) fn disarm(&self) -> Result<(), FirewallError> {
-        // Writing `/` empties a list.
+        // Writing `/` empties a list, whereas `+ADDRESS` adds an entry.
         self.write_lists(|_| "/\n".to_owned())
     }
 
@@ -139,9 +141,9 @@ impl Family {
         PathBuf::from("/proc/net/xt_recent").join(self.list_name(chain))
     }
 
-    /// Returns the address and port that a rule of this family must match to cover `socket`, or `None` if the socket
-    /// belongs to the other family. A wildcard IPv6 socket gets rules in both families: it accepts IPv4 by default, and
-    /// a superfluous rule is harmless.
+    /// Returns the address (`None` for any) and port that a rule of this family must match to cover `socket`, or `None`
+    /// if the socket belongs to the other family. A wildcard IPv6 socket gets rules in both families: it accepts IPv4
+    /// by default, and a superfluous rule is harmless.
     fn destination(self, socket: SocketAddr) -> Option<(Option<IpAddr>, u16)> {
         let address = socket.ip();
         let is_wildcard = address.is_unspecified();
@@ -204,8 +206,8 @@ impl Family {
     }
 }
 
-/// Returns whether the error means that the rule or chain does not exist. Exit status 3 and above means that iptables
-/// could not check. A program that is not installed cannot have left rules.
+/// Returns whether the error means that the rule or chain does not exist, which iptables reports with exit status 1 or 2.
+/// A higher status means that it could not check. A program that is not installed cannot have left rules.
 fn is_not_found(error: &FirewallError) -> bool {
     match error {
         FirewallError::Failed { status, .. } => matches!(status, Some(1 | 2)),
