@@ -167,7 +167,7 @@ fn crl_is_installed_only_if_signed_and_newer() {
     assert_eq!(
         local.add_crl(first.as_bytes()),
         Ok(false),
-        "a duplicate CRL"
+        "a duplicate CRL must be ignored"
     );
     let previous = local.revocations().lists().next().unwrap().clone();
     let second = sign_crl(&shop, Some(&previous), &[lb3.certificate_details().serial]);
@@ -257,7 +257,7 @@ async fn stream_of_a_user_closes_when_the_certificate_expires() {
     assert!(closed.expect("the stream is still open").is_err());
     assert!(
         request_succeeds(&mut streams[1].0).await,
-        "nodes stay connected"
+        "a node must stay connected after its certificate expires"
     );
 }
 
