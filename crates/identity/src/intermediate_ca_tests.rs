@@ -1,4 +1,5 @@
-//! Tests of per-node intermediate CAs.
+//! Tests of per-node intermediate CAs, which may certify nodes but not users. `shop` is the fleet's root CA, `ada` is
+//! an admin user, and lb9 is a joining node whose certificate lb1's intermediate CA signs.
 
 use super::*;
 use crate::credentials::{Credentials, IdentityFiles};
@@ -61,6 +62,7 @@ async fn node_certified_by_intermediate_ca_is_accepted() {
         lb9_request().addresses
     );
 
+    // The new node can act both as a TLS client and as a TLS server.
     for (client, server) in [
         (&joined, &issue(&shop, node("lb1"))),
         (&issue(&shop, ada()), &joined),
@@ -105,7 +107,7 @@ async fn revoking_intermediate_ca_revokes_its_nodes() {
 async fn user_certificate_from_per_node_ca_is_rejected() {
     let shop = root_ca("shop");
     let intermediate = intermediate_ca(&shop);
-    // Sign directly with the CA's key, as an attacker could, to bypass the check in `sign_csr`.
+    // Sign directly with the CA's key, as an attacker could, because `sign_csr` refuses to certify users.
     let key = KeyPair::generate().unwrap();
     let params = leaf_params(shop.fleet(), &IssueRequest::new(ada()), SystemTime::now()).unwrap();
     let signer =
@@ -149,19 +151,20 @@ fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
     let chain = intermediate.sign_csr(key.csr(), &long_lived, now).unwrap();
     let details = certificate::parse_pem(&chain).unwrap();
     assert!(details.not_after <= intermediate.details().not_after);
-    // A user certificate, a request after the CA's 90 days, and two malformed CSRs.
-    for (csr, request, at) in [
+    // Rejected: a request for a user, a request after the CA expired (90 days), and two malformed CSRs.
+    for (csr, request, signing_time) in [
         (key.csr(), IssueRequest::new(ada()), now),
         (key.csr(), lb9_request(), now + 100 * DAY),
         (b"nonsense", lb9_request(), now),
         (&key.csr()[1..], lb9_request(), now),
     ] {
-        let result = intermediate.sign_csr(csr, &request, at);
+        let result = intermediate.sign_csr(csr, &request, signing_time);
         assert!(
             matches!(result, Err(CaError::BadRequest { .. })),
             "{result:?}"
         );
     }
+    // The last byte of a CSR belongs to its signature.
     let mut forged = key.csr().to_vec();
     *forged.last_mut().unwrap() ^= 1;
     assert!(intermediate.sign_csr(&forged, &lb9_request(), now).is_err());

@@ -1,7 +1,7 @@
 //! TLS for the join port, where only the server presents a certificate because a joining node has none yet.
 //!
-//! The join token contains the digest of the root CA certificate. The server appends its root CAs to its certificate
-//! chain, and the client trusts the one with that digest. The port serves only the join service.
+//! The client has no `ca.pem` either, but its join token contains the digest of the root CA certificate. The server
+//! appends its root CAs to its chain, and the client trusts the one with that digest. Only the join service is served.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -33,7 +33,6 @@ use crate::verify::{TlsRejection, algorithms, signature_checks, to_tls_error};
 /// Join clients are unauthenticated, so these limits bound the memory that they can use.
 const MAX_CONNECTIONS: usize = 512;
 const MAX_CONNECTIONS_PER_ADDRESS: usize = 64;
-/// The maximum total lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An unauthenticated client of the join port, stored in each request's extensions.
@@ -65,7 +64,7 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
-                    // The byte count is never reached, so the deadline applies to the whole connection.
+                    // No client sends `usize::MAX` bytes, so the deadline is never lifted and closes the connection.
                     .with_read_deadline(CONNECTION_TIMEOUT, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }
@@ -122,7 +121,7 @@ pub async fn join_channel(token: &JoinToken, target: &str) -> Result<Channel, Co
     Ok(dialer.connect().await?.channel)
 }
 
-/// Accepts any node of `fleet` whose chain includes, and leads to, the root CA with the pinned digest.
+/// Accepts any node of `fleet` that presents the root CA with the pinned digest and has a valid chain to that CA.
 #[derive(Debug)]
 struct PinnedCaVerifier {
     fleet: FleetName,

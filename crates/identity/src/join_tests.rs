@@ -47,6 +47,7 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
     let valid_token = token("shop", &shop, address);
     assert_eq!(server.root_ca_digest(), Some(valid_token.root_ca_digest));
     join_channel(&valid_token, &target).await.unwrap();
+    // The first token pins another root CA with the same fleet name. The second names another fleet.
     for (foreign_token, expected) in [
         (
             token("shop", &root_ca("shop"), address),
@@ -71,6 +72,7 @@ async fn server_must_match_the_tokens_ca_and_fleet() {
 async fn one_address_cannot_exhaust_the_join_port() {
     let shop = root_ca("shop");
     let (address, task) = serve(&issue(&shop, node("lb1"))).await;
+    // Open idle connections from 127.0.0.2. A client at 127.0.0.1 must still be able to join.
     let mut idle_connections = Vec::new();
     for _ in 0..MAX_CONNECTIONS {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();

@@ -1,4 +1,5 @@
-//! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share.
+//! The mutable state behind [`crate::Credentials`], which all of its listeners and connections share. It is *live* in
+//! that a renewal or a new certificate revocation list (CRL) takes effect without a restart.
 
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -30,8 +31,10 @@ use crate::verify::{TlsRejection, to_tls_error};
 #[derive(Debug)]
 pub(crate) struct KeyMaterial {
     pub(crate) details: CertificateDetails,
+    /// `root_cas` in the form that rustls uses for verification.
     pub(crate) root_cas: Vec<CertificateDer<'static>>,
     pub(crate) roots: Arc<RootCertStore>,
+    /// The local certificate chain and its private key.
     pub(crate) certified: Arc<CertifiedKey>,
     /// Verifies a client certificate's chain, validity period and key usage against the root CAs only.
     pub(crate) verifier: Arc<dyn ClientCertVerifier>,
@@ -49,7 +52,7 @@ pub(crate) struct LiveCredentials {
 struct State {
     material: Arc<KeyMaterial>,
     revocations: Arc<Revocations>,
-    /// Candidate fleet-wide intermediate CAs from outside the local chain. They are not necessarily trusted.
+    /// Certificates that claim to be fleet-wide intermediate CAs. [`TrustStore::new`] decides which ones to trust.
     intermediates: Vec<CertificateDer<'static>>,
     /// The trust anchors derived from the other fields.
     trust: Arc<TrustStore>,
@@ -127,7 +130,7 @@ impl LiveCredentials {
         true
     }
 
-    /// Treats each of `nodes` as revoked, with the given time as its cutoff.
+    /// Revokes the certificates of removed `nodes`. Each time is a cutoff, as defined in [`crate::revocation`].
     pub(crate) fn set_removed_nodes(&self, nodes: BTreeMap<NodeId, Timestamp>) {
         {
             let mut state = self.state.write();
@@ -143,11 +146,11 @@ impl LiveCredentials {
             .close_matching(|certificate| revocations.is_revoked(certificate));
     }
 
-    /// Returns a guard that closes a connection when a certificate in the peer's `chain`, or the fleet-wide
-    /// intermediate CA that signed one, is revoked.
+    /// Registers a connection and returns its guard. The guard closes the connection when a certificate in the peer's
+    /// `chain` is revoked, or when the fleet-wide intermediate CA that signed such a certificate is revoked.
     ///
-    /// A user's connection also closes when the certificate expires. A node's does not: it outlives many renewals, and
-    /// closing it would turn a failed renewal into the loss of the quorum.
+    /// A user's connection also closes when the certificate expires. A node's connection stays open, because it
+    /// outlives many renewals, and closing it would turn a failed renewal into the loss of the quorum.
     pub(crate) fn guard(&self, chain: &[CertificateDer<'_>]) -> RevocationGuard {
         let mut guard = self
             .connections
@@ -174,8 +177,9 @@ impl LiveCredentials {
             .map_err(to_tls_error)
     }
 
-    /// Returns the identity in a certificate whose signatures and validity period are already verified. Checks that it
-    /// belongs to this fleet, is not revoked, and comes from a CA that may certify it.
+    /// Returns the identity in `leaf`, whose signatures and validity period the caller has already verified. Checks
+    /// that the certificate belongs to this fleet, is not revoked, and, for a user, is not from a per-node intermediate
+    /// CA.
     pub(crate) fn verify_membership(
         &self,
         leaf: &CertificateDer<'_>,
@@ -267,7 +271,6 @@ impl OpenConnections {
         }
     }
 
-    /// Closes every connection that has a certificate matching `predicate`.
     pub(crate) fn close_matching(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         for (certificates, token) in self.table.lock().open.values() {
             if certificates.iter().any(&predicate) {
@@ -290,7 +293,6 @@ pub(crate) struct RevocationGuard {
 }
 
 impl RevocationGuard {
-    /// Closes this connection if it has a certificate matching `predicate`.
     pub(crate) fn close_if(&self, predicate: impl Fn(&RevocationKey) -> bool) {
         if self.certificates.iter().any(predicate) {
             self.token.cancel();

@@ -1,4 +1,5 @@
 //! Tests of certificate renewal, revocation and expiry while connections are open, with real handshakes on loopback.
+//! `shop` is the fleet's root CA, `ada` is an admin user, and a CRL is a certificate revocation list.
 
 use std::time::{Duration, SystemTime};
 
@@ -34,32 +35,33 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     let test_server = serve(&server).await;
     let client = issue(&shop, node("lb2"));
     let target = test_server.address.to_string();
-    let lazy = connect_lazy(&client, &target, ExpectedPeer::AnyNode).unwrap();
-    let open = connect(&client, &target, ExpectedPeer::AnyNode)
+    let lazy_channel = connect_lazy(&client, &target, ExpectedPeer::AnyNode).unwrap();
+    let open_connection = connect(&client, &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
 
-    let (old_server, old_client) = (
+    let (old_server_serial, old_client_serial) = (
         server.certificate_details().serial,
         client.certificate_details().serial,
     );
     server.replace(&issue(&shop, node("lb1"))).unwrap();
     client.replace(&issue(&shop, node("lb2"))).unwrap();
-    assert_ne!(server.certificate_details().serial, old_server);
-    // Revoke the old certificates, so that a side that still presents one is rejected.
-    let crl = sign_crl(&shop, None, &[old_server.clone(), old_client.clone()]);
-    let fresh = issue(&shop, node("lb3"));
-    assert!(fresh.add_crl(crl.as_bytes()).unwrap());
+    assert_ne!(server.certificate_details().serial, old_server_serial);
+    // Revoke the old certificates. A peer that has this CRL accepts a connection only with a renewed certificate.
+    let crl = sign_crl(&shop, None, &[old_server_serial.clone(), old_client_serial.clone()]);
+    let observer = issue(&shop, node("lb3"));
+    assert!(observer.add_crl(crl.as_bytes()).unwrap());
     assert!(
-        request_succeeds(&mut HealthClient::new(open.channel)).await,
+        request_succeeds(&mut HealthClient::new(open_connection.channel)).await,
         "open connections must stay open"
     );
-    connect(&fresh, &target, ExpectedPeer::AnyNode)
+    connect(&observer, &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
 
+    // The lazy channel was created before the renewal but connects only now, with the renewed certificate.
     assert!(server.add_crl(crl.as_bytes()).unwrap());
-    assert!(request_succeeds(&mut HealthClient::new(lazy)).await);
+    assert!(request_succeeds(&mut HealthClient::new(lazy_channel)).await);
     connect(&client, &target, ExpectedPeer::AnyNode)
         .await
         .unwrap();
@@ -78,13 +80,14 @@ fn replacement_with_another_identity_is_rejected() {
 #[tokio::test]
 async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
     let shop = root_ca("shop");
-    let (fresh, revoked) = (issue(&shop, node("lb1")), issue(&shop, node("lb2")));
+    let (valid, revoked) = (issue(&shop, node("lb1")), issue(&shop, node("lb2")));
     let crl = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
-    assert!(fresh.add_crl(crl.as_bytes()).unwrap());
+    assert!(valid.add_crl(crl.as_bytes()).unwrap());
 
+    // A client rejects a revoked server.
     let test_server = serve(&revoked).await;
     let target = test_server.address.to_string();
-    let error = connect(&fresh, &target, ExpectedPeer::AnyNode)
+    let error = connect(&valid, &target, ExpectedPeer::AnyNode)
         .await
         .unwrap_err();
     assert!(
@@ -97,7 +100,8 @@ async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
         ),
         "{error}"
     );
-    let test_server = serve(&fresh).await;
+    // A server rejects a revoked client, and the client learns the reason.
+    let test_server = serve(&valid).await;
     let target = test_server.address.to_string();
     let error = connect(&revoked, &target, ExpectedPeer::AnyNode)
         .await
@@ -123,8 +127,8 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     }
     assert!(request_succeeds(&mut clients[0]).await && request_succeeds(&mut clients[1]).await);
 
-    let first = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
-    assert!(server.add_crl(first.as_bytes()).unwrap());
+    let client_crl = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
+    assert!(server.add_crl(client_crl.as_bytes()).unwrap());
     assert!(
         !request_succeeds(&mut clients[0]).await,
         "the revoked client must not be able to reconnect"
@@ -134,23 +138,23 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     // The remaining client now learns that the server is revoked.
     let revocations = server.revocations();
     let previous = revocations.lists().next().unwrap();
-    let second = sign_crl(
+    let server_crl = sign_crl(
         &shop,
         Some(previous),
         &[server.certificate_details().serial],
     );
-    assert!(valid.add_crl(second.as_bytes()).unwrap());
+    assert!(valid.add_crl(server_crl.as_bytes()).unwrap());
     assert!(!request_succeeds(&mut clients[1]).await);
 }
 
 #[test]
 fn crl_is_installed_only_if_signed_and_newer() {
-    let (shop, other) = (root_ca("shop"), root_ca("shop"));
+    let (shop, foreign_ca) = (root_ca("shop"), root_ca("shop"));
     let local = issue(&shop, node("lb1"));
     let [lb2, lb3] = [issue(&shop, node("lb2")), issue(&shop, node("lb3"))];
-    let first = sign_crl(&shop, None, &[lb2.certificate_details().serial]);
+    let first_crl = sign_crl(&shop, None, &[lb2.certificate_details().serial]);
     assert_eq!(
-        local.add_crl(sign_crl(&other, None, &NO_SERIALS).as_bytes()),
+        local.add_crl(sign_crl(&foreign_ca, None, &NO_SERIALS).as_bytes()),
         Err(RevocationError::NotSigned)
     );
     assert_eq!(local.add_crl(b"nonsense"), Err(RevocationError::NotACrl));
@@ -159,20 +163,20 @@ fn crl_is_installed_only_if_signed_and_newer() {
         local.add_crl(shop.certificate_pem().as_bytes()),
         Err(RevocationError::NotACrl)
     );
-    let mut forged = crl_to_der(&first);
+    let mut forged = crl_to_der(&first_crl);
     *forged.last_mut().unwrap() ^= 1;
     assert_eq!(local.add_crl(&forged), Err(RevocationError::NotSigned));
 
-    assert_eq!(local.add_crl(first.as_bytes()), Ok(true));
+    assert_eq!(local.add_crl(first_crl.as_bytes()), Ok(true));
     assert_eq!(
-        local.add_crl(first.as_bytes()),
+        local.add_crl(first_crl.as_bytes()),
         Ok(false),
         "a duplicate CRL must be ignored"
     );
     let previous = local.revocations().lists().next().unwrap().clone();
-    let second = sign_crl(&shop, Some(&previous), &[lb3.certificate_details().serial]);
-    assert_eq!(local.add_crl(second.as_bytes()), Ok(true));
-    assert_eq!(local.add_crl(first.as_bytes()), Ok(false), "an older CRL");
+    let second_crl = sign_crl(&shop, Some(&previous), &[lb3.certificate_details().serial]);
+    assert_eq!(local.add_crl(second_crl.as_bytes()), Ok(true));
+    assert_eq!(local.add_crl(first_crl.as_bytes()), Ok(false), "an older CRL");
     let revocations = local.revocations();
     assert!(
         revocations.is_revoked(&lb2.certificate_details().revocation_key()),
@@ -240,7 +244,7 @@ fn serial_numbers_parse_with_colons_and_mixed_case() {
 async fn stream_of_a_user_closes_when_the_certificate_expires() {
     let shop = root_ca("shop");
     let test_server = serve_with(&issue(&shop, node("lb1")), Ok).await;
-    // Backdate both certificates, so that they expire in 4 s.
+    // Issue a user's and a node's certificate in the past, so that both expire in 4 s.
     let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
     let target = test_server.address.to_string();
     let mut streams = Vec::new();

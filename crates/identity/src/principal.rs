@@ -1,11 +1,11 @@
 //! Node and user identities, and their encoding in certificates.
 //!
-//! An identity is encoded as a SPIFFE ID (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or
-//! `spiffe://<fleet>/person/<role>/<name>`. Parsing is strict: it rejects a port, user info, a query, and empty or
-//! extra segments.
+//! An identity is encoded as a SPIFFE ID (the SPIFFE-ID standard, section 2): `spiffe://<fleet>/node/<id>` or, for a
+//! user, `spiffe://<fleet>/person/<role>/<name>`. Parsing is strict: it rejects a port, user info, a query, and empty
+//! or extra segments.
 //!
-//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. Agents before 0.4.0
-//! would ignore an extension and renew the certificate, but they reject this form.
+//! A temporary certificate, which must never be renewed, has `temporary` in place of `person`. An X.509 extension would
+//! not do, because agents before 0.4.0 would ignore it and renew the certificate. They reject this URI instead.
 
 use std::fmt;
 use std::str::FromStr;
@@ -101,11 +101,10 @@ impl fmt::Display for UserName {
     }
 }
 
-/// A node or user, displayed as in the author of a change: `node lb1`, `ada (admin)`.
+/// A node or user. It is displayed as `node lb1` or `ada (admin)`, for example as the author of a change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
     Node(NodeId),
-    /// A human, or automation such as a CI job.
     User {
         name: UserName,
         role: Role,
@@ -182,7 +181,7 @@ impl Identity {
 
     /// Returns whether `uri`, a valid SPIFFE ID, is that of a temporary certificate.
     pub(crate) fn is_temporary_uri(uri: &str) -> bool {
-        // The segments are `spiffe:`, an empty one, the fleet and the kind of holder.
+        // Splitting `spiffe://shop/temporary/…` gives `spiffe:`, an empty string, the fleet and then the marker.
         uri.split('/').nth(3) == Some(TEMPORARY)
     }
 

@@ -1,8 +1,9 @@
 //! Certificate revocation lists (CRLs, RFC 5280 section 5).
 //!
 //! A CRL is accepted from any source if a trusted CA signed it. It revokes individual certificates by serial number. In
-//! a private [extension](crate::extension) it also revokes a [`Holder`] with a *cutoff* time: every certificate that
-//! the holder has held since before the cutoff is revoked, even if its serial number was never recorded.
+//! a private [extension](crate::extension) it can also revoke a [`Holder`], such as a node or user, with a *cutoff*
+//! time. This revokes all of the holder's certificates that were valid before the cutoff, and their renewals by an
+//! intermediate CA, even if their serial numbers were never recorded.
 //!
 //! `nextUpdate` is ignored: the entries of a stale CRL are still correct, and the fleet must not stop because an
 //! operator forgot to reissue it.
@@ -85,7 +86,7 @@ pub enum RevocationError {
     TooLong { found: usize },
 }
 
-/// A CRL entry for one certificate.
+/// A CRL entry: the serial number of a certificate and the time of its revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevokedCertificate {
     pub serial: Serial,
@@ -116,9 +117,9 @@ impl RevocationList {
             Ok(der) => der.as_ref().to_vec(),
             Err(_) => crl.to_vec(),
         };
-        let (rest, parsed) =
+        let (trailing_bytes, parsed) =
             CertificateRevocationList::from_der(&der).map_err(|_| RevocationError::NotACrl)?;
-        if !rest.is_empty() {
+        if !trailing_bytes.is_empty() {
             return Err(RevocationError::NotACrl);
         }
         let signed_by = |ca: &CertificateDer<'_>| {
@@ -175,7 +176,7 @@ impl RevocationList {
         &self.holders
     }
 
-    /// Returns whether this CRL revokes everything that `other` revokes.
+    /// Returns whether this CRL has every serial number of `other`, and every holder with the same or a later cutoff.
     pub fn covers(&self, other: &Self) -> bool {
         let covered_serials: BTreeSet<_> =
             self.revoked.iter().map(|revoked| &revoked.serial).collect();

@@ -35,7 +35,7 @@ pub const ROOT_CA_FILE: &str = "ca.pem";
 pub const ROOT_CA_KEY_FILE: &str = "ca-key.pem";
 /// The tolerated clock skew. Certificates are backdated by this amount.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(300);
-/// The start of every CA's common name, which the fleet name follows.
+/// The common name of every CA starts with this prefix, followed by the fleet name.
 pub(crate) const NAME_PREFIX: &str = "hafleet ";
 
 /// A failure to create, store, load or use a root or intermediate CA.
@@ -101,10 +101,10 @@ pub struct IssueRequest {
     pub host_names: Vec<String>,
     /// The lifetime, counted from the time of issue.
     pub valid_for: Duration,
-    /// The holder's revocation cutoff ([`crate::Revocations::revoked_before`]), if any. The certificate's validity
-    /// starts no earlier, so the cutoff does not revoke it.
+    /// The time before which the holder's certificates are revoked ([`crate::Revocations::revoked_before`]), if any.
+    /// The new certificate's validity starts no earlier than this cutoff, so that it is not revoked too.
     pub revoked_before: Option<Timestamp>,
-    /// For a renewal, the [`CertificateDetails::held_since`] of the previous certificate.
+    /// For a renewal, the start of the holder's chain of renewals ([`CertificateDetails::held_since`]).
     pub held_since: Option<Timestamp>,
     /// Whether the certificate must never be renewed. Applies only to users.
     pub is_temporary: bool,
@@ -124,7 +124,6 @@ impl IssueRequest {
         }
     }
 
-    /// Creates a request for the node `id` at `addresses`.
     pub fn node(id: NodeId, addresses: Vec<IpAddr>) -> Self {
         Self {
             addresses,
@@ -286,9 +285,9 @@ impl RootCa {
     /// # Errors
     /// Fails if a file is missing or invalid, or the key does not match the certificate.
     pub fn load(directory: &Path) -> Result<Self, CaError> {
-        let path = directory.join(ROOT_CA_FILE);
+        let certificate_path = directory.join(ROOT_CA_FILE);
         let key_path = directory.join(ROOT_CA_KEY_FILE);
-        let certificate_pem = match read_file(&path) {
+        let certificate_pem = match read_file(&certificate_path) {
             Err(CaError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
                 return Err(CaError::NotFound {
                     path: directory.to_owned(),
@@ -299,7 +298,7 @@ impl RootCa {
         let key = KeyPair::from_pem(&read_file(&key_path)?)?;
         let details =
             certificate::parse_pem(&certificate_pem).map_err(|source| CaError::Certificate {
-                path: path.clone(),
+                path: certificate_path.clone(),
                 source,
             })?;
         let fleet = details
@@ -309,7 +308,7 @@ impl RootCa {
         let fleet = fleet
             .and_then(|name| FleetName::new(name).ok())
             .filter(|_| details.is_ca);
-        let fleet = fleet.ok_or_else(|| CaError::NotARootCa { path: path.clone() })?;
+        let fleet = fleet.ok_or_else(|| CaError::NotARootCa { path: certificate_path.clone() })?;
         if !matches_key(&certificate_pem, &key) {
             return Err(CaError::WrongKey { path: key_path });
         }
@@ -440,7 +439,8 @@ pub(crate) fn start_after_cutoff(
     Ok(())
 }
 
-/// Encodes a newly signed certificate as PEM. If `request` has `held_since`, first adds that extension and signs again.
+/// Encodes a newly signed certificate as PEM. If `request` has `held_since`, first adds that time to the certificate as
+/// a private extension and signs the certificate again.
 pub(crate) fn with_held_since(
     certificate: &Certificate,
     request: &IssueRequest,
@@ -451,9 +451,9 @@ pub(crate) fn with_held_since(
     };
     let write = |writer: DERWriter<'_>| extension::write_time(since, writer);
     let kind = match request.principal {
-        // Go clients such as Prometheus must be able to parse a server's certificate.
+        // Go clients such as Prometheus must parse a server's certificate, but reject the older OID's large arc.
         Principal::Node(_) => Extension::PortableHeldSince,
-        // Agents of 0.3.0 read only this OID. Without it, a renewal could undo a user's revocation on those agents.
+        // Agents of 0.3.0 read only the older OID. Without it, a renewal could undo a user's revocation there.
         Principal::User { .. } => Extension::HeldSince,
     };
     let der = extension::add(certificate.der(), kind, write, signer)?;
@@ -465,7 +465,7 @@ pub(crate) fn with_held_since(
 pub(crate) fn random_serial() -> Result<SerialNumber, CaError> {
     let mut bytes = [0; 20];
     aws_lc_rs::rand::fill(&mut bytes).map_err(|_| CaError::NoRandomness)?;
-    // Clear the sign bit and set the next one.
+    // Clear the sign bit so that the number is positive, and set the next bit so that it is never zero.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }

@@ -139,11 +139,12 @@ fn renewal_window_opens_shortly_before_agents_renew() {
             error: None,
         };
         let renewable_from = details.renewable_from();
+        // An intermediate CA must accept a renewal before the certificate is reported as expiring.
         assert!(
             !state.is_expiring(renewable_from.as_millisecond()),
             "{lifetime_secs} s"
         );
-        // The window is the last third of the lifetime, plus the tolerated clock skew.
+        // Renewals are accepted during the last third of the lifetime, and 5 minutes earlier to tolerate clock skew.
         let lifetime = not_after.duration_since(not_before);
         let earliest = not_after - lifetime / 3 - jiff::SignedDuration::from_mins(5);
         assert_eq!(renewable_from, earliest, "{lifetime_secs} s");

@@ -103,14 +103,15 @@ impl<S: AsyncRead + Unpin, P: Unpin> AsyncRead for PeerStream<S, P> {
             buffer.put_slice(this.buffered.drain(..count).as_slice());
             return Poll::Ready(Ok(()));
         }
-        let before = buffer.filled().len();
+        let filled_before = buffer.filled().len();
         let result = Pin::new(&mut this.stream).poll_read(context, buffer);
+        // The deadline is lifted once enough bytes have arrived.
         let Some(read_deadline) = &mut this.read_deadline else {
             return result;
         };
         read_deadline.remaining_bytes = read_deadline
             .remaining_bytes
-            .saturating_sub(buffer.filled().len() - before);
+            .saturating_sub(buffer.filled().len() - filled_before);
         if read_deadline.remaining_bytes == 0 {
             this.read_deadline = None;
         } else if read_deadline.deadline.as_mut().poll(context).is_ready() {

@@ -1,7 +1,7 @@
 //! Join tokens, with which a new node requests its first certificate.
 //!
 //! A token is one line of text. It contains the address of the node that created it, the digest of the root CA, and a
-//! secret that this node verifies. Until it expires, it is as sensitive as a private key.
+//! secret that the creating node verifies. Until it expires, a token is as sensitive as a private key.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -15,7 +15,6 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "hafleet-join-1.";
-/// The maximum length of an encoded token, in bytes.
 const MAX_LEN: usize = 4096;
 const SECRET_LEN: usize = 32;
 

@@ -1,8 +1,8 @@
 //! The trust anchors: the root CAs in `ca.pem`, and the fleet-wide intermediate CAs that they signed.
 //!
-//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is a trust
-//! anchor of its own, so its certificates verify without a chain. Forwarded calls need this, because they carry only
-//! the caller's leaf certificate. It stops being a trust anchor when a root CA revokes it.
+//! A fleet-wide intermediate CA is recognised by its subject, which the root CA assigns to nothing else. It is itself a
+//! trust anchor, so the certificates that it signed verify without a chain. RPCs forwarded to the leader need this,
+//! because they carry only the caller's leaf certificate. The trust ends when a root CA revokes the intermediate CA.
 
 use std::sync::Arc;
 
@@ -29,7 +29,6 @@ struct KnownIntermediate {
 /// when the CAs or the revocations change.
 #[derive(Debug)]
 pub(crate) struct TrustStore {
-    /// The intermediate CAs that are not revoked.
     trusted_intermediates: Vec<CertificateDer<'static>>,
     /// All intermediate CAs, including revoked ones, so that [`Self::revocation_keys`] can link a certificate to its
     /// revoked issuer even if the chain omits that issuer.
@@ -98,8 +97,8 @@ impl TrustStore {
         &*self.verifier
     }
 
-    /// Returns the revocation keys of the certificates in `chain`, and of each known intermediate CA that signed one of
-    /// them but is not in the chain.
+    /// Returns the keys under which revocations are looked up for each certificate in `chain`, and for each known
+    /// intermediate CA that signed one of these certificates but is not itself in the chain.
     pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
         let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);

@@ -1,4 +1,4 @@
-//! Tests of trusting and revoking the fleet-wide intermediate CA.
+//! Tests of trusting and revoking the fleet-wide intermediate CA. `shop` is the root CA, and `ada` is an admin user.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -28,7 +28,7 @@ fn der(pem: &str) -> CertificateDer<'static> {
     CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()
 }
 
-/// Returns credentials that `intermediate` signed. They present its certificate only if `sends_chain` is set.
+/// Returns credentials that `intermediate` signed. With `sends_chain`, they also present the CA's own certificate.
 fn credentials_from(
     shop: &RootCa,
     intermediate: &IntermediateCa,
@@ -72,10 +72,10 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
         let test_server = serve(&server).await;
         let target = test_server.address.to_string();
         let client = credentials_from(&shop, &intermediate, principal, sends_chain);
-        let open = connect(&client, &target, ExpectedPeer::AnyNode)
+        let connection = connect(&client, &target, ExpectedPeer::AnyNode)
             .await
             .unwrap();
-        let mut open = HealthClient::new(open.channel);
+        let mut health_client = HealthClient::new(connection.channel);
         // The test server rejects users' requests with `PermissionDenied`, which still proves an open connection.
         let is_open = async |client: &mut HealthClient<_>| {
             let response = client.check(HealthCheckRequest::default()).await;
@@ -84,18 +84,18 @@ async fn certificates_are_accepted_until_their_intermediate_ca_is_revoked() {
                 |_| true,
             )
         };
-        assert!(is_open(&mut open).await, "{case}");
+        assert!(is_open(&mut health_client).await, "{case}");
 
         let serial = intermediate.details().serial.clone();
         let crl = shop.revoke(None, &vec![serial].into(), SystemTime::now());
         assert!(server.add_crl(crl.unwrap().as_bytes()).unwrap());
-        assert!(!is_open(&mut open).await, "{case}");
+        assert!(!is_open(&mut health_client).await, "{case}");
         let result = connect(&client, &target, ExpectedPeer::AnyNode).await;
         assert!(
             matches!(result, Err(ConnectError::RejectedByPeer { .. })),
             "{case}: {result:?}"
         );
-        // Setting the revoked CA again does not restore trust in it.
+        // Removing the revoked CA and adding it again does not restore trust in it.
         server.live().set_intermediates(Vec::new());
         server
             .live()
@@ -139,9 +139,9 @@ fn user_leaf_verifies_without_its_chain() {
         ada()
     );
     // An agent also trusts the intermediate CA in its own chain.
-    let other = credentials_from(&shop, &intermediate, node("lb2"), true);
+    let certified_by_intermediate = credentials_from(&shop, &intermediate, node("lb2"), true);
     assert_eq!(
-        other.verify_user_certificate(&leaf).unwrap().principal,
+        certified_by_intermediate.verify_user_certificate(&leaf).unwrap().principal,
         ada()
     );
     // Trusting an intermediate CA does not change the root CA fingerprints.
@@ -151,6 +151,8 @@ fn user_leaf_verifies_without_its_chain() {
     );
 }
 
+/// CA issues a short-lived substitute certificate.
+/// The owner of an API token or access key remains valid after their certificate expires, because the intermediate
 #[test]
 fn token_owner_stays_valid_until_revoked() {
     let shop = root_ca("shop");
@@ -186,7 +188,7 @@ fn token_owner_stays_valid_until_revoked() {
 
 #[test]
 fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
-    let (shop, other) = (root_ca("shop"), root_ca("shop"));
+    let (shop, foreign_ca) = (root_ca("shop"), root_ca("shop"));
     let local = issue(&shop, node("lb1"));
     let lb1 = hafleet_model::NodeId::new("lb1").unwrap();
     let per_node_ca = shop.issue_node_intermediate(
@@ -195,10 +197,11 @@ fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
         None,
         SystemTime::now(),
     );
+    // Another root's intermediate CA, a per-node CA, and a leaf certificate. Only the root CA remains trusted.
     let untrusted = [
-        other.issue_fleet_intermediate(SystemTime::now()).unwrap(),
+        foreign_ca.issue_fleet_intermediate(SystemTime::now()).unwrap(),
         per_node_ca.unwrap(),
-        other.issue(&IssueRequest::new(node("lb2"))).unwrap(),
+        foreign_ca.issue(&IssueRequest::new(node("lb2"))).unwrap(),
     ];
     local.live().set_intermediates(
         untrusted

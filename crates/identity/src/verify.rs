@@ -27,7 +27,7 @@ use crate::credentials::provider;
 use crate::live::LiveCredentials;
 use crate::principal::Principal;
 
-/// The node that a client requires the server to be.
+/// The identity that a client requires the server to have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExpectedPeer {
     AnyNode,
@@ -242,11 +242,11 @@ impl ServerVerifier {
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<(), TlsRejection> {
-        let found = self
+        let principal = self
             .live
             .verify_membership(certificate, intermediates)?
             .principal;
-        match (found, &self.expected) {
+        match (principal, &self.expected) {
             (Principal::Node(found), ExpectedPeer::Node(expected)) if found != *expected => {
                 Err(TlsRejection::OtherNode {
                     found,
@@ -271,15 +271,15 @@ impl ServerCertVerifier for ServerVerifier {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let algorithms = algorithms().all;
         let trust = self.live.trust();
-        let chain = verify_server_cert_signed_by_trust_anchor(
+        let chain_result = verify_server_cert_signed_by_trust_anchor(
             &parsed,
             trust.roots(),
             intermediates,
             now,
             algorithms,
         );
-        match chain {
-            // A user certificate lacks the server key usage. Checking its identity produces a more helpful error.
+        match chain_result {
+            // A user certificate lacks the server key usage. Check the identity first, to report `NotANode` instead.
             Err(rustls::Error::InvalidCertificate(
                 TlsCertificateError::InvalidPurpose
                 | TlsCertificateError::InvalidPurposeContext { .. },

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::fs;
 
-/// An entry of `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Account {
     pub name: String,

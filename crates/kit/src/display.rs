@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::{Display, Write as _};
 
-/// Formats a duration such as `40 s`, `6 min`, `3 h` or `12 days`, in the largest unit that gives at least 2.
+/// Formats a duration such as `40 s`, `6 min`, `3 h` or `12 days`, in the largest unit whose count is at least 2.
 pub fn format_seconds(seconds: u64) -> String {
     match seconds {
         ..=119 => format!("{seconds} s"),
@@ -15,11 +15,11 @@ pub fn format_seconds(seconds: u64) -> String {
 
 /// Escapes the characters that a terminal would interpret: bidirectional overrides, and control characters other than
 /// those in `kept`. The escapes use JSON syntax (`\u001b`), so JSON text keeps its meaning.
-pub fn escape_control<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
+pub fn escape_control<'a>(text: &'a str, allowed: &[char]) -> Cow<'a, str> {
     let needs_escape = |character: char| {
         let is_bidi_control =
             matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        (character.is_control() && !kept.contains(&character)) || is_bidi_control
+        (character.is_control() && !allowed.contains(&character)) || is_bidi_control
     };
     if !text.contains(needs_escape) {
         return Cow::Borrowed(text);

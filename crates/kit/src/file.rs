@@ -97,7 +97,7 @@ impl StagedFile {
 
 impl Drop for StagedFile {
     fn drop(&mut self) {
-        // Either the file has its final name by now, or it is being discarded.
+        // Remove the temporary name. After `replace` that name no longer exists, so the error is ignored.
         let _ = block_in_place(|| self.location.remove());
     }
 }
@@ -266,7 +266,7 @@ pub fn remove_all(path: &Path) -> io::Result<()> {
 }
 
 /// Returns `path` or its closest ancestor that a non-root user can modify, and could thus use to replace the file.
-/// `path` must be absolute and free of symlinks.
+/// `path` must be absolute and free of symlinks. An unreadable path counts as modifiable.
 pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     let is_protected = |part: &Path| {
         std::fs::metadata(part).is_ok_and(|metadata| is_writable_only_by_root(&metadata))
@@ -277,9 +277,9 @@ pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
 /// Returns whether only root can modify a file with this `metadata`.
 pub fn is_writable_only_by_root(metadata: &Metadata) -> bool {
     let (other_write, group_write) = (0o002, 0o020);
-    let is_shared = metadata.mode() & other_write != 0
+    let is_writable_by_others = metadata.mode() & other_write != 0
         || metadata.mode() & group_write != 0 && metadata.gid() != 0;
-    metadata.uid() == 0 && !is_shared
+    metadata.uid() == 0 && !is_writable_by_others
 }
 
 /// Returns the parent directory of `path`, or `.` if it has none.

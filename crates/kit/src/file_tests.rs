@@ -7,8 +7,8 @@ use std::os::unix::fs::symlink;
 
 const OTHER_UID: u32 = 99;
 
-/// Creates `home` and `home/own`, which belong to another user, and `etc/victim`, which belongs to root and contains
-/// `root's`. Returns the temporary directory, `home` and `etc`, or `None` unless the tests run as root.
+/// Creates the directories `home` and `home/own`, which belong to another user, and root's file `etc/victim` with the
+/// text `root's`. Returns (temporary directory, `home`, `etc`), or `None` to skip the test if it does not run as root.
 fn untrusted_home() -> Option<(tempfile::TempDir, PathBuf, PathBuf)> {
     let root = tempfile::tempdir().unwrap();
     if fs::metadata(root.path()).unwrap().uid() != 0 {
@@ -75,22 +75,22 @@ fn files_created_by_root_belong_to_directory_owner() {
     }
 }
 
-/// Between two of root's steps, the other user replaces the staged file and its directory with symlinks.
+/// While root stages and renames a file, the other user replaces the file and its directory with symlinks.
 #[test]
 fn symlink_race_does_not_affect_target() {
     let Some((_root, home, etc)) = untrusted_home() else {
         return;
     };
-    let (own, victim) = (home.join("own"), etc.join("victim"));
+    let (user_directory, victim) = (home.join("own"), etc.join("victim"));
     let before = fs::metadata(&victim).unwrap();
-    let user_metadata = fs::metadata(&own).unwrap();
-    let staged = StagedFile::in_directory(&own, b"new", PRIVATE).unwrap();
+    let user_metadata = fs::metadata(&user_directory).unwrap();
+    let staged = StagedFile::in_directory(&user_directory, b"new", PRIVATE).unwrap();
     fs::remove_file(staged.path()).unwrap();
     untrusted_symlink(&victim, staged.path());
     staged.copy_owner_and_mode(&user_metadata).unwrap();
-    fs::rename(&own, home.join("moved")).unwrap();
-    untrusted_symlink(&etc, &own);
-    staged.replace(&own.join("victim")).unwrap();
+    fs::rename(&user_directory, home.join("moved")).unwrap();
+    untrusted_symlink(&etc, &user_directory);
+    staged.replace(&user_directory.join("victim")).unwrap();
     let after = fs::metadata(&victim).unwrap();
     assert_eq!(fs::read(&victim).unwrap(), b"root's");
     assert_eq!((after.uid(), after.mode()), (before.uid(), before.mode()));
@@ -165,6 +165,7 @@ fn trusted_symlinks_are_followed() {
         .write_all(b"b")
         .unwrap();
     assert_eq!(fs::read(home.join("own/a")).unwrap(), b"ab");
+    // A symlink loop fails instead of hanging.
     symlink("loop", etc.join("loop")).unwrap();
     assert!(write(&etc.join("loop/x"), b"", PUBLIC).is_err());
     // Only the kernel can resolve the magic links in `/proc`.

@@ -47,14 +47,14 @@ impl Location {
         Ok(std::fs::read_link(fd_path)?.join(&self.name))
     }
 
-    /// Resolves `path` one component at a time, like the kernel. The difference is that root follows another user's
-    /// symlink only if the final directory belongs to that user.
+    /// Resolves `path` one component at a time, like the kernel. Unlike the kernel, when running as root it follows
+    /// another user's symlink only if the directory that finally contains the entry belongs to that user.
     fn resolve(path: &Path, follow_last: bool) -> io::Result<Self> {
         let is_root = rustix::process::geteuid().is_root();
         let mut directory = open_start_directory(path)?;
         let mut remaining = reversed_components(path);
         let mut link_owners = Vec::new();
-        let mut links = 0;
+        let mut symlinks_followed = 0;
         let name = loop {
             let Some(name) = remaining.pop() else {
                 // The path has no file name, as in `/`.
@@ -76,10 +76,11 @@ impl Location {
                 continue;
             }
             // Replace the symlink with the components of its target.
-            links += 1;
-            if links > MAX_SYMLINKS {
+            symlinks_followed += 1;
+            if symlinks_followed > MAX_SYMLINKS {
                 return Err(Errno::LOOP.into());
             }
+            // With an empty path, `readlinkat` reads the symlink that `entry` itself refers to.
             let target = rustix::fs::readlinkat(&entry, "", Vec::new())?;
             let target = PathBuf::from(OsString::from_vec(target.into_bytes()));
             if target.is_absolute() {
@@ -90,7 +91,7 @@ impl Location {
                 link_owners.push(stat.st_uid);
             }
         };
-        // Every non-root user whose symlink root followed must own the final directory.
+        // When running as root, the owner of each followed non-root symlink must also own the final directory.
         let owner = rustix::fs::fstat(&directory)?.st_uid;
         match link_owners
             .into_iter()
@@ -131,14 +132,13 @@ impl Location {
         let created = self.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
         // Another directory may have been moved to this name in the meantime, so change the owner only if it is empty.
         let mut entries = Dir::read_from(&created)?;
-        let is_new = entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
-        match is_new {
+        let is_empty = entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
+        match is_empty {
             true => self.inherit_directory_owner(&created),
             false => Ok(()),
         }
     }
 
-    /// Changes the entry's owner, and optionally its group.
     pub(crate) fn change_owner(&self, user: u32, group: Option<u32>) -> io::Result<()> {
         let entry = self.open(OFlags::PATH)?;
         let user = Some(rustix::fs::Uid::from_raw(user));
@@ -181,7 +181,7 @@ impl Location {
         Ok(rustix::fs::unlinkat(&self.directory, &self.name, flags)?)
     }
 
-    /// Removes the entry, recursively if it is a directory.
+    /// Removes the entry. If that fails because the entry is a directory, removes its contents first.
     pub(crate) fn remove_all(&self) -> io::Result<()> {
         match self.remove() {
             Err(error) if error.kind() == io::ErrorKind::IsADirectory => {}
@@ -213,11 +213,11 @@ impl Location {
     /// Transfers a file that root has just created to the owner of the directory, so that an unprivileged process can
     /// use the files in its own directory.
     fn inherit_directory_owner(&self, created: &File) -> io::Result<()> {
-        let owner = rustix::fs::fstat(&self.directory)?;
-        if created.metadata()?.uid() != 0 || owner.st_uid == 0 {
+        let directory_stat = rustix::fs::fstat(&self.directory)?;
+        if created.metadata()?.uid() != 0 || directory_stat.st_uid == 0 {
             return Ok(());
         }
-        match fchown(created, Some(owner.st_uid), Some(owner.st_gid)) {
+        match fchown(created, Some(directory_stat.st_uid), Some(directory_stat.st_gid)) {
             // Root may lack `CAP_CHOWN`.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             result => result,
@@ -227,9 +227,9 @@ impl Location {
     /// Rejects a hard-linked file in a non-root user's directory unless that user owns it. The user could have linked a
     /// sensitive file there.
     fn reject_foreign_hard_link(&self, file: &File) -> io::Result<()> {
-        let (metadata, owner) = (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
+        let (metadata, directory_owner) = (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
         let is_hard_linked = metadata.is_file() && metadata.nlink() > 1;
-        match is_hard_linked && owner != 0 && metadata.uid() != owner {
+        match is_hard_linked && directory_owner != 0 && metadata.uid() != directory_owner {
             true => Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the file has multiple hard links and does not belong to the owner of its \
@@ -256,7 +256,7 @@ fn reversed_components(path: &Path) -> Vec<OsString> {
         .collect()
 }
 
-/// Returns `O_NOFOLLOW`, except in `/proc`, whose magic links only the kernel can resolve.
+/// Returns `O_NOFOLLOW`, except in `/proc`, where only the kernel can resolve links such as `/proc/self/fd/3`.
 fn nofollow_flag(directory: &OwnedFd) -> io::Result<OFlags> {
     let is_procfs = rustix::fs::fstatfs(directory)?.f_type == PROC_SUPER_MAGIC;
     Ok(match is_procfs {

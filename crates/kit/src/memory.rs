@@ -18,8 +18,8 @@ const TUNABLES_VALUE: &str = "glibc.malloc.arena_max=2:glibc.malloc.mmap_thresho
 
 /// Re-executes the current process with a limit of two arenas.
 ///
-/// Returns if `GLIBC_TUNABLES` is already set, by an earlier call or by the user. Also returns if `exec` fails, because
-/// the only consequence is higher memory use.
+/// Does nothing if `GLIBC_TUNABLES` is already set, by the user or before the re-execution. A failure of `exec` is
+/// ignored, because the only consequence is higher memory use.
 pub fn reexec_with_tuned_malloc() {
     let (Ok(program), None) = (env::current_exe(), env::var_os(TUNABLES_VARIABLE)) else {
         return;

@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Above this number of keys, those with a full bucket are evicted.
+/// Above this number of keys, idle keys are evicted. Their buckets are full, so no state is lost.
 const EVICTION_THRESHOLD: usize = 10_000;
 
-/// The parameters of a rate limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RateQuota {
     /// The time in which one token is replenished.
@@ -24,7 +23,7 @@ pub struct RateQuota {
 }
 
 impl RateQuota {
-    /// Creates a quota of one event per `interval`, with bursts of `burst / interval` events.
+    /// Creates a quota of one event per `interval`. `burst` is also a duration: it allows `burst / interval` events.
     pub const fn new(interval: Duration, burst: Duration) -> Self {
         Self { interval, burst }
     }
@@ -48,6 +47,7 @@ impl RateQuota {
 #[derive(Debug)]
 pub struct KeyedRateLimiter<K> {
     rate: RateQuota,
+    /// The time at which each key's bucket is full again. A missing key has a full bucket.
     full_at: Mutex<HashMap<K, Instant>>,
 }
 
@@ -100,11 +100,12 @@ mod tests {
     fn per_second_limit_allows_burst_then_steady_rate() {
         let limiter = KeyedRateLimiter::per_second(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
-        let allowed = |at: Duration| (0..100).filter(|_| limiter.allow("a", start + at)).count();
-        assert_eq!(allowed(Duration::ZERO), 20);
-        assert_eq!(allowed(Duration::from_millis(500)), 5);
-        assert_eq!(allowed(Duration::from_millis(599)), 0);
-        assert_eq!(allowed(Duration::from_secs(60)), 20);
+        let count_allowed_after = |elapsed: Duration| (0..100).filter(|_| limiter.allow("a", start + elapsed)).count();
+        // One token is added every 100 ms, and the bucket holds 20.
+        assert_eq!(count_allowed_after(Duration::ZERO), 20);
+        assert_eq!(count_allowed_after(Duration::from_millis(500)), 5);
+        assert_eq!(count_allowed_after(Duration::from_millis(599)), 0);
+        assert_eq!(count_allowed_after(Duration::from_secs(60)), 20);
         assert!(limiter.allow("b", start));
     }
 
@@ -112,19 +113,20 @@ mod tests {
     fn per_minute_limit_allows_burst_then_steady_rate() {
         let limiter = KeyedRateLimiter::per_minute(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
-        let allowed = |at: u64| {
-            let at = start + Duration::from_secs(at);
+        let count_allowed_after = |elapsed_secs: u64| {
+            let now = start + Duration::from_secs(elapsed_secs);
             // `would_allow` consumes no token, so repeating it gives the same result.
-            assert_eq!(limiter.would_allow(&"a", at), limiter.would_allow(&"a", at));
+            assert_eq!(limiter.would_allow(&"a", now), limiter.would_allow(&"a", now));
             let allowed =
-                (0..100).take_while(|_| limiter.would_allow(&"a", at) && limiter.allow("a", at));
+                (0..100).take_while(|_| limiter.would_allow(&"a", now) && limiter.allow("a", now));
             allowed.count()
         };
-        assert_eq!(allowed(0), 10);
+        // One token is added every 6 s, and the bucket holds 10.
+        assert_eq!(count_allowed_after(0), 10);
         assert!(!limiter.would_allow(&"a", start) && limiter.would_allow(&"b", start));
-        assert_eq!(allowed(5), 0);
-        assert_eq!(allowed(6), 1);
-        assert_eq!(allowed(90), 10);
+        assert_eq!(count_allowed_after(5), 0);
+        assert_eq!(count_allowed_after(6), 1);
+        assert_eq!(count_allowed_after(90), 10);
     }
 
     #[test]

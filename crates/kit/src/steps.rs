@@ -4,7 +4,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// A timed step of an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     pub name: &'static str,
@@ -17,7 +16,6 @@ pub struct Step {
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     finished: Vec<Step>,
-    /// The current step's name, and its start by the wall clock and by the monotonic clock.
     running: Option<(&'static str, SystemTime, Instant)>,
 }
 
@@ -61,8 +59,8 @@ impl Stopwatch {
 /// Runs blocking code, such as disk I/O or rendering a large spec, without stalling other tasks.
 ///
 /// The worker thread's other tasks move to another thread in the meantime. This matters because peers consider an agent
-/// dead if it does not respond within a second or two. Unlike tokio's function, this one does not panic on a
-/// current-thread runtime.
+/// dead if it does not respond within a second or two. Unlike `tokio::task::block_in_place`, this function does not
+/// panic on a current-thread runtime.
 pub fn block_in_place<T>(body: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(body),

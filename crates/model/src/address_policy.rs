@@ -12,7 +12,7 @@ use crate::name::NodeId;
 use crate::report::NodeReport;
 use crate::spec::{Diagnostic, Spec};
 
-/// The ports assumed, besides the advertised one, for agents that do not report theirs (0.2.0 and earlier).
+/// The ports assumed for agents that do not report their ports (0.2.0 and earlier), besides those in their addresses.
 const DEFAULT_AGENT_PORTS: [u16; 4] = [6666, 7441, 7442, 7443];
 
 /// The socket addresses on which the fleet's agents listen, indexed by port and then by IP address.
@@ -50,24 +50,24 @@ impl AgentPorts {
     /// Collects every port of each agent, combined with every address of its node.
     pub fn from_reports<'r>(reports: impl IntoIterator<Item = &'r NodeReport>) -> Self {
         let sockets = reports.into_iter().flat_map(|report| {
-            let advertised: Vec<_> = report
+            let listeners: Vec<_> = report
                 .join_address
                 .into_iter()
                 .chain([report.address])
                 .collect();
-            let published = report.addresses.values().chain(&report.machine);
-            let addresses = published.copied().chain([report.data_address]);
+            let host_ips = report.addresses.values().chain(&report.machine);
+            let addresses = host_ips.copied().chain([report.data_address]);
             let addresses: BTreeSet<_> = addresses
-                .chain(advertised.iter().map(SocketAddr::ip))
+                .chain(listeners.iter().map(SocketAddr::ip))
                 .collect();
-            let reported = match &report.ports {
-                Some(reported) => reported.iter().copied().collect(),
+            let reported_ports = match &report.ports {
+                Some(reported_ports) => reported_ports.iter().copied().collect(),
                 None => DEFAULT_AGENT_PORTS.to_vec(),
             };
-            let ports: BTreeSet<_> = advertised
+            let ports: BTreeSet<_> = listeners
                 .iter()
                 .map(SocketAddr::port)
-                .chain(reported)
+                .chain(reported_ports)
                 .collect();
             let sockets_at = move |address| {
                 let sockets = ports.clone().into_iter();
@@ -78,8 +78,8 @@ impl AgentPorts {
         sockets.collect()
     }
 
-    /// Returns the node whose agent a connection to `socket` could reach. A loopback address matches any node, because
-    /// each node would connect to itself.
+    /// Returns the node whose agent a connection to `socket` could reach. For a loopback address, returns an arbitrary
+    /// node that listens on the port, because each HAProxy would connect to its own machine.
     pub fn node_at(&self, socket: SocketAddr) -> Option<&NodeId> {
         let nodes = self.0.get(&socket.port())?;
         let address = canonical_ip(socket.ip());
@@ -94,6 +94,7 @@ impl AgentPorts {
 
     /// Warns about static servers in `spec` that point to an agent. They are allowed, but almost always a mistake.
     pub fn warnings(&self, spec: &Spec) -> Vec<Diagnostic> {
+        // Collect each server's literal address with its path in the spec, from fields and from raw configuration.
         let mut targets = Vec::new();
         for (backend_index, backend) in spec.backends.iter().enumerate() {
             let servers = backend.servers.iter().enumerate();
@@ -187,8 +188,8 @@ fn reserved_kind(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// Extracts the IPv4 address, if any, from a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056)
-/// address.
+/// Returns the IPv4 address that an IPv6 address embeds, or else `address` itself. This prevents bypassing the policy
+/// with a mapped or translated (RFC 4291, 2765), NAT64 (RFC 6052) or 6to4 (RFC 3056) address.
 fn canonical_ip(address: IpAddr) -> IpAddr {
     let IpAddr::V6(v6) = address else {
         return address;

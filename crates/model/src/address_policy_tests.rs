@@ -17,6 +17,7 @@ fn check(socket: &str) -> AddressVerdict {
 
 #[test]
 fn agent_port_is_forbidden_in_every_address_form() {
+    // The agents' own sockets, IPv6 addresses that embed lb1's IPv4 address, and loopback with an agent's port.
     for socket in [
         "192.0.2.11:7440",
         "192.0.2.11:6666",

@@ -34,7 +34,7 @@ impl Attachments {
         self.0.get(&digest)
     }
 
-    /// Shares the entry for `digest` from `source` if it is missing. Returns whether it is now present.
+    /// Takes the entry for `digest` from `source` if it is missing, without copying. Returns whether it is now present.
     pub fn share_from(&mut self, digest: Digest, source: &Self) -> bool {
         if let (false, Some(text)) = (self.0.contains_key(&digest), source.get(digest)) {
             self.0.insert(digest, Arc::clone(text));

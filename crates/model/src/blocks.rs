@@ -12,10 +12,9 @@ use crate::document::{BodyError, DocumentKind, parse_body, serialize_body};
 use crate::overrides::Provenance;
 use crate::spec::Network;
 
-/// The maximum number of blocks. Longer lists belong in the spec's files.
+/// The maximum number of blocks. Longer lists belong in a file that the spec refers to.
 pub const MAX_BLOCKS: usize = 10_000;
 
-/// The client CIDRs that the fleet rejects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocklist {
     /// The blocked CIDRs, each with its author, comment and expiry.
@@ -34,7 +33,7 @@ impl Blocklist {
     /// Fails if the body is malformed, has an unsupported version, or has too many blocks.
     pub fn parse(body: &str) -> Result<Self, BodyError> {
         let mut blocks: Self = parse_body(DocumentKind::Blocks, Self::VERSION, body)?;
-        // Flattening also captures the format version.
+        // `#[serde(flatten)]` also collects the format version in `others`, where it does not belong.
         blocks.others.remove("version");
         blocks.check_count().map(|()| blocks)
     }
@@ -66,7 +65,7 @@ impl Blocklist {
         self
     }
 
-    /// Translates expiring blocks to a clock that is `offset_ms` ahead, preserving their remaining time.
+    /// Converts the times of expiring blocks to a clock that is `offset_ms` ahead, so that the time left is unchanged.
     #[must_use]
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         for provenance in self.networks.values_mut() {

@@ -56,6 +56,7 @@ mod tests {
     fn long_diff_is_truncated() {
         let new: String = (0..100).map(|n| format!("{n}\n")).collect();
         let text = truncate(&unified("a", "", "b", &new), 10);
+        // The diff has 3 header lines and 100 added lines. 10 are shown, followed by the line that counts the rest.
         assert_eq!(text.lines().count(), 11);
         assert!(text.ends_with("\\ and 93 more lines\n"), "{text}");
         assert_eq!(truncate("a\n", 10), "a\n");
@@ -64,7 +65,7 @@ mod tests {
     #[test]
     fn unrelated_texts_are_diffed_quickly() {
         let lines =
-            |mark: char| -> String { (0..200_000).map(|n| format!("{mark}{n}\n")).collect() };
+            |prefix: char| -> String { (0..200_000).map(|n| format!("{prefix}{n}\n")).collect() };
         let start = std::time::Instant::now();
         let text = unified("a", &lines('a'), "b", &lines('b'));
         assert_eq!(text.lines().count(), 3 + 400_000);

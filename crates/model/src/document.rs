@@ -1,4 +1,4 @@
-//! Documents, the unit of replication. Each revision of a document is replicated in full.
+//! Documents, the unit of replication. Each revision has a [`Header`] and a text *body*, and is replicated in full.
 
 use std::fmt;
 use std::str::FromStr;
@@ -50,8 +50,8 @@ impl DocumentKind {
         }
     }
 
-    /// Returns whether agents derive the document from observation. Lost content is simply rediscovered, so such a
-    /// document is written without a quorum, and its losing revisions are not reported as conflicts.
+    /// Returns whether the document records what agents observe, rather than what users write. Lost content is simply
+    /// rediscovered, so it is written without a quorum, and its losing revisions are not reported as conflicts.
     pub fn is_observed(self) -> bool {
         matches!(self, Self::Endpoints)
     }
@@ -84,7 +84,7 @@ impl FromStr for DocumentKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub kind: DocumentKind,
-    /// The revision ID, under its stored name.
+    /// The revision ID: the revision and the digest of the body. `stamp`, `origin` and `kept` are released field names.
     pub stamp: RevisionId,
     /// The revision that this one replaced; `None` for the first revision.
     pub parent: Option<RevisionId>,
@@ -102,7 +102,6 @@ pub struct Header {
     pub kept: Vec<Digest>,
 }
 
-/// The error returned when a body does not match the digest in its header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the body of {kind} {revision} has digest {found}, but its header specifies {expected}")]
 pub struct DigestMismatchError {
@@ -231,7 +230,6 @@ pub enum BodyError {
         found: u32,
         supported: u32,
     },
-    /// The document has more entries than its kind allows.
     #[error("too many {kind}: {found} exceeds the limit of {limit}; remove some")]
     TooMany {
         kind: DocumentKind,
@@ -312,7 +310,7 @@ mod tests {
     #[test]
     fn only_listed_attachments_are_added() {
         let mut attachments = Attachments::default();
-        let (map, other) = (attachments.add("a b\n"), attachments.add("c d\n"));
+        let (listed, unlisted) = (attachments.add("a b\n"), attachments.add("c d\n"));
         let header = Header {
             kind: DocumentKind::Spec,
             stamp: RevisionId {
@@ -324,17 +322,17 @@ mod tests {
             comment: String::new(),
             written_at_ms: 0,
             origin: None,
-            kept: vec![map],
+            kept: vec![listed],
         };
         let document = Document::new(header, "").unwrap();
-        assert_eq!(document.missing_attachments(), [map]);
+        assert_eq!(document.missing_attachments(), [listed]);
         let document = document.with_attachments(&attachments);
         assert_eq!(document.missing_attachments(), []);
         assert!(Arc::ptr_eq(
-            document.attachments().get(map).unwrap(),
-            attachments.get(map).unwrap()
+            document.attachments().get(listed).unwrap(),
+            attachments.get(listed).unwrap()
         ));
-        assert_eq!(document.attachments().get(other), None);
+        assert_eq!(document.attachments().get(unlisted), None);
     }
 
     #[test]

@@ -7,7 +7,7 @@ const DAY: u64 = 86_400;
 /// The longest period before expiry during which a certificate causes a warning.
 pub const MAX_EXPIRY_WARNING: Duration = Duration::from_secs(21 * DAY);
 
-/// The longest warning period for user certificates, whose holders may be away for weeks.
+/// The longest warning period for user certificates. It is longer because users may be away for weeks.
 pub const MAX_USER_EXPIRY_WARNING: Duration = Duration::from_secs(30 * DAY);
 
 /// Returns whether a TLS certificate is within its warning period at `now`. All times are in Unix seconds.

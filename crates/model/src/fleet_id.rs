@@ -10,7 +10,7 @@ crate::serde_as_text!(FleetId);
 /// A random ID that a fleet generates once.
 ///
 /// It distinguishes the fleet's documents from those of any other fleet, regardless of fleet names and revision
-/// numbers. The high 16 bits hold the number of nodes at the time of generation, so a larger fleet has a greater ID.
+/// numbers. The high 16 bits hold the node count when the ID was generated, so a larger fleet has a greater ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FleetId(u128);
 
@@ -71,6 +71,7 @@ mod tests {
             FleetId::generate(3, 1 << 127),
             FleetId::generate(3, 1 << 126)
         );
+        // The third input has 32 characters, and `from_str_radix` alone would accept its `+`.
         for text in ["", "7", "+0000000000000000000000000000007", "shop"] {
             assert!(text.parse::<FleetId>().is_err(), "{text}");
         }

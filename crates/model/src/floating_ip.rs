@@ -1,7 +1,7 @@
-//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes.
+//! The assignment of floating IPs (VIPs and Elastic IPs) to nodes. The node that has an address is its *holder*.
 //!
-//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. Otherwise a node keeps
-//! its addresses while it is in service, so a fleet's only address never fails back automatically.
+//! [`plan`] spreads the addresses evenly, so that the counts of two nodes differ by at most one. It moves no other
+//! address off a holder that is in service, so a fleet's only address never returns to its old holder automatically.
 
 mod fence;
 
@@ -45,7 +45,7 @@ pub struct FailoverOrder {
 }
 
 impl FailoverOrder {
-    /// The number of distinct priorities.
+    /// The maximum length of `nodes`, which is the number of distinct failover priorities.
     pub const MAX_NODES: usize = 4;
 
     fn unchanged() -> Self {
@@ -80,7 +80,7 @@ impl fmt::Display for MoveReason {
     }
 }
 
-/// Computes the failover order of each address, given its current holder.
+/// Computes the failover order of each address, given the current `holders`.
 ///
 /// Each standby is the node that would be chosen if the nodes before it failed. An address therefore ends up on the
 /// same node whether it fails over to its standby or moves under a new plan.
@@ -95,6 +95,7 @@ pub fn plan<A: Ord + Clone>(
     let initial = cache.excluding(&BTreeSet::new(), holders);
     let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.assignable).collect();
     let orders = addresses.into_iter().map(|address| {
+        // Simulate the failure of each chosen node in turn, to find the next standby.
         let (mut nodes, mut failed, mut assignment) =
             (Vec::new(), BTreeSet::new(), initial.clone());
         while let Some(next) = assignment.get(address).cloned() {
@@ -121,12 +122,12 @@ fn move_reason<A: Ord>(
     hosts: &BTreeMap<NodeId, FailoverHost<A>>,
     address: &A,
     holder: Option<&NodeId>,
-    next: &NodeId,
+    new_holder: &NodeId,
 ) -> Option<MoveReason> {
     let Some(holder) = holder else {
         return Some(MoveReason::Unassigned);
     };
-    if holder == next {
+    if holder == new_holder {
         return None;
     }
     let node = holder.clone();
@@ -142,7 +143,7 @@ fn move_reason<A: Ord>(
 
 type Holders<A> = BTreeMap<A, NodeId>;
 
-/// Assignments memoized by the set of failed nodes, because many addresses need the same one.
+/// Assignments memoized by the set of failed nodes, because many addresses simulate the same failures.
 struct AssignmentCache<'h, A> {
     hosts: &'h BTreeMap<NodeId, FailoverHost<A>>,
     by_failed_nodes: BTreeMap<BTreeSet<NodeId>, Holders<A>>,
@@ -168,6 +169,7 @@ fn assign<A: Ord + Clone>(
     holders: &Holders<A>,
 ) -> Holders<A> {
     let remaining = hosts.iter().filter(|(id, _)| !failed.contains(*id));
+    // The nodes that can hold `address` and are in service or, if there are none, the failing nodes that can.
     let best_hosts = |address: &A| {
         let eligible = remaining.clone().filter(|(_, host)| {
             host.eligibility <= Eligibility::Failing
@@ -195,7 +197,7 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Assign the remaining addresses.
+    // Give each unassigned address to the node with the fewest addresses that has spare capacity.
     let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
         let loads = best_hosts(address).into_iter().map(|(id, host)| {
             let count = counts.get(id).copied().unwrap_or_default();
@@ -213,7 +215,7 @@ fn assign<A: Ord + Clone>(
             *counts.entry(id).or_default() += 1;
         }
     }
-    // Rebalance. Each move narrows the gap between two nodes, so the loop terminates.
+    // Move addresses while a holder has at least two more than another node. Each move narrows a gap, so this ends.
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {
         let from = assignment.get(*address)?;
         let (from, from_count) = counts.get_key_value(from)?;

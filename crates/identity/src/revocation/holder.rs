@@ -25,7 +25,8 @@ impl From<&Principal> for Holder {
     }
 }
 
-/// Formats as `node lb3`, `the issuer of lb3` or `person eve`: the released forms in `hafleet pki revoke`'s JSON.
+/// Formats as `node lb3`, `the issuer of lb3` or `person eve`. The JSON output of `hafleet pki revoke` contains these
+/// forms, so they keep the released words `issuer` (intermediate CA) and `person` (user).
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,4 +1,4 @@
-//! The union of all installed CRLs.
+//! The union of all installed certificate revocation lists (CRLs). The parent module defines holders and cutoffs.
 //!
 //! Revocations accumulate: an entry stays in force even if its CA's later CRLs omit it. Access therefore cannot be
 //! restored accidentally by two admins who revoke concurrently, by an outdated copy of the CA directory, or by an older
@@ -14,10 +14,10 @@ use rustls::pki_types::CertificateDer;
 use super::{CaId, Holder, RevocationList};
 use crate::certificate::{RevocationKey, Serial};
 
-/// The newest CRL of each CA, plus any older CRLs with entries that it lacks.
+/// The newest CRL of each CA, plus any older CRLs that have entries missing from the newest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revocations {
-    /// Newest first.
+    /// The CRLs of each CA, newest first. `serials` and `holders` are the union of their entries.
     lists: BTreeMap<CaId, Vec<Arc<RevocationList>>>,
     serials: BTreeSet<Serial>,
     holders: BTreeMap<Holder, Timestamp>,
@@ -26,8 +26,8 @@ pub struct Revocations {
 }
 
 impl Revocations {
-    /// Returns whether a certificate is revoked. Serial numbers are long and random, so they are unique across the
-    /// fleet's CAs.
+    /// Returns whether a certificate is revoked, by its serial number or by its holder's cutoff. The issuer need not be
+    /// compared, because serial numbers are long and random, and therefore unique across the fleet's CAs.
     pub fn is_revoked(&self, certificate: &RevocationKey) -> bool {
         let holder = certificate.holder.as_ref();
         let cutoff = holder.and_then(|holder| self.revoked_before(holder));
@@ -35,7 +35,7 @@ impl Revocations {
             || cutoff.is_some_and(|cutoff| certificate.held_since < cutoff)
     }
 
-    /// Returns the cutoff of `holder`, or `None` if at most individual certificates of the holder are revoked.
+    /// Returns the cutoff of `holder`, from a CRL or from the node's removal, whichever is later.
     pub fn revoked_before(&self, holder: &Holder) -> Option<Timestamp> {
         let removed_at = match holder {
             Holder::Node(node) => self.removed_nodes.get(node),

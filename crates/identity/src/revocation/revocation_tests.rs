@@ -1,4 +1,5 @@
-//! Tests of revocation by holder and cutoff, and of merging CRLs.
+//! Tests of revocation by holder and cutoff (see the parent module), and of merging CRLs. `shop` is the fleet's root
+//! CA, `ada` is an admin user, and `local` is the node that installs the CRLs.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -50,7 +51,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
             "{age:?}"
         );
     }
-    // A CA without the CRL issues later. Certificates are backdated, so they are revoked for another 5 minutes.
+    // Validity starts 5 minutes before issue, so certificates issued up to 5 minutes after the cutoff are revoked too.
     assert!(is_revoked(&issue_details(
         &shop,
         &request,
@@ -61,7 +62,7 @@ fn holder_revocation_applies_only_before_the_cutoff() {
         &request,
         now + 6 * MINUTE
     )));
-    // A CA that has the CRL can immediately issue a valid certificate.
+    // A CA that knows the cutoff starts the validity period there, so its new certificate is valid immediately.
     let cutoff = revocations.revoked_before(&lb3());
     assert!(cutoff.is_some());
     let reissued = IssueRequest {
@@ -123,10 +124,10 @@ fn per_node_ca_is_revoked_by_node_id() {
     assert!(revocations.is_revoked(&intermediate(&lb3_id, None)));
     assert!(!revocations.is_revoked(&intermediate(&lb3_id, revocations.revoked_before(&holder))));
     assert!(!revocations.is_revoked(&intermediate(&lb1_id, None)));
-    let lb3 = issue(&shop, node("lb3"))
+    let lb3_node_certificate = issue(&shop, node("lb3"))
         .certificate_details()
         .revocation_key();
-    assert!(!revocations.is_revoked(&lb3));
+    assert!(!revocations.is_revoked(&lb3_node_certificate));
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn crls_accumulate_in_any_order() {
         let crl = shop.revoke(previous, request, SystemTime::now()).unwrap();
         shop.verify_crl(crl.as_bytes()).unwrap()
     };
-    // Two admins revoke independently, then a CLI without support for holders extends the first CRL.
+    // Two admins revoke independently, which gives two CRLs with number 1. The third CRL extends only the first.
     let (first, second) = (
         sign(&[], &revoke_serial(0)),
         sign(&[], &revoke_holder(lb3())),
@@ -180,20 +181,20 @@ fn cutoff_beyond_the_tolerated_clock_skew_prevents_issuing() {
     assert!(error.to_string().contains("clock"), "{error}");
 }
 
-/// webpki stands in for any other software that does not know hafleet's extensions.
+/// The test uses webpki as an example of software that does not know hafleet's private X.509 extensions.
 #[test]
 fn standard_verifier_ignores_private_extensions() {
     use rustls::server::WebPkiClientVerifier;
 
     let shop = root_ca("shop");
-    let [revoked, other] = [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
+    let [revoked_by_serial, revoked_as_holder] = [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
     let request = RevokeRequest {
-        serials: vec![revoked.certificate_details().serial],
+        serials: vec![revoked_by_serial.certificate_details().serial],
         holders: vec![lb3(), Holder::from(&node("lb1"))],
     };
     let crl = shop.revoke(None, &request, SystemTime::now()).unwrap();
     let crl = CertificateRevocationListDer::from_pem_slice(crl.as_bytes()).unwrap();
-    let roots = Arc::clone(&other.live().material().roots);
+    let roots = Arc::clone(&revoked_as_holder.live().material().roots);
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider())
         .with_crls([crl])
         .build()
@@ -203,10 +204,11 @@ fn standard_verifier_ignores_private_extensions() {
         verified.map(|_| ()).map_err(|error| error.to_string())
     };
     let leaf = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
-    assert!(verify(&leaf(&revoked)).unwrap_err().contains("Revoked"));
-    verify(&leaf(&other)).unwrap();
+    // webpki honours the serial number, but ignores the revoked holders and a renewal's `held_since` extension.
+    assert!(verify(&leaf(&revoked_by_serial)).unwrap_err().contains("Revoked"));
+    verify(&leaf(&revoked_as_holder)).unwrap();
     let renewed = IssueRequest {
-        held_since: Some(other.certificate_details().held_since),
+        held_since: Some(revoked_as_holder.certificate_details().held_since),
         ..IssueRequest::new(node("lb1"))
     };
     let renewed = shop.issue(&renewed).unwrap().certificate_pem;
@@ -240,20 +242,20 @@ fn renewed_pem(shop: &RootCa, principal: Principal) -> String {
     renewed
 }
 
-/// Go's `crypto/x509` rejects a certificate with a larger arc. Renewed user certificates are the one exception: see
-/// `renewed_user_certificate_keeps_the_released_oid`.
+/// An arc is one number of a dotted OID, and Go's `crypto/x509` rejects certificates with an arc above 31 bits. Renewed
+/// user certificates are exempt: see `renewed_user_certificate_keeps_the_released_oid`.
 #[test]
 fn certificate_oid_arcs_fit_in_31_bits() {
     let shop = root_ca("shop");
     let now = SystemTime::now();
-    let first = |principal| shop.issue_at(&IssueRequest::new(principal), now).unwrap();
+    let issue_new = |principal| shop.issue_at(&IssueRequest::new(principal), now).unwrap();
     let intermediate =
         shop.issue_node_intermediate(&NodeId::new("lb1").unwrap(), 60 * MINUTE, None, now);
     for certificate_pem in [
         shop.certificate_pem().to_owned(),
         intermediate.unwrap().certificate_pem,
-        first(node("lb1")).certificate_pem,
-        first(ada()).certificate_pem,
+        issue_new(node("lb1")).certificate_pem,
+        issue_new(ada()).certificate_pem,
         renewed_pem(&shop, node("lb1")),
     ] {
         for oid in extension_oids(&certificate_pem) {
@@ -267,13 +269,13 @@ fn certificate_oid_arcs_fit_in_31_bits() {
     }
 }
 
-/// Agents of 0.3.0 read only this OID. Without it, a renewal could undo a user's revocation on those agents.
+/// Agents of 0.3.0 read `held_since` only under this OID. Without it, a renewal could undo a user's revocation there.
 #[test]
 fn renewed_user_certificate_keeps_the_released_oid() {
-    let released = vec![
+    let released_oid_der = vec![
         0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba,
         0xb5, 0x96, 0x84, 0xa5, 0x47, 0x02,
     ];
     let renewed = renewed_pem(&root_ca("shop"), ada());
-    assert!(extension_oids(&renewed).contains(&released));
+    assert!(extension_oids(&renewed).contains(&released_oid_der));
 }

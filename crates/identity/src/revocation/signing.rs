@@ -29,7 +29,7 @@ impl From<Vec<Serial>> for RevokeRequest {
     }
 }
 
-/// Signs a CRL as described in [`crate::RootCa::revoke`].
+/// Signs a CRL with all entries of the `previous` CRLs plus those in `request`. See [`crate::RootCa::revoke`].
 pub(crate) fn sign_crl<'a>(
     signer: &Issuer<'_, &KeyPair>,
     previous: impl IntoIterator<Item = &'a RevocationList>,
@@ -39,9 +39,10 @@ pub(crate) fn sign_crl<'a>(
     let now = Timestamp::try_from(now).unwrap_or_default();
     let mut serials = BTreeMap::new();
     let mut holders = BTreeMap::new();
-    let mut number = 0;
+    let mut highest_number = 0;
+    // A serial number keeps its first revocation time, while a holder gets its latest cutoff.
     for crl in previous {
-        number = number.max(crl.number());
+        highest_number = highest_number.max(crl.number());
         for entry in crl.revoked() {
             serials.entry(entry.serial.clone()).or_insert(entry.at);
         }
@@ -58,7 +59,7 @@ pub(crate) fn sign_crl<'a>(
         *latest = (*latest).max(now);
     }
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    let entry = |(serial, at): (Serial, Timestamp)| RevokedCertParams {
+    let to_crl_entry = |(serial, at): (Serial, Timestamp)| RevokedCertParams {
         serial_number: SerialNumber::from_slice(serial.as_bytes()),
         revocation_time: epoch + since_epoch(at.into()),
         reason_code: None,
@@ -68,15 +69,16 @@ pub(crate) fn sign_crl<'a>(
     let crl = CertificateRevocationListParams {
         this_update: now,
         next_update: now + ROOT_CA_VALIDITY,
-        crl_number: number.saturating_add(1).into(),
+        crl_number: highest_number.saturating_add(1).into(),
         issuing_distribution_point: None,
-        revoked_certs: serials.into_iter().map(entry).collect(),
+        revoked_certs: serials.into_iter().map(to_crl_entry).collect(),
         key_identifier_method: rcgen::KeyIdMethod::Sha256,
     };
     let crl = crl.signed_by(signer)?;
     if holders.is_empty() {
         return Ok(crl.pem()?);
     }
+    // rcgen cannot write a custom CRL extension, so add it to the encoded CRL and sign again.
     let write = |writer: DERWriter<'_>| write_holders(&holders, writer);
     let crl = extension::add(crl.der(), Extension::RevokedHolders, write, signer.key())?;
     Ok(to_pem(PEM_LABEL, &crl))

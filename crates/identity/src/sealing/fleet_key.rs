@@ -1,4 +1,5 @@
-//! The symmetric key that a fleet's nodes share, and its encrypted form for one node.
+//! The symmetric key that a fleet's nodes share. To transfer or store it, a node *seals* it: it encrypts the key with
+//! the recipient node's public key, using Hybrid Public Key Encryption (HPKE, RFC 9180).
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,9 +20,7 @@ use super::{NodeKey, Recipient, SealingError};
 
 hafleet_model::serde_as_text!(KeyId);
 
-/// The length of a fleet key, in bytes.
 const LEN: usize = 32;
-/// The length of a key ID, in hexadecimal digits.
 const ID_LEN: usize = 16;
 
 /// The ID of a fleet key: a digest prefix that reveals nothing about the key.
@@ -87,15 +86,15 @@ impl FleetKey {
         recipient: &Recipient,
         fleet: &FleetName,
     ) -> Result<SealedKey, SealingError> {
-        let public = HpkePublicKey(recipient.as_bytes().to_vec());
-        let sealed = SUITE.seal(&hpke_info(fleet), b"", self.0.as_slice(), &public);
-        let (share, key) = sealed.map_err(|_| SealingError::Malformed {
+        let public_key = HpkePublicKey(recipient.as_bytes().to_vec());
+        let sealed = SUITE.seal(&hpke_info(fleet), b"", self.0.as_slice(), &public_key);
+        let (encapsulated_secret, ciphertext) = sealed.map_err(|_| SealingError::Malformed {
             what: "the node's public key",
             reason: "not usable for encryption",
         })?;
         Ok(SealedKey {
-            share: STANDARD.encode(share.0),
-            key: STANDARD.encode(key),
+            share: STANDARD.encode(encapsulated_secret.0),
+            key: STANDARD.encode(ciphertext),
         })
     }
 
@@ -146,7 +145,7 @@ impl FleetKey {
 /// A [`FleetKey`] encrypted for one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedKey {
-    /// The HPKE encapsulated secret, in base64.
+    /// The HPKE encapsulated secret, in base64, from which the recipient derives the decryption key.
     share: String,
     /// The encrypted key, in base64.
     key: String,
@@ -184,10 +183,10 @@ impl SealedKey {
         let undecryptable = SealingError::DecryptionFailed {
             what: "the fleet key",
         };
-        let share = EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
-        let sealed = STANDARD.decode(&self.key).map_err(malformed)?;
-        let private = HpkePrivateKey::from(node_key.secret().to_vec());
-        let opened = SUITE.open(&share, &hpke_info(fleet), b"", &sealed, &private);
+        let encapsulated_secret = EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
+        let ciphertext = STANDARD.decode(&self.key).map_err(malformed)?;
+        let private_key = HpkePrivateKey::from(node_key.secret().to_vec());
+        let opened = SUITE.open(&encapsulated_secret, &hpke_info(fleet), b"", &ciphertext, &private_key);
         let Ok(opened) = opened.map(Zeroizing::new) else {
             return Err(undecryptable);
         };

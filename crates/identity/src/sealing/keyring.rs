@@ -1,7 +1,7 @@
-//! A node's persistent store of fleet keys.
+//! A node's persistent store of fleet keys, the symmetric keys that encrypt the fleet's secrets.
 //!
-//! The file is JSON, `{"version":1,"keys":[{…}]}`, with each key sealed to the node's own key. A node can therefore
-//! decrypt its secrets after a restart without contacting other nodes.
+//! The file is JSON, `{"version":1,"keys":[{…}]}`. Each key is *sealed* to this node, that is, encrypted with its
+//! public key. A node can therefore decrypt its secrets after a restart without contacting other nodes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -113,19 +113,16 @@ impl Keyring {
         Ok(true)
     }
 
-    /// Seals the key `id` to another node.
-    ///
-    /// # Errors
-    /// Fails if this node does not have the key, or `recipient` is not a usable public key.
+    /// Encrypts the fleet key `id` with the public key of another node.
     pub fn share(&self, id: &KeyId, recipient: &Recipient) -> Result<SealedKey, SealingError> {
         let unknown = || SealingError::UnknownKey { id: id.clone() };
         let key = self.get(id).ok_or_else(unknown)?;
         key.seal_to(recipient, &self.fleet)
     }
 
-    /// Returns the fleet key for `sealed`, from the keyring or from the copy that `sealed` contains for this node. That
-    /// copy is stored for later texts that omit this node. A failure to store it is only logged, because the key will
-    /// arrive again.
+    /// Returns the fleet key that encrypted `sealed`. If the keyring lacks the key, decrypts the copy that `sealed`
+    /// contains for this node, and stores it for later texts that have no such copy. A failure to store the key is only
+    /// logged, because the key will arrive again.
     ///
     /// # Errors
     /// Returns [`SealingError::UnknownKey`] if neither has the key, or another error if the copy cannot be decrypted.

@@ -1,4 +1,4 @@
-//! A node's X25519 key pair, to which other nodes seal the fleet key.
+//! A node's X25519 key pair. Other nodes encrypt the shared fleet key with its public key, the [`Recipient`].
 
 use hafleet_kit::file;
 use std::fmt;
@@ -17,7 +17,6 @@ use zeroize::Zeroizing;
 use super::SealingError;
 
 const FILE_PREFIX: &str = "hafleet-node-key-1 ";
-/// The length of an X25519 public or private key, in bytes (RFC 7748).
 const LEN: usize = 32;
 
 /// The public key of a [`NodeKey`], displayed as base64.
@@ -25,7 +24,7 @@ const LEN: usize = 32;
 pub struct Recipient([u8; LEN]);
 
 impl Recipient {
-    /// Returns the key in the encoding of RFC 7748.
+    /// Returns the 32 bytes of the X25519 public key, in the encoding of RFC 7748.
     pub fn as_bytes(&self) -> &[u8; LEN] {
         &self.0
     }
@@ -113,22 +112,22 @@ impl NodeKey {
         if mode & 0o077 != 0 {
             return Err(SealingError::Exposed { path: path(), mode });
         }
-        let no_key = |reason| SealingError::NoKey {
+        let invalid_key = |reason| SealingError::NoKey {
             path: path(),
             reason,
         };
         let encoded = text
             .trim_end()
             .strip_prefix(FILE_PREFIX)
-            .ok_or_else(|| no_key("missing prefix"))?;
+            .ok_or_else(|| invalid_key("missing prefix"))?;
         let bytes = STANDARD.decode(encoded).map(Zeroizing::new);
-        let bytes = bytes.map_err(|_| no_key("invalid base64"))?;
+        let bytes = bytes.map_err(|_| invalid_key("invalid base64"))?;
         let mut secret = Zeroizing::new([0; LEN]);
         if bytes.len() != LEN {
-            return Err(no_key("expected 32 bytes"));
+            return Err(invalid_key("expected 32 bytes"));
         }
         secret.copy_from_slice(&bytes);
-        Self::from_secret(secret).ok_or_else(|| no_key("not an X25519 key"))
+        Self::from_secret(secret).ok_or_else(|| invalid_key("not an X25519 key"))
     }
 
     fn from_secret(secret: Zeroizing<[u8; LEN]>) -> Option<Self> {

@@ -1,4 +1,5 @@
-//! The serialised envelope: versioned JSON with the ciphertext and a sealed copy of the fleet key for each node.
+//! The stored form of an encrypted document: versioned JSON with the ciphertext, and with a copy of the symmetric fleet
+//! key for each node. Each copy is *sealed* to its node, that is, encrypted with the node's public key.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use super::{FleetKey, KeyId, NodeKey, Recipient, SealedKey, SealingError};
 /// The public keys of the nodes that can decrypt a text.
 pub type Recipients = BTreeMap<NodeId, Recipient>;
 
-/// An encrypted text, with the fleet key sealed to each node that may decrypt it.
+/// An encrypted text. `key` is the fleet key's ID, `nodes` is keyed by node ID, and `nonce` and `text` are base64.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedText {
     key: KeyId,
@@ -22,7 +23,7 @@ pub struct SealedText {
     text: String,
 }
 
-/// The fleet key, sealed to one node.
+/// The fleet key, sealed to the node whose base64 public key is `recipient`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RecipientKey {
     recipient: String,
@@ -40,7 +41,7 @@ impl SealedText {
     /// The format version. Lower versions denote unencrypted documents.
     pub const VERSION: u32 = 2;
 
-    /// Returns whether `text` has the sealed format's version. The caller parses any other version itself.
+    /// Returns whether `text` is an encrypted document, judging only by its format version.
     pub fn is_sealed(text: &str) -> bool {
         format_version(text).is_ok_and(|version| version == Self::VERSION)
     }
@@ -104,7 +105,6 @@ impl SealedText {
         &self.key
     }
 
-    /// Returns the IDs of the recipient nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)
     }

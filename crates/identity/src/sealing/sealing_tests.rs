@@ -27,10 +27,10 @@ fn keyring(directory: &std::path::Path) -> Keyring {
 
 #[test]
 fn only_recipients_can_decrypt() {
-    let [lb1_key, lb2_key, other] = [(); 3].map(|()| NodeKey::generate().unwrap());
-    let key = FleetKey::generate().unwrap();
+    let [lb1_key, lb2_key, outsider_key] = [(); 3].map(|()| NodeKey::generate().unwrap());
+    let original_key = FleetKey::generate().unwrap();
     let public_keys = recipients(&[("lb1", &lb1_key), ("lb2", &lb2_key)]);
-    let sealed = SealedText::seal(TEXT, &key, &public_keys, &fleet()).unwrap();
+    let sealed = SealedText::seal(TEXT, &original_key, &public_keys, &fleet()).unwrap();
     let body = sealed.to_json();
     assert!(!body.contains("nobody else"), "{body}");
     assert!(SealedText::is_sealed(&body));
@@ -39,13 +39,13 @@ fn only_recipients_can_decrypt() {
     assert_eq!(parsed.nodes().collect::<Vec<_>>(), ["lb1", "lb2"]);
     for node_key in [&lb1_key, &lb2_key] {
         let fleet_key = parsed.key_for(node_key, &fleet()).unwrap().unwrap();
-        assert_eq!(fleet_key.id(), key.id());
+        assert_eq!(fleet_key.id(), original_key.id());
         assert_eq!(parsed.open(&fleet_key, &fleet()).unwrap().as_str(), TEXT);
     }
-    assert!(parsed.key_for(&other, &fleet()).unwrap().is_none());
+    assert!(parsed.key_for(&outsider_key, &fleet()).unwrap().is_none());
     let other_fleet = FleetName::new("other").unwrap();
     assert!(parsed.key_for(&lb1_key, &other_fleet).is_err());
-    assert!(parsed.open(&key, &other_fleet).is_err());
+    assert!(parsed.open(&original_key, &other_fleet).is_err());
     assert!(
         parsed
             .open(&FleetKey::generate().unwrap(), &fleet())
@@ -60,7 +60,7 @@ fn tampering_is_detected() {
     let sealed =
         SealedText::seal(TEXT, &key, &recipients(&[("lb1", &node_key)]), &fleet()).unwrap();
     let body = sealed.to_json();
-    let mut opened = 0;
+    let mut undetected_changes = 0;
     // Flip one bit of each byte. Each `continue` is a change that was rejected.
     for index in 0..body.len() {
         let mut bytes = body.clone().into_bytes();
@@ -74,13 +74,13 @@ fn tampering_is_detected() {
         let Ok(Some(fleet_key)) = changed.key_for(&node_key, &fleet()) else {
             continue;
         };
-        // Only the node names can change undetected. They are informational, and decryption does not use them.
+        // Only the node name can change undetected, once per byte of "lb1", because decryption does not use it.
         if let Ok(text) = changed.open(&fleet_key, &fleet()) {
             assert_eq!(text.as_str(), TEXT);
-            opened += 1;
+            undetected_changes += 1;
         }
     }
-    assert!(opened <= "lb1".len(), "{opened} changes went unnoticed");
+    assert!(undetected_changes <= "lb1".len(), "{undetected_changes} changes went unnoticed");
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn keyring_persists_across_restarts() {
 
     // With a new node key, the keyring opens empty instead of failing.
     fs::remove_file(directory.path().join("node.key")).unwrap();
-    let other = keyring(directory.path());
-    assert!(other.get(&key.id()).is_none());
+    let rekeyed = keyring(directory.path());
+    assert!(rekeyed.get(&key.id()).is_none());
 }
 
 #[test]
@@ -118,24 +118,26 @@ fn fleet_key_can_be_shared_with_a_new_node() {
     let (mut first, mut second) = (keyring(first.path()), keyring(second.path()));
     let key = FleetKey::generate().unwrap();
     first.insert(key.clone()).unwrap();
-    let share = first.share(&key.id(), &second.recipient()).unwrap();
-    let sealed = SealedText::seal(TEXT, &key, &Recipients::new(), &fleet()).unwrap();
+    let sealed_key = first.share(&key.id(), &second.recipient()).unwrap();
+    // The text has no recipients, so the second node can get the key only from the first.
+    let sealed_text = SealedText::seal(TEXT, &key, &Recipients::new(), &fleet()).unwrap();
     assert!(matches!(
-        second.decrypt(&sealed),
+        second.decrypt(&sealed_text),
         Err(SealingError::UnknownKey { .. })
     ));
-    let other = FleetKey::generate().unwrap().id();
-    assert!(!second.insert_sealed(&share, &other).unwrap());
-    assert!(second.insert_sealed(&share, &key.id()).unwrap());
-    assert_eq!(second.decrypt(&sealed).unwrap().as_str(), TEXT);
-    let unknown = first.share(&other, &second.recipient()).unwrap_err();
-    assert!(matches!(unknown, SealingError::UnknownKey { .. }));
+    let other_key_id = FleetKey::generate().unwrap().id();
+    assert!(!second.insert_sealed(&sealed_key, &other_key_id).unwrap());
+    assert!(second.insert_sealed(&sealed_key, &key.id()).unwrap());
+    assert_eq!(second.decrypt(&sealed_text).unwrap().as_str(), TEXT);
+    let error = first.share(&other_key_id, &second.recipient()).unwrap_err();
+    assert!(matches!(error, SealingError::UnknownKey { .. }));
 }
 
 #[test]
 fn invalid_key_files_are_rejected_with_a_remedy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("node.key");
+    // Malformed node key files, then a node key that the group can read, then malformed keyring files.
     for text in ["", "x", "hafleet-node-key-1 ", "hafleet-node-key-1 AAAA\n"] {
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();

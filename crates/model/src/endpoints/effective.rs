@@ -1,4 +1,4 @@
-//! Merges the endpoints document into the spec.
+//! Computes the *effective* spec: the user's spec plus the discovered servers and services of the endpoints document.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use super::{Endpoint, Endpoints};
 use crate::address_policy::AgentPorts;
 use crate::spec::{Backend, DiscoveredServers, Server, Spec};
 
-/// Returns `spec` with the discovered services and servers added, for a node in `zone`.
+/// Returns `spec` with the discovered services and servers added, for a node in the availability zone `zone`.
 ///
 /// The spec takes precedence: conflicting services are skipped (see [`skipped_services`]), as are servers with the name
 /// of a static server. Servers that [`AgentPorts::check`] forbids are skipped too. A spec that uses `haproxy_cfg` is
@@ -24,10 +24,11 @@ pub fn effective_spec(
     if spec.haproxy_cfg.is_some() {
         return spec;
     }
-    let static_backends = spec.backends.len();
+    let static_backend_count = spec.backends.len();
     add_services(&mut spec, &endpoints.services);
     for (index, backend) in spec.backends.iter_mut().enumerate() {
-        let is_service = index >= static_backends;
+        // `add_services` appended one backend per service.
+        let is_service = index >= static_backend_count;
         if is_service || !backend.sources.is_empty() {
             add_servers(backend, endpoints.for_backend(&backend.name), zone, agents);
         }
@@ -42,6 +43,7 @@ fn add_servers(
     agents: &AgentPorts,
 ) {
     let is_in_zone = |endpoint: &Endpoint| zone.is_some() && endpoint.zone.as_deref() == zone;
+    // With `prefer_own_zone`, servers in other zones become backups, but only if this zone has a server.
     let prefers_zone = backend.discovered.prefer_own_zone && endpoints.iter().any(is_in_zone);
     let static_names: BTreeSet<_> = backend
         .servers

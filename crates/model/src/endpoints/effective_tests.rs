@@ -84,14 +84,15 @@ fn backend_without_sources_ignores_endpoints() {
 #[test]
 fn other_zones_are_backups_only_if_own_zone_has_servers() {
     let endpoints = endpoints_for("app", vec![endpoint("i-1", "a"), endpoint("i-2", "b")]);
-    let backups = |zone| {
+    let backup_flags_in_zone = |zone| {
         let effective = effective(&endpoints, zone);
+        // Skip the static server. The remaining two are `i-1` in zone a and `i-2` in zone b.
         let servers = effective.backends[0].servers.iter().skip(1);
         servers.map(|server| server.backup).collect::<Vec<_>>()
     };
-    assert_eq!(backups(Some("a")), [false, true]);
-    assert_eq!(backups(Some("c")), [false, false]);
-    assert_eq!(backups(None), [false, false]);
+    assert_eq!(backup_flags_in_zone(Some("a")), [false, true]);
+    assert_eq!(backup_flags_in_zone(Some("c")), [false, false]);
+    assert_eq!(backup_flags_in_zone(None), [false, false]);
 }
 
 #[test]

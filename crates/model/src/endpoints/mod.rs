@@ -1,5 +1,5 @@
-//! The body is versioned JSON. The leader writes it, and each node merges it into the spec with [`effective_spec`]
-//! before rendering.
+//! The endpoints document: the servers that discovery found for each backend, and the services defined in etcd. The
+//! leader writes it as versioned JSON, and each node merges it into the spec with [`effective_spec`] before rendering.
 
 mod effective;
 mod services;
@@ -17,8 +17,8 @@ pub use services::{SkippedService, skipped_services};
 /// The maximum number of discovered servers across all backends.
 pub const MAX_ENDPOINTS: usize = 50_000;
 
-/// The `source` of endpoints that are copies of static servers. They stay in service until all the discovery sources
-/// that replace them have responded.
+/// The `source` of endpoints that are copies of static servers. When a new spec replaces a backend's static servers
+/// with discovery sources, these copies keep the old servers in service until all of the sources have responded.
 pub const STATIC_SOURCE: &str = "spec";
 
 /// A discovered server.
@@ -43,7 +43,6 @@ impl Endpoint {
     }
 }
 
-/// The content of the endpoints document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// The servers of each backend, sorted by name.
@@ -126,7 +125,6 @@ pub enum ServiceKind {
     },
     /// A dedicated TCP frontend.
     Tcp {
-        /// The port on which the frontend listens.
         external_port: u16,
     },
 }

@@ -1,4 +1,4 @@
-//! Adds discovered services to a spec, each as a backend plus a route or a frontend.
+//! Adds services defined in etcd to a spec. Each becomes a backend, plus a route (HTTP) or its own frontend (TCP).
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +30,9 @@ pub fn skipped_services(spec: &Spec, services: &[Service]) -> Vec<SkippedService
     add_services(&mut spec.clone(), services)
 }
 
-/// Adds `services` to `spec` in name order, and returns those that were skipped.
+/// Adds `services` to `spec` in name order, and returns the services that were skipped.
 ///
-/// Their routes follow the spec's own. Because the first match wins, they are sorted from most to least specific.
+/// Service routes come after the spec's routes. The first match wins, so they are sorted from most to least specific.
 pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<SkippedService> {
     let Some(source) = spec.discovery.services.clone() else {
         let reason = "service discovery from etcd is not enabled: set `discovery.services`";
@@ -69,8 +69,8 @@ pub(super) fn add_services(spec: &mut Spec, services: &[Service]) -> Vec<Skipped
             Err(reason) => skipped.push(service.skipped(&reason)),
         }
     }
-    for (frontend, static_routes) in spec.frontends.iter_mut().zip(static_route_counts) {
-        frontend.routes[static_routes..].sort_by_cached_key(specificity);
+    for (frontend, static_route_count) in spec.frontends.iter_mut().zip(static_route_counts) {
+        frontend.routes[static_route_count..].sort_by_cached_key(specificity);
     }
     skipped
 }
@@ -98,19 +98,19 @@ type RouteKey = (Option<String>, String);
 impl UsedResources {
     fn from_spec(spec: &Spec) -> Self {
         let frontends = spec.frontends.iter();
-        let matches = frontends.clone().map(|frontend| {
+        let route_keys = frontends.clone().map(|frontend| {
             let simple_routes = frontend
                 .routes
                 .iter()
                 .filter(|route| route.matches_only_host_and_path());
-            let matches = simple_routes.map(route_key);
-            (frontend.name.clone(), matches.collect())
+            let keys = simple_routes.map(route_key);
+            (frontend.name.clone(), keys.collect())
         });
         let backends = spec.backends.iter().map(|backend| backend.name.clone());
         let names = frontends.clone().map(|frontend| frontend.name.clone());
         let binds = frontends.clone().flat_map(|frontend| &frontend.binds);
         let mut in_use = Self {
-            route_keys: matches.collect(),
+            route_keys: route_keys.collect(),
             names: names.chain(backends).collect(),
             ports: binds.map(|bind| bind.port).collect(),
         };
@@ -170,8 +170,8 @@ fn specificity(route: &Route) -> impl Ord + use<> {
     (host_rank, Reverse(length), host, Reverse(path.len()), path)
 }
 
-/// Adds the service's route to the source's `frontend`, and to its `tls_frontend` if the service has a certificate.
-/// Returns the mode of the service's backend, or the reason why no frontend took the route.
+/// Adds the service's route to the frontend that `source.frontend` names, and to `source.tls_frontend` if the service
+/// has a certificate. Returns the mode of the service's backend, or the reason why the route was added nowhere.
 fn add_routes(
     spec: &mut Spec,
     source: &ServicesSource,
@@ -195,7 +195,7 @@ fn add_routes(
     };
     let tls_frontend = source.tls_frontend.as_ref().or(source.frontend.as_ref());
     let tls_frontend = tls_frontend.filter(|_| certificate.is_some());
-    let mut reason =
+    let mut skip_reason =
         "no frontend is configured for the service: set `discovery.services.frontend`, and \
          `tls_frontend` for services with `cert`"
             .to_owned();
@@ -205,10 +205,10 @@ fn add_routes(
         if !is_tls && source.frontend.as_ref() != Some(&frontend.name) {
             continue;
         }
-        let matches = in_use.route_keys.entry(frontend.name.clone()).or_default();
-        if !matches.insert(route_key(&route)) {
+        let used_keys = in_use.route_keys.entry(frontend.name.clone()).or_default();
+        if !used_keys.insert(route_key(&route)) {
             let name = &frontend.name;
-            reason = format!("frontend {name:?} already has a route for the same host and path");
+            skip_reason = format!("frontend {name:?} already has a route for the same host and path");
             continue;
         }
         frontend.routes.push(route.clone());
@@ -220,7 +220,7 @@ fn add_routes(
     if is_added {
         Ok(Mode::Http)
     } else {
-        Err(reason)
+        Err(skip_reason)
     }
 }
 

@@ -50,8 +50,8 @@ fn tcp(name: &str, external_port: u16) -> Service {
     }
 }
 
-fn routes(spec: &Spec, frontend: usize) -> Vec<&str> {
-    let routes = spec.frontends[frontend].routes.iter();
+fn routes(spec: &Spec, frontend_index: usize) -> Vec<&str> {
+    let routes = spec.frontends[frontend_index].routes.iter();
     routes.map(|route| route.backend.as_str()).collect()
 }
 
@@ -79,12 +79,13 @@ fn service_routes_follow_static_routes_by_specificity() {
         "a-any",
     ];
     assert_eq!(routes(&merged, 0), expected);
-    let strips: Vec<_> = merged.frontends[0]
+    let strip_prefix_flags: Vec<_> = merged.frontends[0]
         .routes
         .iter()
         .map(|route| route.strip_prefix)
         .collect();
-    assert_eq!(strips, [false, true, true, false, false, false, true, true]);
+    // Only service routes with a path prefix strip it.
+    assert_eq!(strip_prefix_flags, [false, true, true, false, false, false, true, true]);
 }
 
 #[test]
@@ -104,7 +105,7 @@ fn service_with_certificate_is_added_to_tls_frontend() {
 #[test]
 fn conflicting_services_are_skipped() {
     let services = [
-        // In order: a backend's name, a static route, a frontend's port, and one port for two services.
+        // In order, these conflict with a backend's name, a static route and a frontend's port. `b` conflicts with `a`.
         http("app", Some("app.test"), None),
         http("own", Some("own.test"), Some("/x")),
         tcp("port", 80),
