@@ -1,4 +1,5 @@
-//! Finds the sockets of a process by matching the sockets of this network namespace against `/proc/PID/fd` (proc(5)).
+//! Finds the sockets of a process. The kernel lists the TCP sockets of a network namespace by inode, and the links in
+//! `/proc/PID/fd` show which of those inodes a process holds (proc(5)).
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -24,7 +25,7 @@ pub struct ListeningSocket {
 /// Returns the TCP sockets on which `process` listens. Fails if it cannot be inspected, as when another user owns it.
 pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> {
     let pid = process.pid;
-    let inodes = local_listeners();
+    let listeners_by_inode = local_listeners();
     let mut sockets = Vec::new();
     for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
         let Some(descriptor) = entry?
@@ -37,7 +38,7 @@ pub(crate) fn listening(process: ProcessId) -> io::Result<Vec<ListeningSocket>> 
         let Some(inode) = socket_inode(pid, descriptor) else {
             continue;
         };
-        if let Some(address) = inodes.get(&inode) {
+        if let Some(address) = listeners_by_inode.get(&inode) {
             sockets.push(ListeningSocket {
                 address: *address,
                 descriptor: Some(descriptor),
@@ -57,8 +58,8 @@ pub(crate) fn listening_or_expected(
 ) -> Vec<ListeningSocket> {
     listening(process).unwrap_or_else(|_| {
         let listeners = local_listeners().into_iter();
-        let expected = listeners.filter(|(_, address)| expected(*address));
-        let sockets = expected.map(|(inode, address)| ListeningSocket {
+        let matching = listeners.filter(|(_, address)| expected(*address));
+        let sockets = matching.map(|(inode, address)| ListeningSocket {
             address,
             descriptor: None,
             inode,
@@ -95,17 +96,17 @@ pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
         return Vec::new();
     }
     let listeners = local_listeners();
-    let listening: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
+    let listening_ports: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
     let ephemeral =
         parse_ephemeral_ports(&fs::read_to_string(EPHEMERAL_PORTS_SYSCTL).unwrap_or_default());
-    let is_client_connection = |port: &u16| listening.contains(port) || !ephemeral.contains(port);
+    let is_client_connection = |port: &u16| listening_ports.contains(port) || !ephemeral.contains(port);
     let established = sock_diag::established().unwrap_or_default().into_iter();
     let established = established.filter(|(_, port)| is_client_connection(port));
     let established: HashSet<_> = established.map(|(inode, _)| inode).collect();
     let counts = processes.iter().map(|process| {
-        let held = socket_inodes(process.pid).unwrap_or_default();
-        let count = held.iter().filter(|inode| established.contains(*inode));
-        u32::try_from(count.count()).unwrap_or(u32::MAX)
+        let inodes = socket_inodes(process.pid).unwrap_or_default();
+        let client_sockets = inodes.iter().filter(|inode| established.contains(*inode));
+        u32::try_from(client_sockets.count()).unwrap_or(u32::MAX)
     });
     counts.collect()
 }
@@ -121,7 +122,7 @@ fn parse_ephemeral_ports(range: &str) -> RangeInclusive<u16> {
 
 /// Returns whether `process` holds `socket`, or `None` if the process cannot be inspected.
 pub(crate) fn holds_socket(process: ProcessId, socket: HeldSocket) -> Option<bool> {
-    socket_inodes(process.pid).map(|held| held.contains(&socket.inode))
+    socket_inodes(process.pid).map(|inodes| inodes.contains(&socket.inode))
 }
 
 /// Returns the kernel's longest RTT estimate among connections to the local `port`, or `None` if there are none or the
@@ -147,11 +148,11 @@ impl ForeignListener {
 /// Returns the listening TCP sockets that none of `managed` holds. The list is empty if one of `managed` cannot be
 /// inspected, because its sockets would look foreign.
 pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
-    let held: Option<Vec<_>> = managed
+    let inodes_per_process: Option<Vec<_>> = managed
         .iter()
         .map(|process| socket_inodes(process.pid))
         .collect();
-    let Some(managed_inodes) = held.map(|held| held.concat()) else {
+    let Some(managed_inodes) = inodes_per_process.map(|inodes_per_process| inodes_per_process.concat()) else {
         return Vec::new();
     };
     local_listeners()
@@ -171,12 +172,12 @@ pub(crate) fn port_owner(port: u16) -> Option<String> {
     socket_owner(&inodes)
 }
 
-fn socket_owner(inodes: &[u64]) -> Option<String> {
+fn socket_owner(wanted_inodes: &[u64]) -> Option<String> {
     let pids = fs::read_dir("/proc").ok()?.flatten();
     let mut pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let pid = pids.find(|pid| {
-        let held = socket_inodes(*pid).unwrap_or_default();
-        held.iter().any(|inode| inodes.contains(inode))
+        let process_inodes = socket_inodes(*pid).unwrap_or_default();
+        process_inodes.iter().any(|inode| wanted_inodes.contains(inode))
     })?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let name = format!("{} (process {pid})", name.trim());
@@ -203,9 +204,9 @@ fn local_listeners() -> BTreeMap<u64, SocketAddr> {
 /// Returns the TCP addresses on which `pid` listens in its own network namespace. The list is empty if the process
 /// cannot be inspected.
 pub(crate) fn listening_in_namespace(pid: u32) -> Vec<SocketAddr> {
-    let held = socket_inodes(pid).unwrap_or_default();
+    let process_inodes = socket_inodes(pid).unwrap_or_default();
     let listeners = listening_in_proc(&pid.to_string()).into_iter();
-    let listeners = listeners.filter(|(inode, _)| held.contains(inode));
+    let listeners = listeners.filter(|(inode, _)| process_inodes.contains(inode));
     listeners.map(|(_, address)| address).collect()
 }
 
@@ -257,16 +258,16 @@ fn parse_listening_row(line: &str) -> Option<(u64, SocketAddr)> {
 
 /// Parses an address that the kernel prints as 32-bit words in native byte order.
 fn parse_address(hex: &str) -> Option<IpAddr> {
-    let word = |index: usize| {
+    let read_word = |index: usize| {
         let text = hex.get(index * 8..index * 8 + 8)?;
         u32::from_str_radix(text, 16).ok().map(u32::to_ne_bytes)
     };
     match hex.len() {
-        8 => Some(Ipv4Addr::from(word(0)?).into()),
+        8 => Some(Ipv4Addr::from(read_word(0)?).into()),
         32 => {
             let mut bytes = [0_u8; 16];
             for (index, chunk) in bytes.chunks_exact_mut(4).enumerate() {
-                chunk.copy_from_slice(&word(index)?);
+                chunk.copy_from_slice(&read_word(index)?);
             }
             Some(Ipv6Addr::from(bytes).into())
         }
@@ -296,14 +297,14 @@ mod tests {
         let v4 = TcpListener::bind("127.0.0.1:0").unwrap();
         let v6 = TcpListener::bind("[::1]:0").unwrap();
         let process = ProcessId::of(std::process::id()).unwrap();
-        let sockets_of = |listener: &TcpListener| {
+        let sockets_of_listener = |listener: &TcpListener| {
             let address = listener.local_addr().unwrap();
-            let all = listening(process).unwrap();
-            all.into_iter()
-                .filter(|s| s.address == address)
+            let process_sockets = listening(process).unwrap();
+            process_sockets.into_iter()
+                .filter(|socket| socket.address == address)
                 .collect::<Vec<_>>()
         };
-        let sockets = [sockets_of(&v4), sockets_of(&v6)].concat();
+        let sockets = [sockets_of_listener(&v4), sockets_of_listener(&v6)].concat();
         assert_eq!(sockets.len(), 2);
         let in_proc = listening_in_proc("self");
         for socket in &sockets {

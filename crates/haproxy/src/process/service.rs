@@ -19,7 +19,7 @@ use crate::instances::config_arguments;
 /// The mechanism that starts and reloads HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ProcessMode {
-    /// The agent starts HAProxy and finds it again after its own restart. HAProxy keeps running when the agent exits.
+    /// The agent starts HAProxy itself. HAProxy outlives the agent, and the next agent adopts it.
     #[default]
     Own,
     /// systemd: `systemctl reload UNIT` and `systemctl start UNIT`.
@@ -218,8 +218,8 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
     })
 }
 
-/// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. They are
-/// recognised by the file name of `binary`. Processes in containers are included only if `include_containers`.
+/// Returns all HAProxy processes that were started with `config`: the master, workers and old processes. A process
+/// counts as HAProxy if it has the same file name as `binary`. Containers are searched only if `include_containers`.
 pub(crate) fn find_by_config(
     binary: &Path,
     config: &Path,
@@ -233,8 +233,8 @@ pub(crate) fn find_by_config(
         let is_haproxy = arguments
             .first()
             .is_some_and(|argument| Path::new(argument).file_name() == binary.file_name());
-        let is_check = arguments.iter().any(|argument| argument == "-c");
-        if !is_haproxy || is_check {
+        let is_validation_run = arguments.iter().any(|argument| argument == "-c");
+        if !is_haproxy || is_validation_run {
             return false;
         }
         // A link or a relative path may refer to the same file.
@@ -257,12 +257,12 @@ fn file_id(path: &Path) -> Option<(u64, u64)> {
     Some((metadata.dev(), metadata.ino()))
 }
 
-/// Returns the device and inode of the file that `process` was given as `path`. A worker may have called `chroot`, so
-/// its master's view is the fallback.
+/// Returns the device and inode of the file that `path` refers to from the viewpoint of `process`. If a worker cannot
+/// see the file, for example after `chroot`, the path is resolved from the viewpoint of its master.
 fn file_id_for_process(process: ProcessId, path: &Path) -> Option<(u64, u64)> {
     let master = process.parent().and_then(ProcessId::of);
-    let id_in = |process: ProcessId| file_id(&process.host_path(&process.absolute_path(path)));
-    id_in(process).or_else(|| id_in(master?))
+    let id_seen_by = |process: ProcessId| file_id(&process.host_path(&process.absolute_path(path)));
+    id_seen_by(process).or_else(|| id_seen_by(master?))
 }
 
 #[cfg(test)]
@@ -288,10 +288,10 @@ mod tests {
         };
         assert_eq!(command.start_command(), ["a b", "$(c)"]);
         assert_eq!(command.validation_error(), None);
-        let bad = ProcessMode::Systemd {
+        let option_as_unit = ProcessMode::Systemd {
             unit: "--force".into(),
         };
-        assert!(bad.validation_error().is_some());
+        assert!(option_as_unit.validation_error().is_some());
     }
 
     #[tokio::test]

@@ -32,7 +32,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// Builds the error from HAProxy's `stderr` about the file `config`, which contains `rendered`.
+    /// Builds the error from HAProxy's `stderr`. `config` is the path of the file to which `rendered` was written.
     pub(crate) fn from_stderr(stderr: &str, config: &Path, rendered: &RenderedConfig) -> Self {
         Self::Rejected(alerts_or_stderr(
             parse_diagnostics(stderr, config, rendered),
@@ -51,15 +51,15 @@ pub(crate) struct StartOptions<'a> {
     pub(crate) take_sockets_from: Option<&'a Path>,
     /// Whether unresolvable server hostnames are tolerated (`-dr`).
     pub(crate) allows_unresolved_servers: bool,
-    /// The time limit until HAProxy listens.
+    /// How long HAProxy may take to start listening.
     pub(crate) timeout: Duration,
 }
 
 /// Starts HAProxy as a daemon that outlives the agent, and returns once it listens. With `-D`, the parent exits with
 /// status 0 only after the sockets are bound.
 ///
-/// `-sf` is never used, so a failed start does not affect the running process. If HAProxy exits with an error, the
-/// inner `Err` contains its standard error.
+/// The old process is never stopped with `-sf`, so a failed start does not affect it. If HAProxy exits with an error,
+/// the inner `Err` contains its standard error.
 pub(crate) async fn try_start(
     options: StartOptions<'_>,
 ) -> Result<Result<ProcessId, String>, StartError> {
@@ -108,7 +108,7 @@ pub(crate) async fn try_start(
     Ok(Ok(process))
 }
 
-/// Returns the environment for HAProxy: this process's, without the variables that concern only the agent.
+/// Returns the environment for HAProxy: the agent's environment without the variables that concern only the agent.
 pub(crate) fn haproxy_environment() -> impl Iterator<Item = (OsString, OsString)> {
     let is_agent_only = |name: &OsStr, value: &OsStr| {
         name == "NOTIFY_SOCKET" || memory::is_malloc_tuning(name, value)

@@ -1,4 +1,5 @@
-//! Adopts the HAProxy process that a previous agent left running.
+//! Adopts the HAProxy process that a previous agent left running. That agent *recorded* the process and its
+//! configuration in the *applied state* (`applied.json`), but may have died between a change and its record.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -22,7 +23,7 @@ use crate::render::Listener;
 use crate::runtime::{AdminState, RuntimeSocket};
 use crate::slow_start::SlowStarts;
 
-/// The process that accepts new connections. It is cheap to clone, because it is polled every second.
+/// The process that accepts new connections. This state is polled every second, so it must stay cheap to clone.
 #[derive(Debug, Clone)]
 pub(super) struct ActiveProcess {
     pub(super) process: ProcessId,
@@ -66,7 +67,7 @@ impl ActiveProcess {
 }
 
 impl ActiveProcess {
-    /// Returns this state for `process`, which has taken over with the same configuration.
+    /// Returns the same state for `process`, a successor that was started with the same configuration.
     pub(super) fn with_process(self, process: ProcessId) -> Self {
         Self {
             sockets: verify::listening_sockets(process, &self.listeners),
@@ -85,7 +86,7 @@ pub(super) struct Adopted {
     pub(super) generation: u64,
     pub(super) was_applied: bool,
     pub(super) manual_states: BTreeMap<String, AdminState>,
-    /// Whether an apply was interrupted, in which case it may have changed some server states.
+    /// Whether the previous agent died during an apply. That apply may have changed some server states.
     pub(super) was_interrupted: bool,
     /// The lock on the directory from which the active process was started, if that is a different directory.
     pub(super) previous_dir_lock: Option<File>,
@@ -108,14 +109,14 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
             None
         }
     };
-    // A recorded process that is not among them may have been started from another data directory.
+    // If the recorded process is not in `managed`, it may have been started from another data directory.
     let is_managed = |state: &&AppliedState| {
         managed
             .iter()
             .any(|candidate| candidate.process == state.process)
     };
-    let unmatched = recorded.as_deref().filter(|state| !is_managed(state));
-    let relocated = unmatched.and_then(|state| find_relocated(state, files));
+    let recorded_but_not_found = recorded.as_deref().filter(|state| !is_managed(state));
+    let relocated = recorded_but_not_found.and_then(|state| find_relocated(state, files));
     let mut previous_dir_lock = None;
     if let Some((candidate, lock)) = relocated {
         managed.push(candidate);
@@ -145,9 +146,9 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
     }
     let generations = managed.iter().map(|candidate| candidate.generation);
     let recorded_generation = recorded.as_ref().map(|state| state.generation);
-    let mut kept: Vec<_> = generations.clone().collect();
-    kept.extend(current.as_ref().map(|current| current.generation));
-    files.remove_stale_generations(&kept);
+    let mut generations_in_use: Vec<_> = generations.clone().collect();
+    generations_in_use.extend(current.as_ref().map(|current| current.generation));
+    files.remove_stale_generations(&generations_in_use);
     Ok(Adopted {
         generation: generations.chain(recorded_generation).max().unwrap_or(0),
         was_applied: recorded.is_some() || current.is_some(),
@@ -160,10 +161,10 @@ pub(super) async fn adopt(files: &Files) -> Result<Adopted, FileError> {
 }
 
 /// Returns the recorded process if an agent started it from another data directory, which was then moved or copied to
-/// this one.
+/// this directory.
 ///
-/// If the original directory still exists, its lock is returned too. If an agent holds that lock, the process is not
-/// adopted.
+/// If the original directory still exists, it is locked and the lock is returned too. If another agent holds that lock,
+/// the process belongs to that agent and the result is `None`.
 fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess, Option<File>)> {
     if !state.process.is_alive() {
         return None;
@@ -190,8 +191,8 @@ fn find_relocated(state: &AppliedState, files: &Files) -> Option<(ManagedProcess
     Some((candidate, lock))
 }
 
-/// Returns whether the recorded process is in `managed` and its runtime socket does not contradict that it is active.
-/// An unresponsive socket does not rule it out: the process may hang, or the socket file may have been deleted.
+/// Returns whether the recorded process is in `managed` and still active. It is presumed active if its runtime socket
+/// does not respond, because the process may merely hang, or the socket file may have been deleted.
 async fn is_still_active(state: &AppliedState, files: &Files, managed: &[ManagedProcess]) -> bool {
     if !managed
         .iter()
@@ -274,8 +275,8 @@ pub(super) fn recover_config_file(files: &Files) -> Result<(), FileError> {
     }
 }
 
-/// Restores the previous configuration file if it is the one that `state` records, and returns whether it did. This
-/// happens when an agent dies after writing a configuration and before activating it.
+/// Restores the backup of the configuration file if `state` records the backup rather than the current file, and
+/// returns whether it did. That is the case if an agent died after writing a configuration and before activating it.
 fn restore_recorded_config(files: &Files, state: &AppliedState) -> Result<bool, FileError> {
     let is_recorded = |text: Option<String>| {
         text.is_some_and(|text| Digest::of(text.as_bytes()) == state.file_digest)

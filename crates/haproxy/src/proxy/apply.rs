@@ -1,7 +1,7 @@
 //! Applies a configuration so that a failure at any step leaves HAProxy serving.
 //!
 //! `runtime_apply` updates the running process, and `replace` starts a new one. This module chooses between them and
-//! maintains what both need: the configuration file and the applied state.
+//! maintains what both need: the configuration file and the applied state (`applied.json`).
 
 use hafleet_model::with_causes;
 use std::collections::BTreeMap;
@@ -72,7 +72,7 @@ impl Proxy {
         self.plan(rendered).await
     }
 
-    /// Queries the IDs of the process's maps, but only if the maps of `rendered` differ from the applied ones.
+    /// Queries the IDs of the maps in the running process, by name. The query is skipped if no map has to be updated.
     async fn map_ids(&self, rendered: &RenderedConfig) -> BTreeMap<String, u32> {
         let is_unchanged = match &*self.inspector.shared.last_applied.lock() {
             Some((_, previous)) => previous.maps() == rendered.maps(),
@@ -86,8 +86,8 @@ impl Proxy {
         ids.unwrap_or_default()
     }
 
-    /// Returns an incremental plan for `rendered` and the applied configuration, or `None` if HAProxy has to be queried
-    /// for more than `map_ids`.
+    /// Plans by comparing `rendered` with the previous rendering, and returns the plan with the applied configuration.
+    /// Returns `None` if planning needs more of HAProxy's runtime state than `map_ids`.
     fn incremental_plan(
         &self,
         rendered: &RenderedConfig,
@@ -157,24 +157,24 @@ impl Proxy {
             plan = self.apply_at_runtime(rendered, revision, plan).await?;
             self.is_in_sync = plan.change <= ApplyMethod::Runtime;
         }
-        // This also applies if the runtime change failed and was escalated to a reload.
+        // Not an `else`: a failed runtime change has replaced `plan` with a reload.
         if plan.change == ApplyMethod::Reload || plan.change == ApplyMethod::Start {
             self.stopwatch.start("read the servers' state");
             // These are independent and mostly wait for I/O, so run them concurrently.
-            let (carried, binary_check) =
+            let (carried_state, binary_check) =
                 tokio::join!(self.save_server_state(rendered), self.check_binary());
-            let replaced = match binary_check {
+            let replace_result = match binary_check {
                 Ok(()) => self.replace(rendered, revision).await,
                 Err(error) => Err(error),
             };
             self.clear_server_state();
-            handover = replaced?;
+            handover = replace_result?;
             // The new process does not have the servers whose removal was pending.
             self.pending_removals = PendingRemovals::default();
-            self.pending_servers.track(carried.pending_servers);
+            self.pending_servers.track(carried_state.pending_servers);
             self.current.send_modify(|current| {
                 if let Some(current) = current {
-                    current.slow_starts = carried.slow_starts;
+                    current.slow_starts = carried_state.slow_starts;
                 }
             });
             self.stopwatch.start("compare with the new process");
@@ -229,7 +229,6 @@ impl Proxy {
         Ok(rendered.file(&prelude))
     }
 
-    /// Writes the auxiliary files that the configuration refers to.
     pub(super) fn write_aux_files(
         &self,
         rendered: &RenderedConfig,
@@ -248,14 +247,14 @@ impl Proxy {
 
     /// Removes the sockets and PID files of processes that have exited.
     pub(super) fn remove_stale_files(&self) {
-        let mut kept: Vec<_> = self.old.generations().collect();
-        kept.extend(
+        let mut generations_in_use: Vec<_> = self.old.generations().collect();
+        generations_in_use.extend(
             self.current
                 .borrow()
                 .as_ref()
                 .map(|current| current.generation),
         );
-        self.inspector.files().remove_stale_generations(&kept);
+        self.inspector.files().remove_stale_generations(&generations_in_use);
     }
 
     /// Cleans up after an interrupted apply: restores the configuration file that is in effect, and soft-stops stray
@@ -266,7 +265,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Soft-stops untracked processes, which remain if an agent died while starting them.
+    /// Soft-stops *strays*: processes that are neither active nor old, because an agent died while starting them.
     pub(super) fn retire_strays(&mut self) {
         if self.inspector.settings().process.is_service() {
             return;
@@ -287,8 +286,8 @@ impl Proxy {
 
     /// Tracks `process` as an old process, which may drain until its `hard-stop-after` expires.
     pub(super) fn retire(&mut self, process: ProcessId, generation: u64) {
-        let limit = adopt::hard_stop_after(self.inspector.files());
-        self.old.add(process, generation, limit);
+        let hard_stop_after = adopt::hard_stop_after(self.inspector.files());
+        self.old.add(process, generation, hard_stop_after);
         self.old.reap();
     }
 

@@ -1,4 +1,5 @@
-//! Detects the parts of a configuration that are unavailable on this machine, such as ports that other programs use.
+//! Detects the binds of a configuration that are unavailable on this machine, because their port is in use or their
+//! address or certificate is missing. HAProxy is then started with those binds omitted, so that the others can serve.
 
 use std::fs;
 use std::net::TcpListener;
@@ -27,7 +28,7 @@ impl Inspector {
         started.chain(active).collect()
     }
 
-    /// Returns a diagnostic for each port that `desired` binds, `existing` does not, and another local program uses.
+    /// Returns a diagnostic for each port that `desired` adds to the `existing` listeners but another program uses.
     ///
     /// The kernel would reject most of these binds. However, another HAProxy of the same user would share the port
     /// (`SO_REUSEPORT`) and receive some of the connections.
@@ -60,17 +61,17 @@ impl Inspector {
                 .iter()
                 .any(|other| other.has_same_address(listener))
         };
-        let mut new = desired.iter().filter(is_new).peekable();
-        if new.peek().is_none() || self.is_in_another_network() {
+        let mut new_listeners = desired.iter().filter(is_new).peekable();
+        if new_listeners.peek().is_none() || self.is_in_another_network() {
             return Vec::new();
         }
         let foreign_sockets = foreign_listeners(&self.managed_processes());
-        let new: Vec<Listener> = new.copied().collect();
-        let conflicts = new.iter().filter_map(|listener| {
+        let new_listeners: Vec<Listener> = new_listeners.copied().collect();
+        let conflicts = new_listeners.iter().filter_map(|listener| {
             let mut foreign_sockets = foreign_sockets.iter();
             let foreign = foreign_sockets.find(|foreign| {
-                let mut related = new.iter().filter(|other| is_same_bind(other, listener));
-                related.any(|other| other.overlaps(foreign.address))
+                let mut same_bind_listeners = new_listeners.iter().filter(|other| is_same_bind(other, listener));
+                same_bind_listeners.any(|other| other.overlaps(foreign.address))
             })?;
             let message = format!("port {} is taken by {}", listener.port, foreign.owner());
             Some((*listener, message))
@@ -78,7 +79,7 @@ impl Inspector {
         conflicts.collect()
     }
 
-    /// Returns the binds of `text` that are currently unavailable, as far as can be determined without HAProxy.
+    /// Returns the binds in the configuration `text` that are unavailable, as far as is known without starting HAProxy.
     pub(super) fn unavailable_binds(&self, text: &str) -> UnavailableBinds {
         let mut unavailable = UnavailableBinds::default();
         if self.settings().process.allows_container() {
@@ -91,8 +92,8 @@ impl Inspector {
             let error = TcpListener::bind((listener.address?, 0)).err()?;
             Some(format!("cannot listen: {error}"))
         });
-        let maps = Prelude::value(text, &format!("setenv {MAPS_DIR_VAR}"));
-        unavailable.add_missing_files(text, |path| missing_file(path, maps.as_deref()));
+        let maps_dir = Prelude::value(text, &format!("setenv {MAPS_DIR_VAR}"));
+        unavailable.add_missing_files(text, |path| missing_file(path, maps_dir.as_deref()));
         unavailable
     }
 
@@ -109,13 +110,13 @@ impl Inspector {
             return false;
         };
         let unavailable = self.unavailable_binds(&text).messages();
-        // Compare only the bind, because the reason contains a PID that may change.
-        let bind = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
+        // Each message is `BIND: REASON`. Compare only the bind, because the reason contains a PID that may change.
+        let bind_of = |message: &str| message.split_once(": ").map(|(bind_of, _)| bind_of.to_owned());
         let mut omitted = current.omitted.iter();
         omitted.all(|recorded| {
             unavailable
                 .iter()
-                .any(|entry| bind(entry) == bind(recorded))
+                .any(|entry| bind_of(entry) == bind_of(recorded))
         })
     }
 
@@ -126,17 +127,17 @@ impl Inspector {
     }
 }
 
-/// Returns a bind's file `path` if it is missing. For a certificate list in the directory `maps`, returns its first
-/// missing certificate.
-fn missing_file(path: &Path, maps: Option<&Path>) -> Option<PathBuf> {
+/// Returns `path`, a file that a bind refers to, if it is missing. If `path` is a `crt-list` in `maps_dir`, returns the
+/// first missing certificate in that list instead.
+fn missing_file(path: &Path, maps_dir: Option<&Path>) -> Option<PathBuf> {
     let is_missing = |path: &&Path| path.is_absolute() && !path.exists();
-    let list = path.strip_prefix(format!("${{{MAPS_DIR_VAR}}}")).ok();
-    let list = list.filter(|list| CertificateList::is_crt_list(list));
-    let Some((maps, list)) = maps.zip(list) else {
+    let crt_list = path.strip_prefix(format!("${{{MAPS_DIR_VAR}}}")).ok();
+    let crt_list = crt_list.filter(|crt_list| CertificateList::is_crt_list(crt_list));
+    let Some((maps_dir, crt_list)) = maps_dir.zip(crt_list) else {
         return Some(path).filter(is_missing).map(Path::to_owned);
     };
-    let files = fs::read_to_string(maps.join(list)).ok()?;
-    let missing = files.lines().map(Path::new).find(is_missing);
+    let certificate_paths = fs::read_to_string(maps_dir.join(crt_list)).ok()?;
+    let missing = certificate_paths.lines().map(Path::new).find(is_missing);
     missing.map(Path::to_owned)
 }
 
@@ -154,8 +155,8 @@ pub(super) fn add_binds(
     });
 }
 
-/// Returns whether two listeners must be treated as one bind. A wildcard bind covers both address families and is not
-/// started with only one.
+/// Returns whether two listeners belong to one bind. A wildcard bind has an IPv4 and an IPv6 listener, and a conflict
+/// on either makes the whole bind unavailable.
 fn is_same_bind(first: &Listener, second: &Listener) -> bool {
     let is_wildcard = |listener: &Listener| {
         listener

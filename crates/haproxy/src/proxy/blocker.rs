@@ -1,8 +1,8 @@
 //! Applies the blocklist to the running HAProxy, independently of all other changes. Neither a reload in progress nor a
 //! rejected spec delays it.
 //!
-//! The blocklist is a map that every configuration refers to. The running process is updated first, and then the file
-//! from which later processes load it.
+//! The blocklist is an HAProxy map that every configuration refers to. The map in the running process is updated first,
+//! and then the map file, which later processes load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -112,6 +112,7 @@ impl Blocker {
     /// # Errors
     /// Fails if the running process or the map file could not be updated.
     pub async fn block(&self, networks: &BTreeSet<Network>) -> Result<(), BlockError> {
+        // Each CIDR maps to itself, so that HAProxy can count rejections by the CIDR that matched.
         let lines = networks
             .iter()
             .map(|network| format!("{network} {network}\n"));
@@ -162,6 +163,7 @@ impl Blocker {
         let mut tally = self.0.shared.blocked.lock();
         match counts {
             Ok(Some((process, counts))) => tally.record(process, counts),
+            // HAProxy is not running, or this agent has not applied a configuration to it yet.
             Ok(None) => {}
             Err(error) => tracing::debug!(%error, "failed to read the blocklist counters"),
         }

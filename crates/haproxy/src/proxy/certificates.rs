@@ -7,7 +7,7 @@ use crate::plan::AppliedConfig;
 use crate::runtime::RuntimeSocket;
 
 impl Proxy {
-    /// Replaces the loaded fleet certificates with their newest versions, and returns the names of those replaced.
+    /// Replaces the fleet's certificates in the running process with their newest versions, and returns their names.
     ///
     /// [`Self::apply`] does this too. This method is for when an apply is impossible, so that a rejected spec cannot
     /// keep a certificate in service until it expires.
@@ -26,8 +26,9 @@ impl Proxy {
         let mut applied = AppliedConfig::clone(applied);
         let installed = self.inspector.certificates().installed();
         let socket = RuntimeSocket::new(&current.socket);
-        let mut names = Vec::new();
+        let mut replaced_names = Vec::new();
         for certificate in installed.iter() {
+            // Skip certificates that the process has not loaded, or has already loaded in this version.
             let applied_digest = applied.certificates.get_mut(certificate.path());
             let Some(applied_digest) =
                 applied_digest.filter(|applied_digest| **applied_digest != certificate.digest())
@@ -37,16 +38,16 @@ impl Proxy {
             let replaced = socket.replace_certificate(certificate.path(), certificate.pem());
             replaced.await.map_err(PlanError::from)?;
             *applied_digest = certificate.digest();
-            names.push(certificate.name().to_string());
+            replaced_names.push(certificate.name().to_string());
         }
-        if names.is_empty() {
-            return Ok(names);
+        if replaced_names.is_empty() {
+            return Ok(replaced_names);
         }
         current.applied = Some(Arc::new(applied));
         if let Some(text) = self.inspector.files().read_config()? {
             self.persist_state(&current, revision, &text)?;
         }
         self.current.send_replace(Some(current));
-        Ok(names)
+        Ok(replaced_names)
     }
 }

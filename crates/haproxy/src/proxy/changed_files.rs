@@ -1,4 +1,5 @@
-//! Reacts to changes in local files that the configuration refers to, such as a renewed certificate or an edited list.
+//! Reacts to changes in *external files*: local files that the configuration refers to but hafleet does not write, such
+//! as a certificate that another program renews or a list that an operator edits.
 
 use std::fs;
 use std::sync::Arc;
@@ -27,8 +28,7 @@ pub(super) enum ChangedFiles {
     Rejected(String),
 }
 
-/// The file versions that HAProxy last rejected, with the error message. They are cached to avoid validating them
-/// repeatedly.
+/// The versions of the files that HAProxy last rejected, with its message. This avoids validating them repeatedly.
 #[derive(Debug, Default)]
 pub(super) struct RejectedFiles(Mutex<Option<(ExternalFiles, String)>>);
 
@@ -80,7 +80,7 @@ impl Inspector {
                 self.rejected_files().store(changed, message.clone());
                 ChangedFiles::Rejected(message)
             }
-            // The validation is repeated at the next apply.
+            // HAProxy could not be run. Ignore the changes for now; the next apply validates them again.
             Err(CheckError::Tool(_)) => ChangedFiles::Unchanged,
         }
     }
@@ -89,17 +89,17 @@ impl Inspector {
 /// Returns the steps that update the `changed` files at runtime, provided that all are CIDR lists known to be valid.
 fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Option<Vec<Step>> {
     let text = rendered.body_without_servers();
-    let usage = |file: &NamedFile<'_>| {
-        let before = text.get(..file.range.start).unwrap_or_default();
-        let usage = PatternUsage::from_line_prefix(before.rsplit('\n').next().unwrap_or_default());
+    let cidr_list_usage = |file: &NamedFile<'_>| {
+        let preceding_text = text.get(..file.range.start).unwrap_or_default();
+        let usage = PatternUsage::from_line_prefix(preceding_text.rsplit('\n').next().unwrap_or_default());
         let is_list = file.kind == FileKind::List && !usage.has_values;
         Some(usage).filter(|usage| is_list && usage.keys == PatternType::Networks)
     };
-    let step = |name: String| {
+    let update_step = |name: String| {
         let references = named_files(text).into_iter();
         let usages = references
             .filter(|file| file.name == name)
-            .map(|file| usage(&file));
+            .map(|file| cidr_list_usage(&file));
         let usages: Option<Vec<_>> = usages.collect();
         let usage = *usages?.first()?;
         let content: Arc<str> = fs::read_to_string(&name).ok()?.into();
@@ -107,5 +107,5 @@ fn list_update_steps(changed: &ExternalFiles, rendered: &RenderedConfig) -> Opti
         let edit = PatternEdit::Replace(content);
         is_valid.then_some(Step::EditFile { name, edit })
     };
-    changed.paths().map(step).collect()
+    changed.paths().map(update_step).collect()
 }

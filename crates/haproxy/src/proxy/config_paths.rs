@@ -1,4 +1,5 @@
-//! Resolves the file paths in a configuration as the service's HAProxy would.
+//! Resolves the relative file paths in a configuration. If a service manager starts HAProxy, the base directories are
+//! read from the running processes, which may be in a container.
 
 use std::path::{Path, PathBuf};
 
@@ -15,15 +16,15 @@ impl Inspector {
             true => self.service_processes(),
             false => Vec::new(),
         };
-        let first = processes.first();
-        let config = first.and_then(|process| config_dir(*process));
+        let first_process = processes.first();
+        let config = first_process.and_then(|process| config_dir(*process));
         let config = config.unwrap_or_else(|| self.files().dir().to_owned());
         let bases = BaseDirs {
             working_dir: start_dir(&processes).unwrap_or_else(|| config.clone()),
             config,
         };
         let mut files = referenced_files(text, &bases);
-        if let Some(process) = first {
+        if let Some(process) = first_process {
             for file in &mut files {
                 file.path = process.host_path(&file.path);
             }
@@ -32,8 +33,8 @@ impl Inspector {
     }
 }
 
-/// Returns the directory in which the service starts HAProxy, taken from the master among `processes`. A worker is no
-/// guide, because it may have changed directory. A master in a container is ignored.
+/// Returns the working directory of the master among `processes`, which is where the service starts HAProxy. Workers
+/// are ignored because they may have changed directory, and so is a master in a container.
 pub(super) fn start_dir(processes: &[ProcessId]) -> Option<PathBuf> {
     let mut masters = processes.iter().filter(|process| is_master(**process));
     let master = masters.find(|process| shares_pid_namespace(**process));

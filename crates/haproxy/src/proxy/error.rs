@@ -23,7 +23,7 @@ pub enum OpenError {
     /// The settings for the process mode are invalid.
     #[error("process = \"{mode}\": {reason}")]
     Process { mode: &'static str, reason: String },
-    /// The `settle` time exceeds the period for which packets may be dropped.
+    /// [`super::Settings::settle`] is longer than the time for which a reload may hold or drop new connections.
     #[error("settle is {} ms, but the maximum is {} ms", configured.as_millis(), limit.as_millis())]
     SettleTooLong {
         configured: Duration,

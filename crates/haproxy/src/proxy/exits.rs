@@ -13,9 +13,9 @@ const CRASH_LOOP_EXITS: usize = 3;
 const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(3_600);
 /// The minimum time without an exit that ends a crash loop.
 ///
-/// A slow loop takes longer to end: the time from the first to the last of the latest [`CRASH_LOOP_EXITS`] exits
-/// applies if it is longer. For example, three exits 10 minutes apart are reported until 20 minutes after the third.
-/// Otherwise the problem would clear between crashes.
+/// If the latest [`CRASH_LOOP_EXITS`] exits span a longer time, HAProxy must stay up for that long instead. Otherwise a
+/// slow loop would clear between crashes. For example, three exits 10 minutes apart span 20 minutes, so the loop is
+/// reported until 20 minutes after the third.
 const MIN_STABLE_UPTIME: Duration = Duration::from_secs(120);
 
 /// The recent unexpected exits of a node's HAProxy.
@@ -61,19 +61,18 @@ impl ExitHistory {
             ongoing_loop_start.or_else(|| self.recent.front().map(|(_, exited_at)| *exited_at));
     }
 
-    /// Returns the details of the crash loop, if HAProxy is in one.
     pub(super) fn crash_loop(&self) -> Option<CrashLoop> {
         self.crash_loop_at(Instant::now())
     }
 
     fn crash_loop_at(&self, now: Instant) -> Option<CrashLoop> {
-        let (first, _) = self
+        let (first_exit, _) = self
             .recent
             .get(self.recent.len().checked_sub(CRASH_LOOP_EXITS)?)?;
-        let (last, _) = self.recent.back()?;
-        let span = last.saturating_duration_since(*first);
+        let (last_exit, _) = self.recent.back()?;
+        let span = last_exit.saturating_duration_since(*first_exit);
         let since_epoch = self.loop_started_at?.duration_since(SystemTime::UNIX_EPOCH);
-        (now.saturating_duration_since(*last) < span.max(MIN_STABLE_UPTIME)).then(|| CrashLoop {
+        (now.saturating_duration_since(*last_exit) < span.max(MIN_STABLE_UPTIME)).then(|| CrashLoop {
             count: u32::try_from(self.recent.len()).unwrap_or(u32::MAX),
             since_ms: i64::try_from(since_epoch.unwrap_or_default().as_millis())
                 .unwrap_or(i64::MAX),
@@ -92,16 +91,16 @@ mod tests {
 
     #[test]
     fn crash_loop_is_reported_until_haproxy_is_stable() {
-        let (started_at, time) = (Instant::now(), SystemTime::UNIX_EPOCH);
-        let at = |minutes: u64| started_at + Duration::from_secs(60 * minutes);
+        let (started_at, epoch) = (Instant::now(), SystemTime::UNIX_EPOCH);
+        let at_minute = |minutes: u64| started_at + Duration::from_secs(60 * minutes);
         let mut history = ExitHistory::default();
         // Records an exit and returns the count reported 0, 19 and 21 minutes later. Three exits 10 minutes apart span
         // 20 minutes, so their crash loop ends 20 minutes after the last one.
         let mut exit_at = |minutes| {
-            history.record_at(at(minutes), time + Duration::from_secs(60 * minutes));
+            history.record_at(at_minute(minutes), epoch + Duration::from_secs(60 * minutes));
             let reported = |later| {
                 history
-                    .crash_loop_at(at(later))
+                    .crash_loop_at(at_minute(later))
                     .map(|reported| reported.count)
             };
             (
@@ -120,12 +119,12 @@ mod tests {
         assert_eq!(exit_at(90), (Some(3), Some(3), None));
         assert_eq!(exit_at(100), (Some(4), Some(4), None));
         assert_eq!(
-            history.crash_loop_at(at(100)).unwrap().since_ms,
+            history.crash_loop_at(at_minute(100)).unwrap().since_ms,
             70 * 60_000
         );
-        history.record_at(at(400), time);
+        history.record_at(at_minute(400), epoch);
         assert_eq!(
-            history.crash_loop_at(at(400)),
+            history.crash_loop_at(at_minute(400)),
             None,
             "old exits are forgotten"
         );

@@ -43,7 +43,7 @@ use crate::{plan, render};
 
 pub use stats::RawStats;
 
-/// How long a successful validation is reused before a start.
+/// How long a successful validation makes it unnecessary to validate the same configuration again.
 const VALIDATION_TTL: Duration = Duration::from_secs(5);
 
 /// A shared handle for inspecting one HAProxy. It is cheap to clone and keeps the directory locked, but never changes
@@ -54,7 +54,6 @@ pub struct Inspector {
     current: watch::Receiver<Option<ActiveProcess>>,
 }
 
-/// A successful validation by HAProxy.
 #[derive(Debug)]
 struct Validation {
     digest: Digest,
@@ -74,7 +73,6 @@ pub(super) struct Shared {
     manual_states: ManualStates,
     old_stats: OldStats,
     rejected_files: RejectedFiles,
-    /// The rejection counts of blocked clients.
     pub(super) blocked: Mutex<BlockTally>,
     last_validation: Mutex<Option<Validation>>,
     last_render: Mutex<Option<Arc<CachedRender>>>,
@@ -166,7 +164,6 @@ impl Inspector {
         *platform = HaproxyPlatform::new(platform.families, Some(version));
     }
 
-    /// Returns the HAProxy binary, or `None` on a node without HAProxy.
     pub(super) fn binary(&self) -> Option<&Binary> {
         self.shared.binary.as_ref()
     }
@@ -191,12 +188,12 @@ impl Inspector {
         }
         let platform = self.platform();
         let last = self.shared.last_render.lock().clone();
-        let cached = last.as_ref().filter(|last| {
+        let cache_hit = last.as_ref().filter(|last| {
             last.platform == platform
                 && last.certificates.renders_same_as(&installed)
                 && last.spec == spec
         });
-        let rendered = match cached {
+        let rendered = match cache_hit {
             Some(last) if Arc::ptr_eq(&last.certificates, &installed) => Ok(last.rendered.clone()),
             Some(last) => Ok(last.rendered.with_certificates(&installed)),
             None => render::render_with(
@@ -208,7 +205,7 @@ impl Inspector {
                 last.as_ref().map(|last| &last.rendered),
             ),
         };
-        if let (None, Ok(rendered)) = (cached, &rendered) {
+        if let (None, Ok(rendered)) = (cache_hit, &rendered) {
             let last = CachedRender {
                 spec,
                 platform,
@@ -217,7 +214,7 @@ impl Inspector {
             };
             *self.shared.last_render.lock() = Some(Arc::new(last));
         }
-        // These adjustments follow the caching, because manual states can change while the spec does not.
+        // The cache holds the rendering without these adjustments, because manual states can change without the spec.
         rendered.map(|mut rendered| {
             if !self.settings().process.is_service() {
                 rendered.disable_master_worker();
@@ -235,8 +232,8 @@ impl Inspector {
         &self.shared.manual_states
     }
 
-    /// Returns the complete file for `rendered`, with its maps as comments. It uses the active process's runtime
-    /// socket; the next generation's file differs only in that path.
+    /// Returns the complete file for `rendered`, with its maps as comments. The file names the runtime socket of the
+    /// active process; after a reload, only that path would differ.
     pub fn preview(&self, rendered: &RenderedConfig) -> String {
         let current = self
             .current
@@ -334,8 +331,9 @@ impl Inspector {
             return StartContext::default();
         }
         let processes = self.service_processes();
-        let first = processes.first().filter(|_| rendered.body().contains('$'));
-        let environment = first.map(|process| process.environment());
+        // The environment matters only if the configuration expands a variable.
+        let process_to_inspect = processes.first().filter(|_| rendered.body().contains('$'));
+        let environment = process_to_inspect.map(|process| process.environment());
         let is_user_defined = |name: &OsStr| {
             let name = name.to_string_lossy();
             // The dynamic linker's variables (ld.so(8)) would also affect the program that launches the validation,
@@ -354,7 +352,7 @@ impl Inspector {
         }
     }
 
-    /// Validates `rendered` unless it passed validation moments ago, as it has on the leader when the spec was written.
+    /// Validates `rendered` unless it just passed validation, as is usual on the leader that accepted the spec.
     pub(super) async fn check_cached(&self, rendered: &RenderedConfig) -> Result<(), CheckError> {
         let is_fresh = |validation: &Validation| {
             validation.digest == rendered.digest()
@@ -375,8 +373,8 @@ impl Inspector {
     /// Returns the warnings of the last validation if `rendered` is known to be valid, or `None` if it has to be
     /// validated.
     ///
-    /// A configuration is known to be valid if it differs from the running one only in servers with IP addresses and
-    /// with forms that HAProxy has already accepted. Only a validation shows whether a host name resolves.
+    /// In addition to the conditions of [`is_known_valid`], every server must have an IP address, because only a
+    /// validation shows whether a host name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;
         let has_addresses = || rendered.servers().all(|server| server.address.is_some());
@@ -435,7 +433,7 @@ impl Inspector {
         self.shared.privilege_drop.user_of(process, body)
     }
 
-    /// Validates `pem`, a certificate that is not stored yet, with HAProxy.
+    /// Validates `pem`, a certificate that is not stored yet, by checking a minimal configuration that loads it.
     ///
     /// # Errors
     /// Returns HAProxy's errors, or an error if HAProxy could not be run.
@@ -520,6 +518,7 @@ impl Inspector {
         if plan.change >= ApplyMethod::Reload {
             return Ok(plan);
         }
+        // The configuration needs no reload, but a change to a local file that it refers to still might.
         let applied = running.applied;
         let applied = applied.unwrap_or_else(|| Arc::new(AppliedConfig::new(rendered)));
         Ok(match self.check_external_files(&applied, rendered).await {
@@ -550,7 +549,6 @@ impl Inspector {
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.spec_files().to_vec())
     }
 
-    /// Returns the active process if it is alive.
     pub(super) fn live_process(&self) -> Option<ActiveProcess> {
         let current = self.current.borrow().clone();
         current.filter(|current| current.process.is_alive())
@@ -570,9 +568,9 @@ const CLOSE_SPREAD_TIME: Version = Version::new(2, 6, 0);
 
 /// Removes optional settings that `version` does not support from `spec`.
 ///
-/// During an upgrade, nodes with different versions share one spec. Only settings that merely smooth operation are
-/// dropped; HAProxy rejects any other unsupported setting. This is a separate step so that rendering stays faithful to
-/// the spec.
+/// During an upgrade, nodes with different versions share one spec. Only settings that are safe to ignore are dropped;
+/// HAProxy rejects any other unsupported setting. This is separate from rendering, so that the renderer always outputs
+/// exactly what its spec says.
 fn drop_unsupported_settings(spec: &mut Spec, version: Version) {
     if version < CLOSE_SPREAD_TIME {
         spec.global.close_spread_time = None;

@@ -46,38 +46,38 @@ impl LogEvent {
 }
 
 impl Inspector {
-    /// Sends HAProxy's `ring@buf0` log to `lines`, starting after the timestamp `last`.
+    /// Sends HAProxy's `ring@buf0` log to `lines`, starting after `last_timestamp`, or from the start if that is empty.
     ///
-    /// Old processes are followed until their last client disconnects. This keeps each one alive a few seconds longer,
-    /// because it retains idle server connections. Returns when the receiver or the [`super::Proxy`] is dropped.
-    pub async fn follow_logs(&self, mut last: String, lines: mpsc::Sender<LogEvent>) {
+    /// Old processes are followed until their last client disconnects. The open log connection delays their exit by a
+    /// few seconds, during which they retain idle server connections. Returns when the receiver or the [`super::Proxy`]
+    /// is dropped.
+    pub async fn follow_logs(&self, mut last_timestamp: String, lines: mpsc::Sender<LogEvent>) {
         let mut active = self.watch_active();
-        let mut followed = None;
-        let mut following = JoinSet::new();
+        let mut newest_followed = None;
+        let mut followers = JoinSet::new();
         loop {
             let current = active.borrow_and_update().clone();
-            if let Some(current) = current.filter(|current| followed != Some(current.process)) {
-                followed = Some(current.process);
+            if let Some(current) = current.filter(|current| newest_followed != Some(current.process)) {
+                newest_followed = Some(current.process);
                 let follower = LogFollower {
                     process: current.process,
                     socket: current.socket,
                     active: self.watch_active(),
                     // Only the first process can have lines that were already delivered.
-                    last: std::mem::take(&mut last),
+                    last: std::mem::take(&mut last_timestamp),
                     lines: lines.clone(),
                 };
-                following.spawn(follower.follow());
+                followers.spawn(follower.follow());
             }
             tokio::select! {
                 changed = active.changed() => if changed.is_err() { return },
-                Some(_) = following.join_next() => {}
+                Some(_) = followers.join_next() => {}
                 () = lines.closed() => return,
             }
         }
     }
 }
 
-/// Follows the log of one process.
 struct LogFollower {
     process: ProcessId,
     socket: PathBuf,
@@ -130,7 +130,7 @@ impl LogFollower {
                 }
                 _ = idle_checks.tick() => {
                     is_replaying = false;
-                    // An old process does not exit while this connection is open.
+                    // An old process cannot exit while this connection is open, so disconnect after a quiet interval.
                     if is_idle && self.is_done() {
                         return Ok(());
                     }
@@ -140,7 +140,6 @@ impl LogFollower {
         }
     }
 
-    /// Returns whether the process has been replaced and has no clients left.
     fn is_done(&self) -> bool {
         let active = self.active.borrow().as_ref().map(|active| active.process);
         active != Some(self.process)
@@ -158,8 +157,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the lines forwarded from `output` when lines up to the timestamp `last` were already delivered.
-    async fn forwarded(last: &str, output: &[u8]) -> Vec<String> {
+    /// Returns the lines forwarded from `output` when lines up to `last_timestamp` were already delivered.
+    async fn forwarded(last_timestamp: &str, output: &[u8]) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("s");
         let listener = UnixListener::bind(&socket).unwrap();
@@ -168,7 +167,7 @@ mod tests {
             process: ProcessId::of(std::process::id()).unwrap(),
             socket,
             active: watch::channel(None).1,
-            last: last.to_owned(),
+            last: last_timestamp.to_owned(),
             lines,
         };
         let serve = async {

@@ -1,7 +1,8 @@
 //! Preserves the state of servers that an operator took out of service before the agent took over HAProxy.
 //!
-//! A running agent reverts external changes as drift. At a takeover, however, it cannot know why a server was drained
-//! or disabled. The server therefore keeps its state until an operator changes it through HAProxy or hafleet.
+//! A running agent reverts external changes as drift. During the *takeover*, from the agent's start to its first apply,
+//! it cannot know why a server was drained or disabled. The server therefore keeps this *manual state* until an
+//! operator changes it through HAProxy or hafleet.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -98,7 +99,7 @@ impl Proxy {
         }
     }
 
-    /// Forgets the manual states of servers that `rendered` does not contain or disables itself.
+    /// Ends the takeover. Forgets the manual state of a server if `rendered` lacks or already disables that server.
     pub(super) fn prune_manual_states(&mut self, rendered: &RenderedConfig) {
         self.has_taken_over = true;
         let manual_states = self.inspector.manual_states();
@@ -121,7 +122,7 @@ impl Proxy {
         &self,
         current: &ActiveProcess,
     ) -> BTreeMap<String, AdminState> {
-        // After an interrupted apply, the states may be hafleet's own doing.
+        // An interrupted apply may have set these states, in which case they must not be mistaken for manual states.
         let Some(states) = self
             .query_server_states()
             .await
@@ -132,13 +133,13 @@ impl Proxy {
         let Some(applied) = &current.applied else {
             return out_of_service(states.iter());
         };
-        let external = states.iter().filter(|state| {
+        let changed_externally = states.iter().filter(|state| {
             let target = ServerRef::new(&state.backend, &state.name).to_string();
             applied.may_have_server(&state.backend, &state.name)
                 && applied.admin.get(&target) != Some(&state.admin())
                 && !state.is_disabled_in_config()
         });
-        out_of_service(external)
+        out_of_service(changed_externally)
     }
 
     /// Returns the out-of-service servers of an HAProxy that hafleet does not manage yet. If it cannot be queried, they
@@ -175,8 +176,7 @@ impl Proxy {
         config.filter(|_| self.inspector.settings().process.is_service())
     }
 
-    /// Returns the configuration and a responsive runtime socket of the unmanaged HAProxy, if it is running and has
-    /// one.
+    /// Returns the configuration text and a responsive runtime socket of an HAProxy that hafleet does not manage yet.
     pub(super) async fn unmanaged_haproxy(&self) -> Option<(String, RuntimeSocket)> {
         let config = self
             .unmanaged_config()

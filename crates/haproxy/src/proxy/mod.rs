@@ -3,6 +3,10 @@
 //! [`Proxy`] has a single owner and takes `&mut self` for changes, which serializes them. [`Inspector`] is a shared
 //! handle that can validate and plan a candidate while a change is in progress. Queueing, rate limits and retries are
 //! left to the agent.
+//!
+//! The *active* (or *current*) process accepts new connections. A reload *soft-stops* it with SIGUSR1, which makes it
+//! an *old* process that only drains its connections. Processes are numbered by *generation*. They are started by the
+//! agent or by a *service*, such as a systemd unit. The *prelude* is hafleet's own part of the configuration file.
 
 mod adopt;
 mod apply;
@@ -81,7 +85,6 @@ const VERSION_WITH_EARLY_DETACH: Version = Version::new(3, 1, 0);
 /// How long [`Proxy::observe`] caches the result of a host scan.
 const HOST_SCAN_TTL: Duration = Duration::from_secs(10);
 
-/// The cached result of [`Proxy::scan_host`].
 #[derive(Debug)]
 struct HostScan {
     scanned_at: Instant,
@@ -103,8 +106,7 @@ pub struct Proxy {
     pending_removals: PendingRemovals,
     /// New servers that have not passed a health check yet.
     pending_servers: PendingServers,
-    /// Whether the process is known to match the applied configuration. After a reload, this requires a full
-    /// comparison.
+    /// Whether the process is known to match the applied configuration. False after a reload, until the next apply.
     is_in_sync: bool,
     drift: Vec<String>,
     /// Whether manual server states have been imported since the agent started ([`Proxy::sync_manual_states`]).
@@ -147,6 +149,7 @@ impl Proxy {
             .with_config(config.as_deref());
         let chain = handover::chain_name(&settings.node.id);
         prepare::clean_up_firewall(&files, &chain).await;
+        // Find the HAProxy that a previous agent left running.
         let adopted = match settings.process.is_service() {
             true => adopt::adopt_service(&files)?,
             false => {
@@ -285,8 +288,8 @@ impl Proxy {
             return report;
         }
         report.pid = Some(current.process.pid);
-        let served = verify::check_serving(current.process, &current.socket, &current.sockets);
-        match served.await {
+        let serving_check = verify::check_serving(current.process, &current.socket, &current.sockets);
+        match serving_check.await {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
                 if current.process.was_started_as(&self.binary.path) {
@@ -314,7 +317,6 @@ impl Proxy {
         report
     }
 
-    /// Records the exit of the active process, if it has exited.
     fn record_exit(&mut self) {
         if let Some(process) = self.process().filter(|process| !process.is_alive()) {
             self.exits.record(process, process.reap());
@@ -402,13 +404,14 @@ impl Inspector {
         if !is_privileged(peer.user) {
             return Some(peer.user);
         }
-        // If an HAProxy cannot be inspected, assume that it may own any socket of its user.
+        // If an HAProxy process cannot be inspected, assume that it holds any socket of its user, unless it is a
+        // master.
         let may_hold = |process: &ProcessId| {
             holds_socket(*process, peer)
                 .unwrap_or_else(|| process.user() == Some(peer.user) && !is_master(*process))
         };
         let is_from_haproxy = self.all_haproxy_processes().iter().any(may_hold);
-        // HAProxy may have closed the socket just before it was inspected.
+        // Query the socket again, because HAProxy may have closed it just before its descriptors were inspected.
         (!is_from_haproxy && peer_socket(stream) == Some(peer)).then_some(peer.user)
     }
 

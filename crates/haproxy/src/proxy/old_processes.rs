@@ -10,15 +10,14 @@ use crate::process::{ProcessId, client_connection_counts};
 /// Only `hard-stop-after` limits their lifetime.
 const WARNING_THRESHOLD: usize = 10;
 
-/// How long a process may outlive `hard-stop-after` before it gets SIGTERM. It gets SIGKILL after the same period
-/// again.
+/// How long a process may outlive `hard-stop-after` before it gets SIGTERM, and then again before it gets SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// A soft-stopped process that still has connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OldProcess {
     pub pid: u32,
-    /// The time since this agent soft-stopped the process, even if an earlier agent did so too.
+    /// The time since this agent soft-stopped the process. The age restarts at zero when a new agent adopts it.
     pub age: Duration,
     /// The number of established client TCP connections.
     pub connections: u32,
@@ -29,7 +28,6 @@ struct RetiredProcess {
     generation: u64,
     process: ProcessId,
     stopped_at: Instant,
-    /// The `hard-stop-after` of the process's configuration.
     limit: Option<Duration>,
 }
 
@@ -40,7 +38,7 @@ pub(super) struct OldProcesses {
 }
 
 impl OldProcesses {
-    /// Tracks a soft-stopped process that should exit within `limit`.
+    /// Tracks a soft-stopped process. `limit` is the `hard-stop-after` of its configuration, if any.
     pub(super) fn add(&mut self, process: ProcessId, generation: u64, limit: Option<Duration>) {
         if self.contains(process) {
             return;
@@ -205,12 +203,12 @@ mod tests {
 
     #[test]
     fn overdue_processes_are_signalled() {
-        let s = Duration::from_secs;
-        assert_eq!(overdue_signal(s(10_000), None), None);
-        assert_eq!(overdue_signal(s(69), Some(s(60))), None);
-        assert_eq!(overdue_signal(s(71), Some(s(60))), Some(Signal::TERM));
-        assert_eq!(overdue_signal(s(81), Some(s(60))), Some(Signal::KILL));
-        assert_eq!(overdue_signal(s(81), Some(Duration::MAX)), None);
+        let secs = Duration::from_secs;
+        assert_eq!(overdue_signal(secs(10_000), None), None);
+        assert_eq!(overdue_signal(secs(69), Some(secs(60))), None);
+        assert_eq!(overdue_signal(secs(71), Some(secs(60))), Some(Signal::TERM));
+        assert_eq!(overdue_signal(secs(81), Some(secs(60))), Some(Signal::KILL));
+        assert_eq!(overdue_signal(secs(81), Some(Duration::MAX)), None);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::traffic::{NodeTraffic, TrafficAccumulator};
 use crate::process::ProcessId;
 use crate::runtime::{Command, RuntimeError, RuntimeSocket, Session};
 
-/// The timeout for a query. A reload waits for the first response.
+/// The timeout for a query. It is short because a reload waits until the session is open.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The sessions with old processes. None are opened until a caller requests statistics.
@@ -91,25 +91,25 @@ impl OldStats {
         }
     }
 
-    /// Enables collection and returns a guard to hold while querying the active process. It ensures that samples are
-    /// recorded in the order in which they were taken.
+    /// Enables collection and returns a guard to hold while querying the active process. The guard ensures that samples
+    /// are recorded in the order in which they were taken.
     pub(super) async fn lock_for_query(&self) -> MutexGuard<'_, ()> {
         self.is_enabled.store(true, Ordering::Relaxed);
         self.query_lock.lock().await
     }
 
-    /// Sums the `active` process's counters and those of the old processes. Returns `None` if that process is no longer
-    /// the one that `alive` returns.
+    /// Adds the counters of the old processes to `active_sample`, the result of querying the active process. Returns
+    /// `None` if `live_process` shows that a reload has since replaced that process, in which case the caller retries.
     ///
     /// Holding the state lock prevents a concurrent replacement, so each process is counted once.
     pub(super) async fn total_traffic(
         &self,
-        active: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
-        alive: impl Fn() -> Option<ProcessId>,
+        active_sample: Option<(ProcessId, Result<TrafficTotals, RuntimeError>)>,
+        live_process: impl Fn() -> Option<ProcessId>,
     ) -> Option<Result<NodeTraffic, RuntimeError>> {
         let mut state = self.state.lock().await;
-        let active_process = alive();
-        if active_process != active.as_ref().map(|(process, _)| *process) {
+        let active_process = live_process();
+        if active_process != active_sample.as_ref().map(|(process, _)| *process) {
             return None;
         }
         let mut samples = BTreeMap::new();
@@ -119,21 +119,21 @@ impl OldStats {
                 state.sessions.push((process, session));
             }
         }
-        // A soft-stopped process accepts no new connections but remains the active one until it is replaced, so prefer
-        // its session.
-        if let Some((process, active)) =
-            active.filter(|(process, _)| !samples.contains_key(process))
+        // During a reload, the active process may already be soft-stopped and reject new connections to its runtime
+        // socket. Its own sample is therefore used only if no session has provided one.
+        if let Some((process, active_sample)) =
+            active_sample.filter(|(process, _)| !samples.contains_key(process))
         {
-            match active {
+            match active_sample {
                 Ok(counters) => samples.insert(process, counters),
                 Err(error) => return Some(Err(error)),
             };
         }
-        let old = samples
+        let old_samples = samples
             .iter()
             .filter(|(process, _)| Some(**process) != active_process);
         Some(Ok(NodeTraffic {
-            old: old
+            old: old_samples
                 .map(|(process, counters)| (process.pid, counters.connections))
                 .collect(),
             total: state.accumulator.sum(samples),
@@ -180,7 +180,7 @@ async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
         .map(TrafficTotals::from_statistics)
 }
 
-/// Queries the frontend, backend and server rows (mask 7) and `show info`. Returns `None` if the process has exited.
+/// Queries `show stat` and `show info`. Returns `None` if the process has exited.
 async fn query_raw_stats(session: &mut Session) -> Option<RawStats> {
     Some(RawStats {
         stat: session

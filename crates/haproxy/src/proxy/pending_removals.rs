@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use crate::plan::ServerRef;
 use crate::runtime::{Command, CommandError, RuntimeError, Session};
 
-/// How long one apply waits for connections to close. Idle pooled connections close within milliseconds, and later
-/// applies retry for the others.
+/// How long one apply waits for connections to close. Idle pooled connections close within milliseconds. Servers that
+/// are still busy afterwards are deleted by a later apply.
 const REMOVAL_WAIT: Duration = Duration::from_millis(500);
 
 /// The servers and backends that await deletion.
@@ -18,13 +18,13 @@ const REMOVAL_WAIT: Duration = Duration::from_millis(500);
 pub(super) struct PendingRemovals {
     /// The time at which the removal of each server started.
     since: BTreeMap<ServerRef, Instant>,
-    /// The backends that still have servers or requests.
+    /// The removed backends that cannot be deleted yet, because they still have servers or requests.
     pub(super) backends: BTreeSet<String>,
 }
 
 impl PendingRemovals {
-    /// Deletes the `targets` that have no connections, waiting briefly for the others. Connections that outlast a
-    /// server's `drain_timeout` are closed. All targets must be in maintenance. Open connections are not an error.
+    /// Deletes each of `targets`, which must be in maintenance, once it has no connections. Connections that outlast a
+    /// server's `drain_timeout` are closed. Servers that are still busy after [`REMOVAL_WAIT`] stay pending.
     pub(super) async fn remove(
         &mut self,
         session: &mut Session,
@@ -68,8 +68,8 @@ impl PendingRemovals {
 
 /// Deletes a server. Returns `false` if it still has active or idle connections.
 async fn delete(session: &mut Session, target: &ServerRef) -> Result<bool, RuntimeError> {
-    let delete = command(&["del", "server", &target.to_string()])?;
-    match session.execute(&delete).await {
+    let del_server = command(&["del", "server", &target.to_string()])?;
+    match session.execute(&del_server).await {
         Ok(()) => Ok(true),
         Err(RuntimeError::Rejected { message, .. }) if message.contains("connections") => Ok(false),
         Err(error) => Err(error),

@@ -22,7 +22,6 @@ use crate::runtime::{AdminState, Command, RuntimeError, RuntimeSocket, Session};
 /// HAProxy if there are many servers.
 const POLL_BACKOFF_DIVISOR: u32 = 10;
 
-/// The new servers that have not passed a health check yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingServers(BTreeMap<ServerRef, PollTimer>);
 
@@ -60,8 +59,8 @@ impl PendingServers {
         .collect()
     }
 
-    /// Processes the statistics of `backend`'s servers and returns those that have passed a check. These, and servers
-    /// that are no longer pending, are removed.
+    /// Returns the pending servers of `backend` that have passed a check according to the statistics `servers`. Stops
+    /// tracking those servers, and also any that have settled or no longer exist.
     fn update(&mut self, backend: &str, servers: &Statistics) -> Vec<ServerRef> {
         let mut passed = Vec::new();
         self.0.retain(|target, _| {
@@ -97,7 +96,7 @@ impl CheckProgress {
     fn from_row(row: Row<'_>) -> Self {
         match row.status() {
             "DOWN" => Self::Pending,
-            // Such as `DOWN 1/3`.
+            // For example, `DOWN 1/3` means that one of three required checks has passed.
             status if status.starts_with("DOWN ") && status.contains('/') => Self::Passed,
             status if status.starts_with("DRAIN") => Self::Pending,
             _ => Self::Settled,
@@ -106,13 +105,13 @@ impl CheckProgress {
 }
 
 /// Returns the servers added by `steps` that must wait for their first check: those that have a check and whose backend
-/// keeps at least one other serving server. Servers whose removal is `pending` are already out of service.
+/// keeps at least one other server in service. Servers in `pending_removals` are already out of service.
 pub(super) async fn servers_to_hold(
     session: &mut Session,
     steps: &[Step],
-    pending: &PendingRemovals,
+    pending_removals: &PendingRemovals,
 ) -> Result<BTreeSet<ServerRef>, RuntimeError> {
-    let (mut checked, mut added) = (Vec::new(), BTreeSet::new());
+    let (mut added_with_check, mut added) = (Vec::new(), BTreeSet::new());
     let is_new_backend = |backend: &str| {
         let mut steps = steps.iter();
         steps.any(|step| matches!(step, Step::AddBackend { name, .. } if name == backend))
@@ -123,32 +122,32 @@ pub(super) async fn servers_to_hold(
         } = step
         {
             added.insert(target);
-            checked.extend((*is_checked && !is_new_backend(target.backend())).then_some(target));
+            added_with_check.extend((*is_checked && !is_new_backend(target.backend())).then_some(target));
         }
     }
-    if checked.is_empty() {
+    if added_with_check.is_empty() {
         return Ok(BTreeSet::new());
     }
     let mut leaving_counts: BTreeMap<&str, u64> = BTreeMap::new();
     for target in steps.iter().filter_map(server_taken_out_of_service) {
-        if !added.contains(target) && !pending.contains(target) {
+        if !added.contains(target) && !pending_removals.contains(target) {
             *leaving_counts.entry(target.backend()).or_default() += 1;
         }
     }
     let command = Command::with_type_mask("show stat -1", RowKind::Backend.mask());
-    let page = parse_statistics(&session.query(&command).await?, &command)?;
+    let backend_stats = parse_statistics(&session.query(&command).await?, &command)?;
     // `act` and `bck` count the usable active and backup servers.
     let keeps_serving = |backend: &str| {
-        let active_count = page.backend(backend).map_or(0, |row| {
+        let active_count = backend_stats.backend(backend).map_or(0, |row| {
             let count = |column| row.number(column).unwrap_or_default();
             count("act") + count("bck")
         });
         active_count > leaving_counts.get(backend).copied().unwrap_or_default()
     };
-    let held = checked
+    let to_hold = added_with_check
         .into_iter()
         .filter(|target| keeps_serving(target.backend()));
-    Ok(held.cloned().collect())
+    Ok(to_hold.cloned().collect())
 }
 
 /// Returns the server that `step` takes out of service, if any.
@@ -160,8 +159,8 @@ fn server_taken_out_of_service(step: &Step) -> Option<&ServerRef> {
     }
 }
 
-/// Marks `target`, which is in maintenance, as down until a check passes. It is drained first, because it would
-/// otherwise be up briefly.
+/// Marks `target`, which is in maintenance, as down until a check passes. The server is drained first, because it would
+/// otherwise receive traffic between leaving maintenance and being marked down.
 pub(super) async fn hold_back(
     session: &mut Session,
     target: &ServerRef,
@@ -193,7 +192,7 @@ impl Proxy {
         };
         let socket = RuntimeSocket::new(&current.socket);
         if let Err(error) = self.admit(&socket, due).await {
-            // HAProxy marks them up itself after `rise` checks.
+            // This is harmless, because HAProxy marks the servers up itself after `rise` checks.
             tracing::warn!(error = %with_causes(&error), "failed to mark new servers as up; they wait for further health checks");
         }
     }
@@ -201,12 +200,12 @@ impl Proxy {
     async fn admit(
         &mut self,
         socket: &RuntimeSocket,
-        due: BTreeSet<String>,
+        due_backends: BTreeSet<String>,
     ) -> Result<(), RuntimeError> {
         let command = Command::with_type_mask("show stat -1", RowKind::Backend.mask());
         let backends =
             parse_statistics(&socket.raw_stat(RowKind::Backend.mask()).await?, &command)?;
-        for name in due {
+        for name in due_backends {
             let id = backends.backend(&name).and_then(|row| row.number("iid"));
             let servers = match id {
                 Some(id) => socket.raw_server_stat(id).await?,
@@ -240,26 +239,26 @@ mod tests {
 
     #[test]
     fn server_is_admitted_once_after_first_check() {
-        let page = |status: &str| {
+        let stats_with_status = |status: &str| {
             let rows = format!(
                 "# pxname,svname,status,type,\napp,new,{status},2,\napp,old,UP,2,\nother,new,DOWN 1/3,2,\n"
             );
             Statistics::parse(&rows).unwrap()
         };
-        let new = ServerRef::new("app", "new");
+        let new_server = ServerRef::new("app", "new");
         let mut pending = PendingServers::default();
-        pending.track([new.clone()]);
+        pending.track([new_server.clone()]);
         for status in ["DOWN", "DRAIN"] {
-            assert_eq!(pending.update("app", &page(status)), []);
+            assert_eq!(pending.update("app", &stats_with_status(status)), []);
         }
         assert_eq!(
-            pending.update("app", &page("DOWN 1/3")),
-            std::slice::from_ref(&new)
+            pending.update("app", &stats_with_status("DOWN 1/3")),
+            std::slice::from_ref(&new_server)
         );
-        assert_eq!(pending.update("app", &page("DOWN 1/3")), []);
+        assert_eq!(pending.update("app", &stats_with_status("DOWN 1/3")), []);
         for status in ["UP", "MAINT"] {
-            pending.track([new.clone()]);
-            assert_eq!(pending.update("app", &page(status)), []);
+            pending.track([new_server.clone()]);
+            assert_eq!(pending.update("app", &stats_with_status(status)), []);
             assert!(pending.0.is_empty(), "{status}");
         }
     }
@@ -270,9 +269,9 @@ mod tests {
         let mut pending = PendingServers::default();
         pending.track([ServerRef::new("app", "new")]);
         let count_polls = |pending: &mut PendingServers, seconds: std::ops::Range<u64>| {
-            let at = |second| started_at + Duration::from_secs(second);
+            let at_second = |second| started_at + Duration::from_secs(second);
             seconds
-                .filter(|second| !pending.take_due_backends(at(*second)).is_empty())
+                .filter(|second| !pending.take_due_backends(at_second(*second)).is_empty())
                 .count()
         };
         assert_eq!(count_polls(&mut pending, 1..11), 10);

@@ -1,5 +1,8 @@
 //! Prepares a handover without affecting traffic: determines which strategies are available, chooses one, enables
 //! socket migration in the kernel, and installs inactive firewall rules.
+//!
+//! An *obstacle* is the reason why a strategy cannot be used. The *window* is the period in which the rules are active
+//! and hold or drop new connections. A *marker file* lists the firewalls with such rules, for cleanup after a crash.
 
 use hafleet_model::with_causes;
 use std::path::Path;
@@ -14,7 +17,6 @@ use crate::handover::{
 use crate::process::{find_managed, listening};
 use crate::runtime::RuntimeSocket;
 
-/// A handover that is ready to start.
 #[derive(Debug)]
 pub(super) struct PreparedHandover {
     pub(super) choice: SelectedHandover,
@@ -32,19 +34,19 @@ impl PreparedHandover {
 }
 
 impl Inspector {
-    /// Determines the obstacle, if any, to each strategy for a reload to the configuration `next`. Without `next`, it
-    /// assumes a reload to the running configuration.
-    pub(super) async fn handover_obstacles(&self, next: Option<&str>) -> HandoverObstacles {
+    /// Determines the obstacle, if any, to each strategy for a reload to the configuration text `next_config`. Without
+    /// `next_config`, it assumes a reload to the running configuration.
+    pub(super) async fn handover_obstacles(&self, next_config: Option<&str>) -> HandoverObstacles {
         let settings = self.settings();
-        let firewall = handover::firewall_obstacle(settings.firewall);
-        let running = self.files().read_config().ok().flatten();
-        let texts = running.as_deref().into_iter().chain(next);
+        let firewall_obstacle = handover::firewall_obstacle(settings.firewall);
+        let running_config = self.files().read_config().ok().flatten();
+        let texts = running_config.as_deref().into_iter().chain(next_config);
         let obstacles = HandoverObstacles {
             pass_fds: self.pass_fds_obstacle().await,
             reuse_port: texts.filter_map(reuse_port_obstacle).next(),
             migrate: handover::migration_obstacle(),
-            hold_syn: firewall.clone(),
-            drop_syn: firewall,
+            hold_syn: firewall_obstacle.clone(),
+            drop_syn: firewall_obstacle,
         };
         if !settings.process.is_service() {
             return obstacles;
@@ -84,19 +86,19 @@ impl Inspector {
 }
 
 impl Proxy {
-    /// Chooses and prepares the handover from `old` to the configuration `next`. In `auto` mode, a strategy that cannot
-    /// be prepared falls back to the next best.
+    /// Chooses and prepares the handover from `old` to the configuration text `next_config`. In `auto` mode, a strategy
+    /// that cannot be prepared falls back to the next best.
     ///
-    /// `passing_failure` is the reason why an earlier attempt to pass the sockets failed.
+    /// `pass_fds_failure` is the reason why an earlier attempt to pass the sockets failed.
     pub(super) async fn prepare_handover(
         &self,
         old: &ActiveProcess,
-        next: &str,
-        passing_failure: Option<String>,
+        next_config: &str,
+        pass_fds_failure: Option<String>,
     ) -> Result<PreparedHandover, HandoverError> {
         let requested = self.inspector.settings().handover;
-        let mut obstacles = self.inspector.handover_obstacles(Some(next)).await;
-        obstacles.pass_fds = passing_failure.or(obstacles.pass_fds);
+        let mut obstacles = self.inspector.handover_obstacles(Some(next_config)).await;
+        obstacles.pass_fds = pass_fds_failure.or(obstacles.pass_fds);
         loop {
             let choice = handover::choose(requested, &obstacles)?;
             match self.prepare(&choice, old).await {
@@ -105,7 +107,7 @@ impl Proxy {
                     let reason = with_causes(&error);
                     tracing::warn!(strategy = %choice.strategy, reason, "failed to prepare a handover strategy");
                     match error {
-                        // `pass-fds` enables migration too, and remains usable without it.
+                        // Rule out only migration. The chosen strategy may be `pass-fds`, which also works without it.
                         HandoverError::Migrate(_) => {
                             obstacles.rule_out(Strategy::Migrate, reason);
                         }
@@ -138,13 +140,13 @@ impl Proxy {
     ) -> Result<Window, HandoverError> {
         let chain = handover::chain_name(&self.node().id);
         let sockets = listening(old.process).unwrap_or_default();
-        let sockets: Vec<_> = sockets.iter().map(|socket| socket.address).collect();
+        let addresses: Vec<_> = sockets.iter().map(|socket| socket.address).collect();
         let mut first_error = None;
         for kind in self.inspector.settings().firewall.candidates() {
             if let Err(error) = mark_firewall(self.inspector.files(), *kind) {
                 return Err(HandoverError::MarkerFile(error));
             }
-            match Window::prepare(syn_action, *kind, &chain, &sockets).await {
+            match Window::prepare(syn_action, *kind, &chain, &addresses).await {
                 Ok(window) => return Ok(window),
                 Err(error) => {
                     let reason = with_causes(&error);
@@ -161,7 +163,6 @@ impl Proxy {
         Err(first_error.unwrap_or_else(unsupported).into())
     }
 
-    /// Removes the firewall rules left by handovers.
     pub(super) async fn clean_up_firewall(&self) {
         let chain = handover::chain_name(&self.node().id);
         clean_up_firewall(self.inspector.files(), &chain).await;

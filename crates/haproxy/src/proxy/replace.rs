@@ -144,14 +144,14 @@ impl Proxy {
             None => None,
         };
         let may_fall_back = prepared.as_ref().is_some_and(|prepared| {
-            let is_auto = self.inspector.settings().handover == HandoverChoice::Auto;
-            let is_passing = prepared.choice.strategy == Strategy::PassFds;
-            is_auto && is_passing && reuse_port_obstacle(&next.text).is_some()
+            let is_auto_mode = self.inspector.settings().handover == HandoverChoice::Auto;
+            let passes_sockets = prepared.choice.strategy == Strategy::PassFds;
+            is_auto_mode && passes_sockets && reuse_port_obstacle(&next.text).is_some()
         });
         self.inspector
             .files()
             .replace_config(&next.startup_text())?;
-        let mut replaced = match (prepared, &old) {
+        let mut result = match (prepared, &old) {
             (Some(prepared), Some(old)) if prepared.choice.stops_old_first => {
                 self.replace_stopping_first(next, old, prepared).await
             }
@@ -160,21 +160,21 @@ impl Proxy {
                     .await
             }
         };
-        // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Stop the
-        // old process first.
+        // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Retry
+        // with a strategy that stops the old process first.
         if let (Err(ApplyError::Start(StartError::Rejected(diagnostics))), Some(old), true) =
-            (&replaced, &old, may_fall_back)
+            (&result, &old, may_fall_back)
         {
             let reason = format!("the new process did not accept the sockets: {diagnostics}");
-            replaced = match self.prepare_handover(old, &next.text, Some(reason)).await {
+            result = match self.prepare_handover(old, &next.text, Some(reason)).await {
                 Ok(prepared) => self.replace_stopping_first(next, old, prepared).await,
                 Err(error) => Err(error.into()),
             };
         }
-        if replaced.is_err() {
+        if result.is_err() {
             self.restore_file();
         }
-        replaced
+        result
     }
 
     /// Starts the new process while the old one is still serving.
@@ -244,6 +244,7 @@ impl Proxy {
             max_window,
         )
         .await;
+        // If the signal failed, the old process still holds its ports and keeps serving.
         if let Err(error @ HandoverError::Signal { .. }) = close_result {
             let _ = prepared.close_window().await;
             return Err(error.into());
@@ -257,11 +258,11 @@ impl Proxy {
         let window_result = prepared.close_window().await;
         let process = started?;
         self.stopwatch.start("wait until it serves");
-        let served = match self.verify(next, process).await {
+        let activation = match self.verify(next, process).await {
             Ok(()) => self.activate(next, process).await,
             Err(error) => Err(error.into()),
         };
-        if let Err(error) = served {
+        if let Err(error) = activation {
             self.restart_previous(next, old).await;
             return Err(error);
         }
@@ -302,19 +303,18 @@ impl Proxy {
         &self,
         rendered: &RenderedConfig,
     ) -> Result<Vec<(Listener, String)>, StartError> {
-        let bound = self.current.borrow().clone();
-        let bound = bound.map(|current| current.listeners).unwrap_or_default();
+        let bound_listeners = self.current.borrow().clone();
+        let bound_listeners = bound_listeners.map(|current| current.listeners).unwrap_or_default();
         let conflicts = self
             .inspector
-            .conflicting_listeners(rendered.listeners(), &bound);
+            .conflicting_listeners(rendered.listeners(), &bound_listeners);
         if conflicts.is_empty() || conflicts.len() < rendered.listeners().len() {
             return Ok(conflicts);
         }
-        let diagnostics = self.inspector.port_conflicts(rendered, &bound);
+        let diagnostics = self.inspector.port_conflicts(rendered, &bound_listeners);
         Err(StartError::Rejected(Diagnostics(diagnostics)))
     }
 
-    /// Returns the processes that the agent or the service has started.
     pub(super) fn managed_processes(&self) -> Vec<ProcessId> {
         self.inspector.managed_processes()
     }
@@ -355,8 +355,8 @@ impl Proxy {
         verified
     }
 
-    /// Records `process` as active, or stops it if that fails. This precedes the soft stop of the old process, so a
-    /// process is still serving if the agent dies at any point.
+    /// Records `process` as active, or stops it if that fails. Recording precedes the soft stop of the old process, so
+    /// that the recorded process is serving no matter when the agent dies.
     async fn activate(
         &mut self,
         next: &NextProcess<'_>,

@@ -10,11 +10,11 @@ use crate::runtime::{RuntimeError, RuntimeSocket};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns `step` with its host name and file paths resolved, for a process whose auxiliary files were loaded from
-/// below `root`.
+/// Returns `step` with its host name and file paths resolved. Each file is matched with a CA file that the running
+/// process has loaded from below `maps_root`. Steps other than `AddServer` are returned unchanged.
 pub(super) async fn resolve_arguments(
     socket: &RuntimeSocket,
-    root: &Path,
+    maps_root: &Path,
     step: &Step,
 ) -> Result<Step, RuntimeError> {
     let mut step = step.clone();
@@ -29,7 +29,7 @@ pub(super) async fn resolve_arguments(
         let resolved =
             tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(&*address)).await;
         let resolved = resolved.ok().and_then(Result::ok);
-        // HAProxy also prefers IPv4 at startup.
+        // Prefer an IPv4 address, as HAProxy does at startup.
         let resolved = resolved.and_then(|resolved| resolved.min_by_key(SocketAddr::is_ipv6));
         let Some(resolved) = resolved else {
             return Err(rejected(format!("cannot resolve {address}")));
@@ -42,7 +42,7 @@ pub(super) async fn resolve_arguments(
             continue;
         };
         let ca_files = socket.ca_files().await?;
-        let is_match = |path: &&String| Path::new(path).starts_with(root) && path.ends_with(name);
+        let is_match = |path: &&String| Path::new(path).starts_with(maps_root) && path.ends_with(name);
         let Some(path) = ca_files.iter().find(is_match) else {
             return Err(rejected(format!("HAProxy has not loaded {name}")));
         };

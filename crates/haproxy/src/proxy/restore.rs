@@ -87,7 +87,6 @@ impl RestartBackoff {
     }
 }
 
-/// The last configuration, as found on disk.
 struct LastConfig {
     recorded: Option<Box<AppliedState>>,
     /// The content of the configuration file.
@@ -99,7 +98,6 @@ struct LastConfig {
 struct StartedProcess {
     process: ProcessId,
     omitted: Vec<String>,
-    /// The configuration without the omitted parts.
     startup_text: String,
 }
 
@@ -117,8 +115,9 @@ impl Proxy {
         if self.inspector.live_process().is_some() || !self.restarts.is_ready(started_at) {
             return Ok(None);
         }
-        let last = self.current.borrow().clone();
-        if last.is_some_and(|last| self.inspector.external_replacement(&last).is_some()) {
+        let last_active = self.current.borrow().clone();
+        // If the service already runs a replacement with an externally written configuration, clients are served.
+        if last_active.is_some_and(|last| self.inspector.external_replacement(&last).is_some()) {
             return Ok(None);
         }
         adopt::recover_config_file(self.inspector.files())?;
@@ -194,15 +193,15 @@ impl Proxy {
     }
 
     /// Returns the last configuration with its prelude and certificate paths updated, in case directories have moved
-    /// since it was written.
+    /// since it was written. Returns `None` if the file has no valid prelude.
     fn with_current_paths(&self, last: &LastConfig, generation: u64) -> Option<String> {
         let files = self.inspector.files();
         let (prelude, body) = Prelude::split_file(&last.text)?;
-        let maps = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
-        let root = files.maps_root();
-        let maps = match maps.file_name() {
-            Some(name) if Some(name) != root.file_name() => root.join(name),
-            _ => root,
+        let maps_dir = Prelude::value(prelude, &format!("setenv {MAPS_DIR_VAR}"))?;
+        let maps_root = files.maps_root();
+        let maps_dir = match maps_dir.file_name() {
+            Some(name) if Some(name) != maps_root.file_name() => maps_root.join(name),
+            _ => maps_root,
         };
         let mut body = body.to_owned();
         let certificates = last
@@ -216,24 +215,24 @@ impl Proxy {
                 .relocated_path(Path::new(path));
             if let Some(moved) = moved.filter(|moved| moved.exists()) {
                 let moved = moved.display().to_string();
-                if let Err(error) = rename_in_crt_lists(&maps, path, &moved) {
+                if let Err(error) = rename_in_crt_lists(&maps_dir, path, &moved) {
                     tracing::warn!(error = %with_causes(&error), "failed to update moved certificate paths in a crt-list");
                 }
                 body = body.replace(path, &moved);
             }
         }
         let prelude =
-            Prelude::new(&files.socket(generation), &maps, &files.server_state_path()).ok()?;
+            Prelude::new(&files.socket(generation), &maps_dir, &files.server_state_path()).ok()?;
         let prelude = self.inspector.adapt_prelude(prelude, &body);
         Some(format!("{prelude}{body}"))
     }
 
     /// Starts HAProxy directly. It tries the configuration with updated paths first, and then the unmodified file.
     async fn start_last(&mut self, last: &LastConfig) -> Result<ActiveProcess, ApplyError> {
-        let refreshed = self.with_current_paths(last, last.generation);
-        let refreshed = refreshed.filter(|text| *text != last.text);
+        let with_updated_paths = self.with_current_paths(last, last.generation);
+        let with_updated_paths = with_updated_paths.filter(|text| *text != last.text);
         let mut first_error = None;
-        for text in refreshed.iter().chain([&last.text]) {
+        for text in with_updated_paths.iter().chain([&last.text]) {
             match self.start_best_effort(last, text).await {
                 Ok(started) => return Ok(self.activate_restored(last, started, text).await),
                 Err(error) => first_error = first_error.or(Some(error)),
@@ -257,12 +256,13 @@ impl Proxy {
         let mut unavailable = UnavailableBinds::default();
         // Check for port conflicts first, because two HAProxy processes of the same user would silently share a port.
         self.inspector.add_port_conflicts(&mut unavailable, text);
-        let mut unresolved = None;
-        let mut output = String::new();
+        let mut unresolved_servers_note = None;
+        let mut stderr = String::new();
         for _ in 0..MAX_START_ATTEMPTS {
             // The partial text is on disk only during the start. The complete file is written back afterwards.
             let startup_text = unavailable.remove_from(text);
-            // Avoid unnecessary writes, because the disk may be full.
+            // Avoid unnecessary writes, because the disk may be full. Back up only the original, not an earlier
+            // attempt.
             match files.read_config()? {
                 Some(on_disk) if on_disk == startup_text => {}
                 Some(on_disk) if on_disk == last.text => files.replace_config(&startup_text)?,
@@ -273,34 +273,34 @@ impl Proxy {
                 config: &config,
                 pid_file: &pid_file,
                 take_sockets_from: None,
-                allows_unresolved_servers: unresolved.is_some(),
+                allows_unresolved_servers: unresolved_servers_note.is_some(),
                 timeout: self.inspector.settings().start_timeout,
             });
-            output = match started.await? {
+            stderr = match started.await? {
                 Ok(process) => {
                     if startup_text != text {
                         files.overwrite_config(text)?;
                     }
-                    let omitted = unavailable.messages().into_iter().chain(unresolved);
+                    let omitted = unavailable.messages().into_iter().chain(unresolved_servers_note);
                     return Ok(StartedProcess {
                         process,
                         omitted: omitted.collect(),
                         startup_text,
                     });
                 }
-                Err(output) => output,
+                Err(stderr) => stderr,
             };
-            if unavailable.add_from_alerts(text, &config, &output) {
+            if unavailable.add_from_alerts(text, &config, &stderr) {
                 continue;
             }
             // As a last resort, retry once while tolerating server names that do not resolve.
-            if unresolved.is_some() || !output.contains("could not resolve address") {
+            if unresolved_servers_note.is_some() || !stderr.contains("could not resolve address") {
                 break;
             }
-            unresolved = Some("servers whose names cannot be resolved".to_owned());
+            unresolved_servers_note = Some("servers whose names cannot be resolved".to_owned());
         }
         let rendered = RenderedConfig::from_text(text, "");
-        Err(StartError::from_stderr(&output, &config, &rendered).into())
+        Err(StartError::from_stderr(&stderr, &config, &rendered).into())
     }
 
     /// Starts HAProxy through the service. The complete configuration is tried first, because the init system may be
@@ -310,16 +310,16 @@ impl Proxy {
         let files = self.inspector.files();
         let settings = self.inspector.settings();
         let socket = files.socket(last.generation);
-        let is_moved = socket_in(&last.text).as_ref() != Some(&socket);
-        let refreshed = self
+        let has_socket_moved = socket_in(&last.text).as_ref() != Some(&socket);
+        let with_updated_paths = self
             .with_current_paths(last, last.generation)
-            .filter(|_| is_moved);
-        let text = refreshed.unwrap_or_else(|| last.text.clone());
+            .filter(|_| has_socket_moved);
+        let text = with_updated_paths.unwrap_or_else(|| last.text.clone());
         if text != last.text {
             files.replace_config(&text)?;
         }
         if let Some(command) = settings.process.reset_failed_command() {
-            // A service that has failed too often does not start until it is reset. Otherwise the reset is harmless.
+            // systemd does not start a unit that has failed too often until it is reset. Resetting is always harmless.
             let _ = call_service(&command, settings.start_timeout).await;
         }
         let mut process = self.trigger_and_wait(ServiceAction::Start, &socket).await;
@@ -380,14 +380,14 @@ impl Proxy {
         let recorded = last.recorded.as_ref();
         let default_socket = || self.inspector.files().socket(last.generation);
         let started_config = RenderedConfig::from_text(&started.startup_text, "");
-        let files = self.inspector.external_files(&started_config);
+        let external_files = self.inspector.external_files(&started_config);
         let listeners = started_config.listeners().to_vec();
         let current = ActiveProcess {
             process: started.process,
             generation: last.generation,
             socket: socket_in(text).unwrap_or_else(default_socket),
             applied: recorded.map(|recorded| {
-                Arc::new(AppliedConfig::clone(&recorded.known).with_external_files(files))
+                Arc::new(AppliedConfig::clone(&recorded.known).with_external_files(external_files))
             }),
             revision: recorded.map(|recorded| recorded.revision),
             sockets: verify::listening_sockets(started.process, &listeners),
@@ -407,8 +407,8 @@ impl Proxy {
         current
     }
 
-    /// Reapplies the recorded admin states. The configuration cannot express a drain, nor maintenance for a server line
-    /// that uses quoting.
+    /// Reapplies the recorded admin states through the Runtime API. The configuration file cannot express a drain, and
+    /// hafleet cannot mark a `server` line that uses quoting as being in maintenance.
     async fn reapply_admin_states(&self, current: &ActiveProcess) {
         let steps = current
             .applied

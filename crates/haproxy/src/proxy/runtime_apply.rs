@@ -72,11 +72,11 @@ impl Proxy {
                 Arc::make_mut(&mut applied).files.mark_reloaded(name);
             }
         }
-        let leaving = &self.pending_removals.backends;
-        if applied.leaving_backends != *leaving {
+        let pending_backends = &self.pending_removals.backends;
+        if applied.leaving_backends != *pending_backends {
             Arc::make_mut(&mut applied)
                 .leaving_backends
-                .clone_from(leaving);
+                .clone_from(pending_backends);
         }
         let updated = ActiveProcess {
             applied: Some(applied),
@@ -108,7 +108,7 @@ impl Proxy {
         let pending_servers =
             pending_servers::servers_to_hold(&mut session, steps, &self.pending_removals).await?;
         let (mut removed_servers, mut removed_backends) = (Vec::new(), BTreeSet::new());
-        let root = self.inspector.files().maps_root();
+        let maps_root = self.inspector.files().maps_root();
         for step in steps {
             if let Step::SetState { target, state } = step
                 && *state == AdminState::Ready
@@ -116,7 +116,7 @@ impl Proxy {
             {
                 pending_servers::hold_back(&mut session, target).await?;
             }
-            run_step(&socket, &mut session, step, &root).await?;
+            run_step(&socket, &mut session, step, &maps_root).await?;
             match step {
                 Step::RemoveServer(target) => removed_servers.push(target.clone()),
                 Step::RemoveBackend(name) => drop(removed_backends.insert(name.clone())),
@@ -132,13 +132,13 @@ impl Proxy {
         if steps.iter().all(Step::is_immediate) {
             return Ok(());
         }
-        let after = ActiveProcess {
+        let with_steps_applied = ActiveProcess {
             applied: Some(updated_config(current, rendered)),
             ..current.clone()
         };
         let deadline = Instant::now() + EFFECT_TIMEOUT;
         while let Some(command) = self
-            .first_outstanding_change(&after, rendered, steps)
+            .first_outstanding_change(&with_steps_applied, rendered, steps)
             .await?
         {
             if Instant::now() >= deadline {
@@ -150,29 +150,29 @@ impl Proxy {
         Ok(())
     }
 
-    /// Describes the first change that has not taken effect yet, if any. `after` is the process with `steps` recorded
-    /// as applied.
+    /// Describes the first change that has not taken effect yet, if any, by planning again. In `expected`, the applied
+    /// configuration already includes `steps`.
     async fn first_outstanding_change(
         &self,
-        after: &ActiveProcess,
+        expected: &ActiveProcess,
         rendered: &RenderedConfig,
         steps: &[Step],
     ) -> Result<Option<String>, RuntimeError> {
-        let replaced = steps.iter().filter_map(|step| match step {
+        let replaced_certificates = steps.iter().filter_map(|step| match step {
             Step::ReplaceCertificate(certificate) => Some(certificate.path()),
             _ => None,
         });
-        let replaced: Vec<_> = replaced.collect();
+        let replaced_certificates: Vec<_> = replaced_certificates.collect();
         let runtime_state =
-            runtime_state::query(after, rendered, self.inspector.files(), &replaced).await?;
-        let remaining = plan::plan(Some(&runtime_state), rendered);
-        let mut outstanding = remaining.steps.iter().filter(|step| match step {
+            runtime_state::query(expected, rendered, self.inspector.files(), &replaced_certificates).await?;
+        let new_plan = plan::plan(Some(&runtime_state), rendered);
+        let mut outstanding = new_plan.steps.iter().filter(|step| match step {
             Step::RemoveServer(target) => !self.pending_removals.contains(target),
             _ => true,
         });
-        Ok(match (outstanding.next(), remaining.change) {
+        Ok(match (outstanding.next(), new_plan.change) {
             (Some(step), _) => Some(step.to_string()),
-            (None, ApplyMethod::Reload) => Some(remaining.reason),
+            (None, ApplyMethod::Reload) => Some(new_plan.reason),
             (None, _) => None,
         })
     }
@@ -188,8 +188,8 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 /// Returns whether `rendered` is known to be valid, which saves a runtime change the cost of `haproxy -c`.
 ///
 /// That is the case if it differs from the running configuration only in values that the Runtime API validates
-/// individually, and in servers whose form (fixed options) and health check HAProxy has already accepted in the same or
-/// an equivalent backend.
+/// individually, and in servers whose health check and *form* HAProxy has already accepted in the same or an equivalent
+/// backend. The form of a server consists of the options that cannot change at runtime.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
     current.applied.as_ref().is_some_and(|applied| {
         plan::static_difference(applied, rendered).is_none()
@@ -200,7 +200,7 @@ pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig)
             })
             && applied.has_accepted_options_of(rendered)
             && rendered.spec_files().iter().all(|file| {
-                // Changes to other files are covered by the reload signature.
+                // `given` has the digests of the attached files. Files without a `usage` can change only by a reload.
                 let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
                 file.usage().is_none() || file.is_known_valid() || is_unchanged
             })
@@ -218,12 +218,12 @@ pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig)
     })
 }
 
-/// Runs one step in a process whose auxiliary files were loaded from below `root`.
+/// Runs one step. The process has loaded its maps and attached files from below `maps_root`.
 async fn run_step(
     socket: &RuntimeSocket,
     session: &mut Session,
     step: &Step,
-    root: &Path,
+    maps_root: &Path,
 ) -> Result<(), RuntimeError> {
     if let Step::ReplaceCertificate(certificate) = step {
         let replaced = socket.replace_certificate(certificate.path(), certificate.pem());
@@ -245,7 +245,7 @@ async fn run_step(
     }
     if let Step::EditFile { name, edit } = step {
         let relative_path = Path::new(SPEC_FILES_DIR).join(name);
-        let Some(patterns) = socket.find_patterns(root, &relative_path).await? else {
+        let Some(patterns) = socket.find_patterns(maps_root, &relative_path).await? else {
             return Err(RuntimeError::Rejected {
                 command: step.to_string(),
                 message: "the file is not loaded".to_owned(),
@@ -253,13 +253,12 @@ async fn run_step(
         };
         return socket.edit_patterns(&patterns, edit).await;
     }
-    for command in commands(&resolve_arguments(socket, root, step).await?)? {
+    for command in commands(&resolve_arguments(socket, maps_root, step).await?)? {
         session.execute(&command).await?;
     }
     Ok(())
 }
 
-/// Returns the commands of `step`, in order.
 pub(super) fn commands(step: &Step) -> Result<Vec<Command>, RuntimeError> {
     let mut commands = vec![step.command()];
     if let Step::AddServer {

@@ -41,10 +41,10 @@ pub(super) async fn query(
         state: FrontendState::from_status(row.status()),
         limit: session_limit(row),
     });
-    // A frontend is not open if all of its binds were omitted, and that is not drift.
-    let is_complete = current.omitted.is_empty();
+    // A frontend is closed if all of its binds were omitted at startup. Hide it, so that it is not reported as drift.
+    let has_all_binds = current.omitted.is_empty();
     let frontends =
-        frontends.filter(|frontend| is_complete || frontend.state == FrontendState::Open);
+        frontends.filter(|frontend| has_all_binds || frontend.state == FrontendState::Open);
     let has_dynamic_backends = current
         .applied
         .as_ref()
@@ -69,7 +69,7 @@ pub(super) async fn query(
     })
 }
 
-/// Queries the certificate lists of `rendered`, whichever map directory they were loaded from.
+/// Queries the `crt-list` files of `rendered` by name. The process may have loaded them from an older maps directory.
 async fn certificate_lists(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,
@@ -100,9 +100,9 @@ pub(super) fn certificates_to_query<'r>(
     applied: Option<&AppliedConfig>,
 ) -> Vec<&'r str> {
     static NEXT_OFFSET: AtomicUsize = AtomicUsize::new(0);
-    let is_applied = |held: &&InstalledCertificate| {
-        let applied_digest = applied.and_then(|applied| applied.certificates.get(held.path()));
-        applied_digest == Some(&held.digest())
+    let is_applied = |certificate: &&InstalledCertificate| {
+        let applied_digest = applied.and_then(|applied| applied.certificates.get(certificate.path()));
+        applied_digest == Some(&certificate.digest())
     };
     let certificates = rendered.certificates().iter();
     let (unchanged, changed): (Vec<_>, Vec<_>) = certificates.partition(is_applied);
@@ -113,8 +113,8 @@ pub(super) fn certificates_to_query<'r>(
             .collect();
     }
     let count = unchanged.len();
-    let first = NEXT_OFFSET.fetch_add(CERTIFICATES_PER_QUERY, Ordering::Relaxed) % count.max(1);
-    let rotated = unchanged.into_iter().cycle().skip(first);
+    let offset = NEXT_OFFSET.fetch_add(CERTIFICATES_PER_QUERY, Ordering::Relaxed) % count.max(1);
+    let rotated = unchanged.into_iter().cycle().skip(offset);
     let sample = rotated.take(count.min(CERTIFICATES_PER_QUERY));
     sample.map(InstalledCertificate::path).collect()
 }
@@ -146,7 +146,7 @@ fn session_limit(row: Row<'_>) -> Option<u32> {
     row.field("slim")?.parse().ok()
 }
 
-/// Queries the route maps of `rendered` by name, whichever map directory they were loaded from.
+/// Queries the route maps of `rendered` by name. The process may have loaded them from an older maps directory.
 async fn maps(
     socket: &RuntimeSocket,
     rendered: &RenderedConfig,

@@ -1,4 +1,5 @@
-//! Transfers server state from the old process to the new one during a reload.
+//! Transfers server state, such as health and weight, from the old process to the new one during a reload. The agent
+//! queries the old process and writes a *server state file*, which the new process loads at startup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,7 +35,7 @@ impl Proxy {
     /// Writes the server state file from which the next process starts. On failure the reload proceeds, and servers
     /// start with a fresh state.
     pub(super) async fn save_server_state(&self, rendered: &RenderedConfig) -> CarriedState {
-        let empty = CarriedState::default();
+        let nothing_carried = CarriedState::default();
         let current = self.inspector.live_process();
         let (applied, socket, previous_slow_starts) = match current {
             Some(current) => (
@@ -47,21 +48,21 @@ impl Proxy {
                     let applied = AppliedConfig::new(&RenderedConfig::from_text(&text, ""));
                     (Some(Arc::new(applied)), socket, SlowStarts::default())
                 }
-                None => return empty,
+                None => return nothing_carried,
             },
         };
         let Some(applied) = applied else {
-            return empty;
+            return nothing_carried;
         };
         let (text, carried) = match socket.servers_state_file().await {
             Ok(reply) => {
                 let now = Instant::now();
                 let (text, slow_starts) =
                     state_file::carry_over(&reply, &applied, rendered, &previous_slow_starts, now);
-                let (rows, pending_servers) =
+                let (pending_rows, pending_servers) =
                     state_file::pending_server_rows(&reply, &text, rendered);
                 (
-                    text + &rows,
+                    text + &pending_rows,
                     CarriedState {
                         slow_starts,
                         pending_servers,
@@ -74,14 +75,14 @@ impl Proxy {
                     error,
                     "failed to query server states; servers start with a fresh state"
                 );
-                return empty;
+                return nothing_carried;
             }
         };
         let text =
             state_file::with_addresses(&text, &resolve_all(state_file::host_names(&text)).await);
         if let Err(error) = files::write(&self.inspector.files().server_state_path(), &text) {
             tracing::warn!(error = %with_causes(&error), "failed to write the server state file; servers start with a fresh state");
-            return empty;
+            return nothing_carried;
         }
         carried
     }
@@ -96,7 +97,7 @@ impl Proxy {
         }
         let weights = current.slow_starts.advance(Instant::now());
         if let Err(error) = set_weights(&current, weights).await {
-            // The next reconciliation sets their full weight.
+            // Abandon the slow starts. The next reconciliation gives these servers their full weight.
             tracing::warn!(error = %with_causes(&error), "failed to continue slow starts");
             current.slow_starts = SlowStarts::default();
         }

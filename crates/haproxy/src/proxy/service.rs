@@ -32,7 +32,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The maximum size of a master's reply in bytes. The reply has one line per process.
 const MAX_REPLY: u64 = 64 * 1024;
 
-/// A request to the service manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ServiceAction {
     Start,
@@ -56,9 +55,9 @@ impl Proxy {
         self.inspector
             .files()
             .replace_config(&next.startup_text())?;
-        let mut open_result = Ok(());
+        let mut window_open_result = Ok(());
         if let (Some(prepared), Some(old)) = (&mut prepared, &old) {
-            open_result = self.open_window(prepared, old).await;
+            window_open_result = self.open_window(prepared, old).await;
         }
         let settings = self.inspector.settings();
         let action = match self.inspector.service_processes().is_empty() {
@@ -70,8 +69,8 @@ impl Proxy {
             HandoverChoice::Auto | HandoverChoice::Migrate
         );
         if old.is_none() && action == ServiceAction::Reload && may_migrate {
-            // This HAProxy is being taken over and the service's handover method is unknown, so protect its queued
-            // connections.
+            // hafleet is taking over this HAProxy and does not know how the service hands over. Socket migration keeps
+            // the connections in the old process's accept queue from being reset.
             let _ = handover::enable_migration();
         }
         self.stopwatch.start("have the service reload");
@@ -79,9 +78,9 @@ impl Proxy {
             self.inspector.old_stats().attach(old).await;
         }
         let started = self.trigger_and_wait(action, &next.socket).await;
-        let mut close_result = Ok(());
+        let mut window_close_result = Ok(());
         if let Some(prepared) = &mut prepared {
-            close_result = prepared.close_window().await;
+            window_close_result = prepared.close_window().await;
         }
         let process = match started {
             Ok(process) => process,
@@ -105,7 +104,7 @@ impl Proxy {
             &prepared,
             old.process,
             Ok(true),
-            open_result.and(close_result),
+            window_open_result.and(window_close_result),
         )))
     }
 
@@ -151,7 +150,7 @@ impl Proxy {
         socket: &Path,
     ) -> Result<ProcessId, ServiceError> {
         let settings = self.inspector.settings();
-        let failed_before = self.failed_reloads().await.unwrap_or(0);
+        let failures_before = self.failed_reloads().await.unwrap_or(0);
         let command = self.trigger_service(action).await?;
         let started_at = tokio::time::Instant::now();
         let deadline = started_at + settings.verify_timeout;
@@ -159,10 +158,10 @@ impl Proxy {
             if let Some(process) = self.inspector.responding_process(socket).await {
                 return Ok(process);
             }
-            let failed = self.failed_reloads().await;
-            let has_failed = failed.is_some_and(|failed| failed > failed_before);
+            let failures = self.failed_reloads().await;
+            let has_failed = failures.is_some_and(|failures| failures > failures_before);
             if has_failed || tokio::time::Instant::now() >= deadline {
-                let master_report = match failed {
+                let master_report = match failures {
                     Some(count) => format!("; the master reports {count} failed reloads"),
                     None => String::new(),
                 };
@@ -187,9 +186,10 @@ impl Proxy {
         process: ProcessId,
     ) -> Result<(), ApplyError> {
         let timeout = self.inspector.settings().verify_timeout;
-        // While a container's master re-executes itself, the link may point through an old process that then exits.
-        let link = || self.inspector.link_container_socket(&next.socket);
-        verify::wait_until_serving(process, &next.socket, timeout, link).await?;
+        // The runtime socket of a container is reached through a symlink into one of its processes. That process may
+        // exit while the master reloads, so renew the symlink before each retry.
+        let renew_symlink = || self.inspector.link_container_socket(&next.socket);
+        verify::wait_until_serving(process, &next.socket, timeout, renew_symlink).await?;
         let current = next.to_active(process);
         self.persist_full_config(next, &current)?;
         self.current.send_replace(Some(current));
@@ -339,8 +339,8 @@ async fn query_master(path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&reply).into_owned())
 }
 
-/// Rejects listeners on addresses that this machine does not have. If the service uses `-sf`, a failed bind pauses the
-/// active process for about 2 s.
+/// Rejects listeners on addresses that this machine does not have. The reload must not even be attempted: if the
+/// service uses `-sf`, a failed bind pauses the active process for about 2 s.
 fn reject_non_local_addresses(next: &NextProcess<'_>) -> Result<(), StartError> {
     let diagnostics = next.rendered.listeners().iter().filter_map(|listener| {
         let address = listener.address?;

@@ -33,9 +33,8 @@ pub struct Settings {
     pub handover: HandoverChoice,
     /// The firewall used by strategies that drop or hold SYN packets.
     pub firewall: FirewallChoice,
-    /// The minimum time for handshakes in progress to complete before the old process closes its sockets, when SYN
-    /// packets are dropped or held. The maximum is 1.5 s. The wait is extended, up to 0.5 s, if the kernel reports
-    /// slower clients.
+    /// If a handover holds or drops SYN packets, the old process waits this long for TCP handshakes in progress before
+    /// it closes its sockets. At most 1.5 s. The wait is extended, up to 0.5 s, if the kernel reports slower clients.
     pub settle: Duration,
     /// The timeout for a validation or a start. A backend with 20,000 servers takes about 6 s.
     pub start_timeout: Duration,
@@ -45,8 +44,8 @@ pub struct Settings {
     pub node: NodeContext,
     /// The sandbox for template expansion and validation.
     pub sandbox: Sandbox,
-    /// The agent's own files and directories, which a configuration must not refer to. They may contain the directories
-    /// configured above.
+    /// The agent's own files and directories, which a configuration must not refer to. A hidden directory may be a
+    /// parent of `config_dir`, `secrets_dir` or `runtime_dir`.
     pub hidden: Vec<PathBuf>,
 }
 

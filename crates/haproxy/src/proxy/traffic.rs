@@ -31,7 +31,7 @@ impl NodeTraffic {
             .saturating_sub(self.old_connections())
     }
 
-    /// Adds old processes that were stopped before the first query, for which only the connection count is known.
+    /// Adds the connections of those `processes` that were soft-stopped before the first query and so were not counted.
     #[must_use]
     pub fn with_old_processes(mut self, processes: &[OldProcess]) -> Self {
         for process in processes {
@@ -48,6 +48,7 @@ impl NodeTraffic {
 /// Combines per-process counters, each of which starts at 0, into monotonic totals.
 #[derive(Debug, Default)]
 pub(super) struct TrafficAccumulator {
+    /// The most recent counters of each process.
     last: BTreeMap<ProcessId, TrafficTotals>,
     /// The sum over processes that have exited.
     exited: TrafficTotals,
@@ -107,6 +108,7 @@ mod tests {
     #[test]
     fn totals_are_monotonic_across_processes() {
         let mut accumulator = TrafficAccumulator::default();
+        // Takes the counters by PID, and returns the totals as `(connections, requests, errors)`.
         let mut sum = |current: &[(u32, TrafficTotals)]| {
             let current = current
                 .iter()
@@ -150,6 +152,7 @@ mod tests {
         };
         let traffic = NodeTraffic {
             total: counters(5, 0, 0),
+            // Process 7 is already counted with 2 connections, so only the 3 connections of process 6 are added.
             old: [(7, 2)].into(),
             is_serving: true,
         };

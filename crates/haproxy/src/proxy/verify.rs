@@ -3,8 +3,8 @@
 //!
 //! The check never connects to a traffic port, because a server behind `mode tcp` would see each probe and a frontend
 //! at its limit would appear dead. It does not derive the expected sockets from the configuration either, because a
-//! proxy may be disabled or an address may currently belong to another node. HAProxy starts only if it can bind all of
-//! its listeners.
+//! proxy may be disabled or an address may currently belong to another node. The sockets found after the start are
+//! complete, because HAProxy starts only if it can bind all of its listeners.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -67,7 +67,7 @@ pub(super) async fn check_serving(
     }
 }
 
-/// Polls until `process` is serving, and returns the last error if `timeout` expires.
+/// Polls until `process` responds on `socket`, and returns the last error if `timeout` expires.
 pub(super) async fn wait_until_serving(
     process: ProcessId,
     socket: &Path,

@@ -1,4 +1,4 @@
-//! Reads local client counts for fleet-wide rate limits, and writes the other nodes' counts to HAProxy.
+//! Exchanges per-client request counts with HAProxy's stick tables, so that rate limits apply across the fleet.
 
 use super::Inspector;
 use crate::render::SharedRateLimit;
@@ -7,10 +7,10 @@ use crate::runtime::{ClientRates, RuntimeError, RuntimeSocket};
 impl Inspector {
     /// Returns the fleet-wide rate limits in the running configuration.
     pub fn shared_rates(&self) -> Vec<SharedRateLimit> {
-        let alive = self.live_process().map(|current| current.process);
+        let live_process = self.live_process().map(|current| current.process);
         let applied = self.shared.last_applied.lock();
         let applied = applied.as_ref();
-        let applied = applied.filter(|(process, _)| alive == Some(*process));
+        let applied = applied.filter(|(process, _)| live_process == Some(*process));
         applied.map_or_else(Vec::new, |(_, rendered)| rendered.shared_rates().to_vec())
     }
 
@@ -23,7 +23,7 @@ impl Inspector {
         limit: &SharedRateLimit,
         node_count: u32,
     ) -> Result<ClientRates, RuntimeError> {
-        // With this threshold, the fleet undercounts a client by at most a quarter of the limit.
+        // Each node omits less than its share of a quarter of the limit, which bounds the fleet's total undercount.
         let threshold = limit.requests / 4 / node_count.max(1);
         match self.live_process() {
             Some(current) => {
@@ -41,12 +41,12 @@ impl Inspector {
     pub async fn set_remote_client_rates(
         &self,
         limit: &SharedRateLimit,
-        others: &ClientRates,
+        remote_rates: &ClientRates,
     ) -> Result<(), RuntimeError> {
         match self.live_process() {
             Some(current) => {
                 let socket = RuntimeSocket::new(&current.socket);
-                socket.set_client_rates(&limit.peer_table, others).await
+                socket.set_client_rates(&limit.peer_table, remote_rates).await
             }
             None => Ok(()),
         }

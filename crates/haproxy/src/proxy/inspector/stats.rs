@@ -45,14 +45,14 @@ impl Inspector {
             };
             let inspector = self.clone();
             // Use a separate task, because the old processes' counters would be lost if the caller were cancelled.
-            let summed = tokio::spawn(async move {
-                let alive = || inspector.live_process().map(|current| current.process);
+            let sum_task = tokio::spawn(async move {
+                let live_process = || inspector.live_process().map(|current| current.process);
                 inspector
                     .old_stats()
-                    .total_traffic(active_counters, alive)
+                    .total_traffic(active_counters, live_process)
                     .await
             });
-            if let Ok(Some(traffic)) = summed.await {
+            if let Ok(Some(traffic)) = sum_task.await {
                 return traffic;
             }
         }
@@ -89,25 +89,26 @@ impl Inspector {
         }
     }
 
-    /// Returns the server statistics of the backend whose `iid` is `id`, or `None` if HAProxy is not running.
+    /// Returns the server statistics of one backend, or `None` if HAProxy is not running. `backend_id` is the numeric
+    /// ID in the `iid` column of `show stat`.
     ///
     /// # Errors
     /// Fails if HAProxy is running but does not respond.
-    pub async fn server_stats(&self, id: u64) -> Result<Option<Statistics>, RuntimeError> {
+    pub async fn server_stats(&self, backend_id: u64) -> Result<Option<Statistics>, RuntimeError> {
         let Some(current) = self.live_process() else {
             return Ok(None);
         };
         let rows = RuntimeSocket::new(&current.socket)
-            .raw_server_stat(id)
+            .raw_server_stat(backend_id)
             .await?;
-        let config = || {
+        let read_config = || {
             self.files()
                 .read_config()
                 .ok()
                 .flatten()
                 .unwrap_or_default()
         };
-        let rows = render::without_empty_slots(rows, config);
+        let rows = render::without_empty_slots(rows, read_config);
         // Treat unparsable statistics as absent.
         Ok(Statistics::parse(&rows).ok())
     }
@@ -130,9 +131,9 @@ impl Inspector {
         let socket = RuntimeSocket::new(&current.socket);
         let mut stats = RawStats::default();
         if mask != 0 {
-            let config = || self.files().read_config().ok().flatten();
+            let read_config = || self.files().read_config().ok().flatten();
             let rows = socket.raw_stat(mask).await?;
-            stats.stat = render::without_empty_slots(rows, || config().unwrap_or_default());
+            stats.stat = render::without_empty_slots(rows, || read_config().unwrap_or_default());
         }
         if with_info {
             stats.info = socket.query(&Command::from_static("show info")).await?;
@@ -176,7 +177,6 @@ impl Inspector {
         needs.unwrap_or_default()
     }
 
-    /// Applies `extract` to `backend` as it was rendered for the active process.
     fn with_applied_backend<T>(
         &self,
         backend: &str,
@@ -186,6 +186,6 @@ impl Inspector {
         let applied = self.shared.last_applied.lock();
         let (_, rendered) = applied.as_ref().filter(|(process, _)| *process == active)?;
         let mut backends = rendered.backends().iter();
-        backends.find(|item| item.name == backend).map(extract)
+        backends.find(|candidate| candidate.name == backend).map(extract)
     }
 }
