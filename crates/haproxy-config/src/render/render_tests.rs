@@ -206,7 +206,7 @@ fn exposes_listeners_and_servers() {
     assert_eq!(
         config.servers().nth(2).unwrap().address,
         None,
-        "a host name"
+        "server c has a host name instead of an IP address"
     );
 }
 
