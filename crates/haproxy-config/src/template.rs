@@ -1,5 +1,5 @@
-//! Jinja templates. A template's author controls how much work it does, so callers expand it in a child process through
-//! a [`TemplateEngine`].
+//! Jinja templates. A template can use any amount of CPU time and memory, so callers expand it in a child process
+//! through a [`TemplateEngine`].
 //!
 //! The `quote` filter turns any value into a single configuration word. Undefined variables are errors, files cannot be
 //! included, and expansion is aborted if it takes too many steps or produces too much output.
@@ -29,9 +29,9 @@ pub struct Template {
     pub certificates: Option<CertificateFiles>,
 }
 
-/// The certificate paths that a template can look up.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CertificateFiles {
+    /// The path of each fleet certificate, by name.
     pub fleet: BTreeMap<String, String>,
     /// The node's directory for all other certificates.
     pub dir: String,

@@ -18,7 +18,6 @@ pub struct Bind<'t> {
 }
 
 impl<'t> Bind<'t> {
-    /// Parses `line`, or returns `None` if it is not a `bind` line.
     pub fn parse(line: &'t str) -> Option<Self> {
         match plain_words(line).as_slice() {
             ["bind", addresses, options @ ..] => Some(Self {
@@ -46,10 +45,9 @@ pub struct RawBind<'t> {
 }
 
 impl RawBind<'_> {
-    /// Returns whether this bind would certainly share connections with another bind on `address` and `port`. `None`
-    /// means the wildcard address.
-    ///
-    /// A specific address does not overlap with the wildcard, because the kernel prefers the more specific socket.
+    /// Returns whether this bind is certain to share connections with another bind on `address` (`None` for the
+    /// wildcard) and `port`. A specific address does not overlap with the wildcard, because the kernel prefers the more
+    /// specific socket.
     pub fn overlaps(&self, address: Option<IpAddr>, port: u16) -> bool {
         let is_same_address = match address {
             None => self.address.is_some_and(|bound| bound.is_unspecified()),
@@ -70,7 +68,7 @@ pub fn raw_binds(text: &str) -> Vec<RawBind<'_>> {
             match plain_words(line).first().copied() {
                 Some(".if") => if_depth += 1,
                 Some(".endif") => if_depth = if_depth.saturating_sub(1),
-                // A disabled proxy does not listen.
+                // A disabled proxy does not listen, so forget the addresses of its binds so far.
                 Some("disabled") => binds[section_start..]
                     .iter_mut()
                     .for_each(|bind: &mut RawBind<'_>| bind.address = None),

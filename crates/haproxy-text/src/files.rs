@@ -45,7 +45,7 @@ impl FileKind {
 
 use FileKind::{Authority, Certificate, CertificateList, FormatPage, List, Lua, Map, Other, Page};
 
-/// Keywords with a file argument, and the index of that argument in the line.
+/// `(keyword, index of the word that names the file, kind)` for each keyword that takes a file.
 const FILE_KEYWORDS: [(&str, usize, FileKind); 9] = [
     ("51degrees-data-file", 1, Other),
     ("deviceatlas-json-file", 1, Other),
@@ -58,7 +58,7 @@ const FILE_KEYWORDS: [(&str, usize, FileKind); 9] = [
     ("wurfl-data-file", 1, Other),
 ];
 
-/// Keywords whose options can refer to files, and the index of the first option in the line.
+/// `(keyword, index of the word at which options start)` for each keyword whose options can name files.
 const KEYWORDS_WITH_OPTIONS: [(&str, usize); 8] = [
     ("bind", 2),
     ("default-bind", 1),
@@ -118,7 +118,7 @@ pub fn named_files(text: &str) -> Vec<NamedFile<'_>> {
     files
 }
 
-/// Strips quotes and prefixes from `word`, and emits it unless it is a virtual name.
+/// Strips quotes and prefixes from `word`, and passes the file name to `emit` unless it is a virtual name.
 fn emit_file<'t>(kind: FileKind, word: &'t str, emit: &mut impl FnMut(FileKind, &'t str)) {
     let is_quoting = |c: char| "\"'\\".contains(c);
     let word = word.trim().trim_matches(is_quoting);

@@ -136,8 +136,8 @@ pub fn plain_words(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Tracks the settings `T` that proxies inherit, from the `defaults` section that they name or else the preceding one
-/// (Configuration Manual, section 4, "Proxies").
+/// Tracks the settings `T` that proxies inherit. A proxy inherits from the `defaults` section that it names with
+/// `from`, or else from the latest one (Configuration Manual, section 4, "Proxies").
 #[derive(Debug)]
 pub struct Inheritance<'t, T> {
     named: BTreeMap<&'t str, T>,
@@ -181,14 +181,14 @@ mod tests {
     #[test]
     fn proxy_is_unaffected_by_other_proxies() {
         let text = "global\n maxconn 5\nbackend a\n server s :1 # one\nbackend b\n server s :2\n";
-        let other = text.replace(":2", ":3 # two");
+        let with_b_changed = text.replace(":2", ":3 # two");
         assert_eq!(
             words_affecting_proxy(text, "a"),
-            words_affecting_proxy(&other, "a")
+            words_affecting_proxy(&with_b_changed, "a")
         );
         assert_ne!(
             words_affecting_proxy(text, "b"),
-            words_affecting_proxy(&other, "b")
+            words_affecting_proxy(&with_b_changed, "b")
         );
         assert_ne!(
             words_affecting_proxy(text, "a"),

@@ -5,7 +5,6 @@ pub fn is_name(text: &str) -> bool {
     is_alphanumeric_or(text, "-_.:")
 }
 
-/// Returns whether `text` is a valid host name for a server.
 pub fn is_host_name(text: &str) -> bool {
     text.len() <= 253 && is_alphanumeric_or(text, "-_.")
 }

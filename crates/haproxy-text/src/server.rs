@@ -9,6 +9,7 @@ pub struct Server<'t> {
     /// The options that the Runtime API's `add server` also accepts, with their values. Includes the health check
     /// options that HAProxy infers from them.
     pub dynamic_options: Vec<(&'t str, Option<&'t str>)>,
+    /// The words that are neither such options nor their values.
     pub other_words: Vec<&'t str>,
 }
 

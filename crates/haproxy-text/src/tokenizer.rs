@@ -50,7 +50,6 @@ pub fn normalize_whitespace(line: &str) -> String {
     parts.join(" ")
 }
 
-/// Returns the part of `line` before its comment.
 pub fn without_comment(line: &str) -> &str {
     let mut rest = line;
     loop {
@@ -78,7 +77,6 @@ pub(super) fn strip_redundant_quotes(word: &str) -> &str {
     inner.unwrap_or(word)
 }
 
-/// Removes the quotes and resolves the escapes in `word`.
 fn unescape(word: &str) -> String {
     let (mut unescaped, mut quote) = (String::new(), None);
     let mut chars = word.chars();

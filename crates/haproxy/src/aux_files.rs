@@ -1,9 +1,8 @@
 //! The auxiliary files of a configuration: route maps, certificate lists, files attached to the spec, and the server
 //! state file.
 //!
-//! Maps are stored in a content-addressed directory that the configuration refers to. The rename that replaces
-//! `haproxy.cfg` therefore switches the maps atomically too, and restoring the previous configuration restores its
-//! maps.
+//! All but the state file are stored in a *map directory*, which is named after a digest of their content.
+//! `haproxy.cfg` refers to that directory, so replacing or restoring `haproxy.cfg` atomically switches these files too.
 
 use std::fs;
 use std::io::Write as _;
@@ -41,8 +40,8 @@ impl Files {
         self.maps_root().join(&digest[..16])
     }
 
-    /// Writes the missing or outdated maps of `rendered` and the files attached to its spec. Attached files that are
-    /// unchanged are hard-linked from the `previous` directory.
+    /// Writes the missing or outdated files in the map directory of `rendered`. `previous` is the previous map
+    /// directory with its attached files; those that are unchanged are hard-linked instead of written.
     pub(crate) fn write_maps(
         &self,
         rendered: &RenderedConfig,
@@ -62,7 +61,7 @@ impl Files {
         files::make_dir(&dir)?;
         for file in rendered.spec_files() {
             let path = dir.join(file.name());
-            // The directory is content-addressed, and files are written atomically.
+            // Files are written atomically into a content-addressed directory, so a file of the right size is current.
             if has_length(&path, file.text().len()) {
                 continue;
             }
@@ -83,7 +82,7 @@ impl Files {
 
     /// Copies the blocklist map into `dir`, from which a process may soon read it.
     fn copy_blocklist(&self, dir: &Path, unsynced: &mut UnsyncedFiles) -> Result<(), FileError> {
-        // Holding the lock ensures that a concurrent blocklist update reaches `dir` too.
+        // Hold the lock while writing, so that a concurrent `write_blocklist` cannot miss the copy in `dir`.
         let cached = self.blocklist.lock();
         let text = match &*cached {
             Some(text) => text.clone(),
@@ -159,7 +158,7 @@ pub(crate) fn write_transient(path: &Path, text: &str) -> std::io::Result<()> {
     file::create(path, file::PRIVATE)?.write_all(text.as_bytes())
 }
 
-/// Writes the maps and attached files of `rendered` into `dir` without syncing them.
+/// Writes the auxiliary files of `rendered` and an empty blocklist into the temporary directory `dir` of a check.
 pub(crate) fn write_aux_files(dir: &Path, rendered: &RenderedConfig) -> std::io::Result<()> {
     let mut files = rendered.aux_files().into_iter();
     files.try_for_each(|(name, text)| write_transient(&dir.join(name), &text))?;

@@ -83,7 +83,7 @@ impl Binary {
     }
 }
 
-/// The first version from which every release supports all options that hafleet renders.
+/// From this version on, every release supports all options that hafleet renders, so no probe is needed.
 const MIN_VERSION_WITH_ALL_OPTIONS: Version = Version::new(2, 6, 0);
 
 /// Checks whether the binary at `path` accepts `option` in a `defaults` section. Returns `true` if the probe cannot be
@@ -118,7 +118,7 @@ pub(crate) fn search_paths(name: &str) -> Vec<PathBuf> {
     candidates
 }
 
-/// A cache of the installed binary's version, which can differ from that of the running process.
+/// The fingerprint and version of the binary on disk, as last seen. The running process may have another version.
 #[derive(Debug, Default)]
 pub(crate) struct InstalledVersion(Option<(FileFingerprint, String)>);
 
@@ -148,7 +148,6 @@ async fn detect_version(path: &Path) -> Result<Version, BinaryError> {
     })
 }
 
-/// Runs the binary with `-v` and returns its standard output.
 async fn version_output(path: &Path) -> Result<String, BinaryError> {
     let output = Command::new(path)
         .arg("-v")
@@ -234,13 +233,13 @@ mod tests {
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
         // The script prints the same for `-v` and `-c`: the version on stdout and the check result on stderr.
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
-        let [without, with] = ["unknown option", "valid"].map(|word| {
+        let [lacks_option, has_option] = ["unknown option", "valid"].map(|check_result| {
             script(
-                word,
-                &format!("{version_without_all_options}'; echo '{word}' >&2; echo '"),
+                check_result,
+                &format!("{version_without_all_options}'; echo '{check_result}' >&2; echo '"),
             )
         });
-        for (path, has_idle_close) in [(without, false), (with, true)] {
+        for (path, has_idle_close) in [(lacks_option, false), (has_option, true)] {
             let binary = Binary::find(Some(&path)).await.unwrap();
             assert_eq!(binary.has_idle_close, has_idle_close);
         }

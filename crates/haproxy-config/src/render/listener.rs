@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::text::{Bind, Inheritance, parse_socket_address, plain_words, sections};
 
-/// Bind options after which the address alone does not describe the socket: it is in another network namespace, on one
-/// interface, or possibly non-local (Configuration Manual, section 5.1).
+/// Bind options that put the socket in another network namespace, on one interface, or on a possibly non-local address
+/// (Configuration Manual, section 5.1). The address alone does not describe such a socket.
 const NON_LOCAL_OPTIONS: [&str; 3] = ["namespace", "interface", "transparent"];
 
 /// An address and TCP port that clients can connect to.
@@ -24,7 +24,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Returns whether both have the same address and port, regardless of protocol.
+    /// Returns whether both listeners have the same address and port, ignoring `tls` and `http`.
     pub fn has_same_address(&self, other: &Self) -> bool {
         (self.address, self.port) == (other.address, other.port)
     }
@@ -38,7 +38,8 @@ impl Listener {
     }
 
     /// Returns whether a socket bound to `other` would receive connections for this listener. A wildcard IPv6 socket is
-    /// assumed to be IPv6-only, which cannot be determined from outside. If it is not, the kernel rejects the bind.
+    /// assumed to be IPv6-only. If it is in fact dual-stack, the overlap is missed here and the kernel rejects the
+    /// bind.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let is_same_address = match self.address {
             None => true,
@@ -115,6 +116,7 @@ fn numbered_listeners(text: &str) -> Vec<(usize, Listener)> {
     listeners
 }
 
+/// Returns the listeners of one `bind` line. `http` is always false, because the mode is set on another line.
 pub fn in_line(line: &str) -> Vec<Listener> {
     let Some(bind) = Bind::parse(line).filter(|bind| !bind.has_any_option(&NON_LOCAL_OPTIONS))
     else {
@@ -149,7 +151,7 @@ mod tests {
         let listeners = in_text(text);
         let summary: Vec<_> = listeners
             .iter()
-            .map(|l| format!("{:?} {} {}", l.address, l.port, l.tls))
+            .map(|listener| format!("{:?} {} {}", listener.address, listener.port, listener.tls))
             .collect();
         assert_eq!(
             summary,
@@ -172,7 +174,7 @@ mod tests {
                     listen e\n bind :6\n enabled\n\
                     peers p\n bind :7\n server me\n";
         let listeners = in_text(text);
-        let summary: Vec<_> = listeners.iter().map(|l| (l.port, l.http)).collect();
+        let summary: Vec<_> = listeners.iter().map(|listener| (listener.port, listener.http)).collect();
         assert_eq!(summary, [(1, false), (3, true), (6, true)]);
         assert_eq!(by_line(text).len(), 3);
     }

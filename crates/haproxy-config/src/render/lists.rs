@@ -8,13 +8,13 @@ use hafleet_model::spec::Network;
 use super::lines::Line;
 use super::routes::RenderedMap;
 
-/// The maps of one frontend, other than its route maps.
-///
-/// A map is named `FRONTEND.PURPOSE`. The purpose contains no dot, so names are unique across frontends.
+/// The maps of one frontend, other than its route maps. A map is named `FRONTEND.PURPOSE`, such as `web.numbers`. The
+/// purpose contains no dot, so names are unique across frontends.
 #[derive(Debug)]
 pub(super) struct FrontendMaps<'a> {
     frontend: &'a str,
     maps: Vec<RenderedMap>,
+    /// The key and value of each entry in the `numbers` map.
     numbers: Vec<(String, String)>,
 }
 
@@ -50,16 +50,16 @@ impl<'a> FrontendMaps<'a> {
         list
     }
 
-    /// Stores `number` under `key`, and appends its lookup to `line`, followed by the converters in `after`.
+    /// Stores `number` under `key`, and appends an expression that looks it up and applies `converters` to it.
     pub(super) fn append_number<'l>(
         &mut self,
         line: Line<'l>,
         key: &str,
         number: impl Display,
-        after: &'static str,
+        converters: &'static str,
     ) -> Line<'l> {
         self.numbers.push((key.to_owned(), number.to_string()));
-        line.number_lookup(key, &format!("{}.numbers.map", self.frontend), after)
+        line.number_lookup(key, &format!("{}.numbers.map", self.frontend), converters)
     }
 
     pub(super) fn into_maps(mut self) -> Vec<RenderedMap> {

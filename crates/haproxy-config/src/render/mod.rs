@@ -1,11 +1,11 @@
 //! Renders a spec as the HAProxy configuration of one node.
 //!
 //! Rendering is deterministic: the same spec and node produce the same bytes, so equal digests imply equal behaviour.
-//! Each line records the spec path that it came from, so that HAProxy's errors can be reported against the spec. Values
-//! that the Runtime API can change are left out of the [`ReloadSignature`].
+//! Each line records its *spec path*, such as `frontends[0].binds[1]`, so that HAProxy's errors can point at the spec.
+//! Values that the Runtime API can change are left out of the [`ReloadSignature`].
 //!
-//! This module does no I/O, and delegates template expansion to a [`TemplateEngine`]. hafleet's own `global` section,
-//! the [`Prelude`], is added only when the file is written.
+//! The result is the *body* of `haproxy.cfg`. hafleet's own `global` section, the [`Prelude`], is added only when the
+//! file is written. This module does no I/O, and delegates template expansion to a [`TemplateEngine`].
 
 mod access;
 mod acme;
@@ -92,17 +92,17 @@ pub enum AddressFamilies {
     Ipv4,
 }
 
-/// Whether HAProxy by default forwards the client's host name to TLS servers as SNI, and verifies their certificates
-/// against it.
+/// Whether HAProxy by default sends the client's host name as SNI to TLS servers, and verifies the servers'
+/// certificates against that name.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum AutomaticSni {
     /// HAProxy 3.2 and older send no SNI by default.
     #[default]
     Never,
-    /// HAProxy 3.3 does so only for servers in the configuration file, and `add server` rejects the keywords that
-    /// disable it.
+    /// HAProxy 3.3 sends SNI by default only to servers in the configuration file. Its `add server` rejects the
+    /// keywords that disable automatic SNI.
     ConfigFileOnly,
-    /// HAProxy 3.4 and newer do so for all servers.
+    /// HAProxy 3.4 and newer send SNI to all servers by default.
     Always,
 }
 
@@ -232,7 +232,7 @@ pub fn render_with(
     Ok(rendered)
 }
 
-/// Renders `haproxy_cfg`, or else the template, or else the structured sections in file order.
+/// Renders the body from `haproxy_cfg` or the template, or else from the spec's structured (YAML) sections.
 fn render_text(
     spec: &Spec,
     node: &NodeContext,
@@ -371,12 +371,12 @@ fn tls_port(spec: &Spec) -> u16 {
         .filter(|bind| bind.tls.is_some())
         .map(|bind| bind.port)
         .collect();
-    let first = ports.first().filter(|_| !ports.contains(&HTTPS_PORT));
-    first.copied().unwrap_or(HTTPS_PORT)
+    let non_default_port = ports.first().filter(|_| !ports.contains(&HTTPS_PORT));
+    non_default_port.copied().unwrap_or(HTTPS_PORT)
 }
 
-/// Rejects two binds that resolve to the same address on this node, because one says `node` and the other gives the
-/// node's address. HAProxy would accept both and split the connections between the two frontends.
+/// Rejects two binds that resolve to the same address on this node: one has `address: node`, and the other has this
+/// node's IP address. HAProxy would accept both and split the connections between the two frontends.
 fn reject_duplicate_binds(spec: &Spec, node: &NodeContext) -> Result<(), RenderError> {
     let mut bound = BTreeMap::new();
     for (index, frontend) in spec.frontends.iter().enumerate() {
@@ -387,9 +387,9 @@ fn reject_duplicate_binds(spec: &Spec, node: &NodeContext) -> Result<(), RenderE
                 BindAddress::Node => node.address,
                 BindAddress::Ip(address) => address,
             };
-            if let Some(first) = bound.insert((address, bind.port), path.clone()) {
+            if let Some(earlier_path) = bound.insert((address, bind.port), path.clone()) {
                 let message = format!(
-                    "on node {} this bind resolves to {address} port {}, which {first} already binds",
+                    "on node {} this bind resolves to {address} port {}, which {earlier_path} already binds",
                     node.id, bind.port
                 );
                 return Err(Diagnostics::from(Diagnostic::new(path, message)).into());

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use crate::text::{quote_word, split};
 use crate::version::Version;
 
-/// The settings that hafleet needs in each HAProxy process (a *generation*), above all a Runtime API socket.
+/// The settings that hafleet needs in each HAProxy process, above all a Runtime API socket.
 ///
-/// Each generation has its own socket path, because a failed start would otherwise take the path from the surviving
-/// process. The prelude is separate from the body so that the digest does not depend on this path.
+/// Each process has its own socket path. Otherwise a new process that fails to start would take the path from the old
+/// one, which keeps running. The prelude is separate from the body so that the digest does not depend on this path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prelude {
     socket: PathBuf,
@@ -47,11 +47,12 @@ impl Prelude {
     /// The number of lines before the body.
     pub const LINES: usize = 14;
 
-    /// Creates the prelude for a generation with the Runtime API socket `socket`, the maps directory `maps` and the
-    /// server state file `state`.
+    /// Creates the prelude for a process with the Runtime API socket `socket`, the maps directory `maps` and the server
+    /// state file `state`.
     ///
     /// # Errors
-    /// Fails if a path cannot be quoted. `maps` is expanded inside single quotes, so it must not contain any.
+    /// Fails if a path cannot be quoted, or if `maps`, which the body uses inside single quotes, contains a single
+    /// quote.
     pub fn new(socket: &Path, maps: &Path, state: &Path) -> Result<Self, UnquotablePathError> {
         let quote = |path: &Path| {
             let word = path.to_str().and_then(quote_word);

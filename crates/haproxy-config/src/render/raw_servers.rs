@@ -6,7 +6,7 @@ use super::lines::Origin;
 use crate::render::AdminState;
 use crate::text::{sections, split};
 
-/// See Configuration Manual, section 5.2.
+/// The server option that starts a server in maintenance (Configuration Manual, section 5.2).
 const DISABLED: &str = "disabled";
 /// The keyword that defines several servers in one line (Configuration Manual, section 4.2).
 const SERVER_TEMPLATE: &str = "server-template";
@@ -22,17 +22,16 @@ pub struct RawServer {
     pub admin_override: Option<AdminState>,
     /// The state that the line itself sets.
     pub configured_state: AdminState,
-    /// The 0-based line number in the body. `text` is the original line.
+    /// The 0-based line number in the body.
     line: usize,
+    /// The original line, without any override.
     text: String,
 }
 
 impl RawServer {
     /// Returns the line with `disabled` after the address if the override is maintenance, so that HAProxy starts in
-    /// that state.
-    ///
-    /// Returns `None` if the line needs no change, or cannot be edited safely because it is a template or has quotes.
-    /// In the latter case the state is set through the Runtime API.
+    /// that state. Returns `None` if the line needs no change, or cannot be edited safely because it is a
+    /// `server-template` or has quotes. The state of such a server is set through the Runtime API.
     fn disabled_line(&self) -> Option<String> {
         let is_template = self.text.trim_start().starts_with(SERVER_TEMPLATE);
         if self.admin_override != Some(AdminState::Maint)
@@ -56,7 +55,7 @@ impl RawServer {
     }
 }
 
-/// Returns the raw servers of `body` in order. `origins` identifies the lines of structured servers, which are skipped.
+/// Returns the raw servers of `body` in order. Lines that `origins` attributes to the spec's `servers` are skipped.
 pub(super) fn in_text(body: &str, origins: &[Origin]) -> Vec<RawServer> {
     let mut servers = Vec::new();
     for section in sections(body) {

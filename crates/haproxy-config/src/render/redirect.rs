@@ -7,13 +7,13 @@ use super::forwarded::SchemeSource;
 use super::lines::{Line, Lines};
 use crate::text::escape_log_format;
 
-/// Writes the rules for `redirect`, whose spec path is `path`. `tls_port` replaces an explicit port in the host, and is
-/// `None` if port 80 is the only plaintext port.
+/// Writes the rules for `redirect`, whose spec path is `path`. A redirect to HTTPS replaces the port in the `Host`
+/// header with `tls_port`. If `tls_port` is `None`, the only plaintext port is 80, and `:80` is simply removed.
 pub(super) fn write_redirect(
     lines: &mut Lines,
     path: &str,
     redirect: &Redirect,
-    scheme: SchemeSource,
+    scheme_source: SchemeSource,
     tls_port: Option<u16>,
 ) {
     let condition = Condition::new(
@@ -35,12 +35,12 @@ pub(super) fn write_redirect(
             Some(443) => line.literal(r"(.*):[0-9]+$ \\1"),
             Some(port) => line.word("(.*):[0-9]+$").word(format!(r"\1:{port}")),
         };
-        end_with_condition(line.literal("if").literal(scheme.plaintext_condition()));
+        end_with_condition(line.literal("if").literal(scheme_source.plaintext_condition()));
     }
     if let Some(www) = redirect.www {
         for (scheme_condition, url_scheme) in [
-            (scheme.tls_condition(), "https"),
-            (scheme.plaintext_condition(), "http"),
+            (scheme_source.tls_condition(), "https"),
+            (scheme_source.plaintext_condition(), "http"),
         ] {
             let line = lines.line(path, "http-request redirect prefix");
             let line = line.word(match www {
@@ -62,8 +62,8 @@ pub(super) fn write_redirect(
         && redirect.except_paths.is_empty()
         && redirect.except_hosts.is_empty();
     end_with_condition(match redirect.scheme {
-        Some(RedirectScheme::Https) => line.literal("if").literal(scheme.plaintext_condition()),
-        Some(RedirectScheme::Http) => line.literal("if").literal(scheme.tls_condition()),
+        Some(RedirectScheme::Https) => line.literal("if").literal(scheme_source.plaintext_condition()),
+        Some(RedirectScheme::Http) => line.literal("if").literal(scheme_source.tls_condition()),
         None if is_unconditional => line,
         None => line.literal("if"),
     });
@@ -80,14 +80,14 @@ fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
         return line.literal("prefix").format_word(prefix);
     }
     let line = line.literal("location");
-    let (Some(new), Some(old)) = (&redirect.replace_prefix, &redirect.path_prefix) else {
+    let (Some(new_prefix), Some(old_prefix)) = (&redirect.replace_prefix, &redirect.path_prefix) else {
         return line.format_word(redirect.location.as_deref().unwrap_or_default());
     };
-    let new = escape_log_format(new.trim_end_matches('/'));
-    let length = old.trim_end_matches('/').len();
-    match new.is_empty() {
-        false => line.word(format!("{new}%[pathq,bytes({length})]")),
+    let new_prefix = escape_log_format(new_prefix.trim_end_matches('/'));
+    let old_prefix_length = old_prefix.trim_end_matches('/').len();
+    match new_prefix.is_empty() {
+        false => line.word(format!("{new_prefix}%[pathq,bytes({old_prefix_length})]")),
         // A location that starts with two slashes would name another host.
-        true => line.word(format!("%[pathq,bytes({length}),regsub(^/*,/)]")),
+        true => line.word(format!("%[pathq,bytes({old_prefix_length}),regsub(^/*,/)]")),
     }
 }

@@ -1,7 +1,7 @@
 //! Per-section digests of the parts of a configuration that only a reload can change.
 //!
-//! Agents store the signature in `applied.json`. If a new release computes a different signature for a body that has
-//! also changed, the upgrade reloads HAProxy.
+//! Agents store the signature in `applied.json`, so it should stay the same between releases. Otherwise an upgrade
+//! reloads HAProxy, unless the configuration's digest is unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -18,6 +18,7 @@ const BACKEND_PREFIX: &str = "backend ";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ReloadSignature {
+    /// The header and digest of each section, such as `backend app`, followed by those of files read at startup.
     sections: Vec<(String, Digest)>,
 }
 
@@ -88,8 +89,8 @@ impl ReloadSignature {
         Some(description)
     }
 
-    /// Returns the sections whose order matters, which are all but the backends. Returns `None` if backends may inherit
-    /// from different `defaults` sections, because their order then matters too.
+    /// Returns the sections whose order matters, which are all but the backends. Returns `None` if a `defaults` section
+    /// follows a backend: backends may then inherit different settings, so their order matters too.
     fn ordered_sections(&self) -> Option<Vec<&(String, Digest)>> {
         let is_backend = |(header, _): &&(String, Digest)| header.starts_with(BACKEND_PREFIX);
         let mut from_first_backend = self
@@ -155,7 +156,6 @@ fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
     let subject = match others.len() {
         0 => last.clone(),
         1..=3 => format!("{} and {last}", others.join(", ")),
-        // `count` excludes `last`, so `count + 1 - 3` sections are unnamed.
         count => format!("{} and {} others", others[..3].join(", "), count - 2),
     };
     let _ = write!(description, "{subject} {verb}");
@@ -182,19 +182,19 @@ mod tests {
 
     #[test]
     fn section_order_matters_except_for_backends() {
-        let differ = |before: &str, after: &str| {
+        let needs_reload = |before: &str, after: &str| {
             let [before, after] = [before, after].map(ReloadSignature::from_text);
             after.difference_from(&before).is_some()
         };
-        assert!(differ(
+        assert!(needs_reload(
             "frontend a\nfrontend b\n",
             "frontend b\nfrontend a\n"
         ));
-        assert!(!differ(
+        assert!(!needs_reload(
             "defaults\nbackend a\nbackend b\n",
             "defaults\nbackend b\nbackend a\n"
         ));
-        assert!(differ(
+        assert!(needs_reload(
             "backend a\ndefaults\nbackend b\n",
             "backend b\ndefaults\nbackend a\n"
         ));
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn long_section_list_is_abbreviated() {
-        let text: String = (0..9).map(|n| format!("backend b{n}\n")).collect();
+        let text: String = (0..9).map(|number| format!("backend b{number}\n")).collect();
         let description = ReloadSignature::from_text(&text)
             .difference_from(&ReloadSignature::from_text(""))
             .unwrap();

@@ -129,7 +129,7 @@ listen stats
   bind 127.0.0.1:9999
 ";
 
-/// Returns each line's word count and keyword. The count is 0 for `balance`, whose value may have several words.
+/// Returns each line's word count and keyword. `balance` lines count as 0, because their value may have several words.
 pub(super) fn structure(rendered: &RenderedConfig) -> Vec<(usize, String)> {
     let lines = rendered.body().lines().map(crate::text::split);
     lines
@@ -190,7 +190,7 @@ fn lines_map_to_spec_paths() {
 #[test]
 fn exposes_listeners_and_servers() {
     let config = rendered(FULL);
-    let ports: Vec<_> = config.listeners().iter().map(|l| (l.port, l.tls)).collect();
+    let ports: Vec<_> = config.listeners().iter().map(|listener| (listener.port, listener.tls)).collect();
     assert_eq!(
         ports,
         [
@@ -201,7 +201,7 @@ fn exposes_listeners_and_servers() {
             (81, false)
         ]
     );
-    let names: Vec<_> = config.servers().map(|s| &*s.name).collect();
+    let names: Vec<_> = config.servers().map(|server| &*server.name).collect();
     assert_eq!(names, ["a", "b", "c", "d"]);
     assert_eq!(
         config.servers().nth(2).unwrap().address,
@@ -222,13 +222,13 @@ fn wildcard_bind_is_ipv4_only_without_ipv6() {
 fn backend_templates_come_last() {
     let text = "version: 1\nbackends:\n- {name: a}\n- {name: b, servers: [{name: s, address: 192.0.2.1, port: 80}]}\n\
                 - {name: c, cookie: {name: S}}\n- {name: d, raw: [retries 2]}\n- {name: e, balance: source}\nraw: '# last'\n";
-    let body = |text: &str, version: &str| {
+    let render_body = |text: &str, version: &str| {
         let platform = HaproxyPlatform::new(AddressFamilies::Both, Some(version.parse().unwrap()));
         let spec = load(text).unwrap().spec;
         let config = render_on(&spec, &node(), platform, &InProcess).unwrap();
         config.body().to_owned()
     };
-    let (without_templates, with_templates) = (body(text, "3.4.3"), body(text, "3.4.4"));
+    let (without_templates, with_templates) = (render_body(text, "3.4.3"), render_body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
     // Backends a and b share one template and c needs another. Raw lines (d) and static algorithms (e) get none.
     assert_eq!(
@@ -237,7 +237,7 @@ fn backend_templates_come_last() {
         "{templates}"
     );
     let unsafe_defaults = format!("{text}defaults: {{raw: [compression algo gzip]}}\n");
-    assert!(!body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
+    assert!(!render_body(&unsafe_defaults, "3.4.4").contains("hafleet-"));
 }
 
 fn server_names(body: &str) -> Vec<&str> {
@@ -306,13 +306,13 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
             .body()
             .contains("h38.example h39.example }")
     );
-    // The model limits the number of hosts, so add paths, which also take one word each.
+    // The spec limits the number of hosts, so exceed the word limit with a mix of hosts and paths.
     let paths: Vec<_> = (0..40).map(|number| format!("/p{number}")).collect();
-    let both = text(20).replace(
+    let hosts_and_paths = text(20).replace(
         "scheme: https",
         &format!("scheme: https, except_paths: [{}]", paths.join(", ")),
     );
-    let errors = render_errors(&load(&both).unwrap().spec);
+    let errors = render_errors(&load(&hosts_and_paths).unwrap().spec);
     assert!(
         errors[0].message.contains("more than 64 words"),
         "{errors:?}"
@@ -351,12 +351,12 @@ fn https_redirect_uses_the_tls_port() {
 
 #[test]
 fn reload_signature_ignores_only_runtime_changes() {
-    let text = |servers: &str, settings: &str| {
+    let spec_text = |servers: &str, settings: &str| {
         format!("version: 1\nbackends:\n- {{name: app, {settings}, servers: [{servers}]}}\n")
     };
     let server =
         |weight: u16| format!("{{name: a, address: 192.0.2.1, port: 80, weight: {weight}}}");
-    let base = rendered(&text(&server(1), "balance: roundrobin"));
+    let original = rendered(&spec_text(&server(1), "balance: roundrobin"));
     let runtime_changes = [
         server(2),
         "{name: a, address: '2001:db8::9', port: 81, weight: 1}".to_owned(),
@@ -368,27 +368,27 @@ fn reload_signature_ignores_only_runtime_changes() {
         String::new(),
     ];
     for servers in &runtime_changes {
-        let config = rendered(&text(servers, "balance: roundrobin"));
+        let config = rendered(&spec_text(servers, "balance: roundrobin"));
         assert_eq!(
             config.reload_signature(),
-            base.reload_signature(),
+            original.reload_signature(),
             "{servers}"
         );
-        assert_ne!(config.digest(), base.digest());
+        assert_ne!(config.digest(), original.digest());
     }
     let reload_changes = [
-        text(&server(1), "balance: leastconn"),
-        text(&server(1), "balance: roundrobin, cookie: {name: S}"),
-        text("{name: a, address: /run/a.sock}", "balance: roundrobin"),
+        spec_text(&server(1), "balance: leastconn"),
+        spec_text(&server(1), "balance: roundrobin, cookie: {name: S}"),
+        spec_text("{name: a, address: /run/a.sock}", "balance: roundrobin"),
     ];
     for spec in &reload_changes {
         assert_ne!(
             rendered(spec).reload_signature(),
-            base.reload_signature(),
+            original.reload_signature(),
             "{spec}"
         );
     }
-    let static_backends = [
+    let settings_without_dynamic_servers = [
         "balance: source",
         "balance: first",
         "balance: roundrobin, cookie: {name: S}",
@@ -396,9 +396,9 @@ fn reload_signature_ignores_only_runtime_changes() {
         "balance: roundrobin, raw: ['server x 192.0.2.9:80']",
         "balance: roundrobin, raw: ['default-server agent-check agent-port 1']",
     ];
-    for settings in static_backends {
+    for settings in settings_without_dynamic_servers {
         let signature = |servers: &str| {
-            rendered(&text(servers, settings))
+            rendered(&spec_text(servers, settings))
                 .reload_signature()
                 .clone()
         };
@@ -408,21 +408,21 @@ fn reload_signature_ignores_only_runtime_changes() {
             "{settings}: removing a server needs a reload"
         );
     }
-    let http = "health_check: {type: http}";
+    let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {
-            rendered(&text(&server(1), settings))
+            rendered(&spec_text(&server(1), settings))
                 .reload_signature()
                 .clone()
         };
-        let (off, on) = (
+        let (without_check, with_check) = (
             signature(settings),
-            signature(&format!("{settings}, {http}")),
+            signature(&format!("{settings}, {http_check}")),
         );
-        assert_eq!(off == on, can_toggle, "{settings}: toggling health checks");
+        assert_eq!(without_check == with_check, can_toggle, "{settings}: toggling health checks");
     }
     let signature_with_weight = |weight| {
-        rendered(&text(&server(weight), "balance: source"))
+        rendered(&spec_text(&server(weight), "balance: source"))
             .reload_signature()
             .clone()
     };
@@ -518,23 +518,23 @@ fn duplicate_bind_is_rejected_only_on_the_affected_node() {
 #[test]
 fn maintenance_is_written_as_disabled() {
     use crate::render::AdminState;
-    let plain = rendered(FULL);
-    let mut config = plain.clone();
+    let original = rendered(FULL);
+    let mut config = original.clone();
     assert!(!config.set_admin("app", "x", AdminState::Maint));
     assert!(config.set_admin("app", "a", AdminState::Maint));
     let line = "port 9000 disabled\n    server b ";
     assert!(config.body().contains(line), "{}", config.body());
     assert_eq!(config.body().matches(" disabled").count(), 1);
-    assert_ne!(config.digest(), plain.digest());
+    assert_ne!(config.digest(), original.digest());
     assert_eq!(
         config.reload_signature(),
-        plain.reload_signature(),
+        original.reload_signature(),
         "maintenance needs no reload"
     );
     assert!(config.set_admin("app", "a", AdminState::Ready));
-    assert_eq!(config, plain);
+    assert_eq!(config, original);
     assert!(config.set_admin("app", "a", AdminState::Drain));
-    assert_eq!(config.body(), plain.body(), "drain has no keyword");
+    assert_eq!(config.body(), original.body(), "drain has no keyword");
 }
 
 #[test]
@@ -545,10 +545,10 @@ fn unsupported_option_is_commented_out() {
             "- {name: smtp, mode: tcp, binds: [{port: 25}], default_backend: mail}\n- name: web\n",
         )
         .replace("backends:\n", "backends:\n- {name: mail, mode: tcp}\n");
-    let with = rendered(&text);
-    let mut without = with.clone();
-    without.disable_idle_close();
-    let lines = with.body().lines().zip(without.body().lines());
+    let with_option = rendered(&text);
+    let mut without_option = with_option.clone();
+    without_option.disable_idle_close();
+    let lines = with_option.body().lines().zip(without_option.body().lines());
     let changed: Vec<_> = lines.filter(|(before, after)| before != after).collect();
     let expected = [IDLE_CLOSE.to_owned(), format!("no {IDLE_CLOSE}")];
     let options = changed.iter().map(|(before, _)| before.trim().to_owned());
@@ -558,7 +558,7 @@ fn unsupported_option_is_commented_out() {
             .iter()
             .all(|(_, after)| after.trim_start().starts_with('#'))
     );
-    assert_eq!(with.body().lines().count(), without.body().lines().count());
+    assert_eq!(with_option.body().lines().count(), without_option.body().lines().count());
 }
 
 /// After an upgrade, the agent compares the digest and the reload signature with those that the previous release stored.

@@ -35,7 +35,7 @@ const MASTER_WORKER_COMMENT: &str = "    # left to hafleet's agent:";
 /// The configuration of one node, without the [`Prelude`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
-    // Each change clones this struct several times, so the large fields are shared.
+    // Applying a change clones this struct several times, so the large fields are behind an `Arc`.
     body: Arc<String>,
     pub(super) body_without_servers: Arc<String>,
     digest: Digest,
@@ -61,13 +61,12 @@ impl RenderedConfig {
         &self.body
     }
 
-    /// Returns the body without the lines of the spec's structured servers. Those lines make up most of a large
-    /// configuration, and only give server addresses and options.
+    /// Returns the body without the lines of *structured* servers, which the spec lists under `servers`. Those lines
+    /// make up most of a large configuration, and only give server addresses and options.
     pub fn body_without_servers(&self) -> &str {
         &self.body_without_servers
     }
 
-    /// Returns the digest of the body, the maps and the spec files.
     pub fn digest(&self) -> Digest {
         self.digest
     }
@@ -80,7 +79,7 @@ impl RenderedConfig {
         checks.collect()
     }
 
-    /// Returns the generated maps, in the order in which new entries must be added.
+    /// Returns the generated maps, in the order in which they must be updated when entries are added at runtime.
     pub fn maps(&self) -> &[RenderedMap] {
         &self.maps
     }
@@ -98,7 +97,6 @@ impl RenderedConfig {
         maps.chain(files).collect()
     }
 
-    /// Returns the spec's files that HAProxy reads.
     pub fn spec_files(&self) -> &[RenderedSpecFile] {
         &self.spec_files
     }
@@ -156,8 +154,8 @@ impl RenderedConfig {
         &self.raw_servers
     }
 
-    /// Returns the longest time that a new process needs to learn the old process's stick tables over `peers`. The old
-    /// process has this long to start the transfer (Configuration Manual, section 3.5).
+    /// Returns how long a new process may need to receive the old process's stick tables, or zero without a `peers`
+    /// section. The old process has this long to start the transfer (Configuration Manual, section 3.5).
     pub fn stick_table_sync_timeout(&self) -> Duration {
         const SYNC_TIMEOUT: Duration = Duration::from_secs(6);
         let mut lines = self.body.lines().map(str::split_whitespace);
@@ -278,12 +276,12 @@ impl RenderedConfig {
         self.comment_out(&[IDLE_CLOSE], is_match, "    # not known to this HAProxy:");
     }
 
-    /// Comments out the lines that satisfy `is_match` by prepending `prefix`, which preserves line numbers. Every such
-    /// line must contain one of `keywords`.
+    /// Comments out the lines that satisfy `is_match` by prepending `prefix`, which preserves line numbers. `keywords`
+    /// is only a fast filter, so every such line must contain one of them.
     ///
-    /// The released prefixes must not be reworded, because they are part of the digest. After an upgrade, an unchanged
-    /// digest is what prevents a reload if the previous release computed the [`ReloadSignature`] differently, as 0.2.0
-    /// did for templates and `haproxy_cfg`.
+    /// Do not reword the prefixes, because they are part of the digest. If the previous release computed the
+    /// [`ReloadSignature`] differently, as 0.2.0 did for templates and `haproxy_cfg`, only an unchanged digest prevents
+    /// a reload after an upgrade.
     fn comment_out(&mut self, keywords: &[&str], is_match: impl Fn(&[&str]) -> bool, prefix: &str) {
         let may_occur = |text: &&str| {
             text.split(' ')
@@ -376,12 +374,12 @@ impl RenderedConfig {
             body.push('\n');
         }
         let (changeable_backends, server_lines) = text_servers::find(&body);
-        let others = body.lines().enumerate();
-        let others = others.filter(|(index, _)| !server_lines.contains(index));
+        let signature_lines = body.lines().enumerate();
+        let signature_lines = signature_lines.filter(|(index, _)| !server_lines.contains(index));
         // Normalise whitespace, so that reformatting does not cause a reload.
-        let others = others.map(|(_, line)| normalize_whitespace(line));
-        let others = others.filter(|line| !line.is_empty());
-        let signature_text: String = others.map(|line| line + "\n").collect();
+        let signature_lines = signature_lines.map(|(_, line)| normalize_whitespace(line));
+        let signature_lines = signature_lines.filter(|line| !line.is_empty());
+        let signature_text: String = signature_lines.map(|line| line + "\n").collect();
         let built = BuiltConfig {
             origins: vec![Origin::Path(origin.to_owned()); body.lines().count()],
             text_without_servers: body.clone(),

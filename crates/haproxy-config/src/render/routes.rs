@@ -1,17 +1,17 @@
 //! Compiles routes into maps, so that adding or removing a host or path changes a map entry instead of a rule.
 //!
-//! In a spec, the first matching route wins. Maps are unordered: they find an exact key or the longest prefix. The
-//! routes are therefore compiled into a form in which the most specific match is also the first.
+//! In a spec, the first matching route wins, but a map lookup finds an exact key or the longest prefix. The routes are
+//! therefore compiled into a form in which the most specific match is also the first.
 //!
 //! - Each host name, each wildcard and "any host" is a *group* with its own table of path prefixes, in which the
 //!   longest match wins. A key is the group's name followed by the prefix: `shop.example.com/api/`.
-//! - Within a group, a prefix that follows a shorter prefix covering it can never win, and is dropped. Each remaining
-//!   prefix precedes its shorter ones, so the longest match is the first match.
-//! - A request is looked up in the table of its host name, then in that of the longest matching wildcard, then in that
-//!   of any host. If a less specific route *precedes* a more specific one and overlaps it, it is also added to the more
-//!   specific table, which preserves its precedence.
+//! - Within a group, a route that an earlier route shadows is dropped: `/api/v1/` after `/api/` can never match first.
+//!   Among the remaining routes, the longest match is therefore the first match.
+//! - A request is looked up in the table of its host name, then of the longest matching wildcard, then of "any host".
+//!   If a route of a less specific group *precedes* and overlaps a route of a more specific group, it is copied into
+//!   that group's table, so that it still wins.
 //!
-//! The last case can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
+//! These copies can multiply entries. Beyond [`MAX_ENTRIES`], the routes are rendered as one rule each.
 //!
 //! If a route strips its prefix, the map value is the backend's name followed by the prefix length, such as `api/4`
 //! (see [`super::strip`]).
@@ -27,7 +27,6 @@ use super::strip;
 /// The most map entries that a frontend's routes may compile to.
 const MAX_ENTRIES: usize = 100_000;
 
-/// A generated map file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RenderedMap {
     /// The file name without `.map`, such as `web.paths`.
@@ -89,14 +88,14 @@ struct Rule<'a> {
     target: Cow<'a, str>,
 }
 
-/// Compiles `routes` into the path, wildcard and host maps of frontend `name`. `run` is the 0-based index of this run
-/// of consecutive map routes. Returns `None` if the maps would be too large.
-pub(super) fn build_maps(name: &str, run: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
+/// Compiles consecutive `routes` into the path, wildcard and host maps of `frontend`. A frontend can have several such
+/// runs of routes, and `run_index` keeps their map names apart. Returns `None` if the maps would be too large.
+pub(super) fn build_maps(frontend: &str, run_index: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
     let tables = compile(routes, MAX_ENTRIES)?;
     let build_map = |kind: &str, entries, is_ordered| RenderedMap {
-        name: match run {
-            0 => format!("{name}.{kind}"),
-            _ => format!("{name}.{kind}:{run}"),
+        name: match run_index {
+            0 => format!("{frontend}.{kind}"),
+            _ => format!("{frontend}.{kind}:{run_index}"),
         },
         entries,
         is_ordered,
@@ -108,7 +107,7 @@ pub(super) fn build_maps(name: &str, run: usize, routes: &[Route]) -> Option<[Re
     ])
 }
 
-/// The entries of the three maps.
+/// The `(key, value)` entries of the three maps. `hosts` and `wildcards` yield a group, and `paths` a backend.
 #[derive(Debug, Default)]
 struct Tables {
     hosts: Vec<(String, String)>,
@@ -129,29 +128,29 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         })
         .collect();
     let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    let (mut suffixes, mut non_exact) = (BTreeSet::new(), Vec::new());
+    let (mut suffixes, mut generic_rules) = (BTreeSet::new(), Vec::new());
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
             Some(HostPattern::Suffix(suffix)) => {
                 suffixes.insert(suffix.as_str());
-                non_exact.push(index);
+                generic_rules.push(index);
             }
-            None => non_exact.push(index),
+            None => generic_rules.push(index),
         }
     }
     let mut tables = Tables::default();
     // Build the tables of exact hosts, then those of wildcards, and finally the table for any host.
     for (host, host_rules) in &rules_by_host {
-        let matching = non_exact.iter().filter(|index| match &rules[**index].host {
+        let matching = generic_rules.iter().filter(|index| match &rules[**index].host {
             Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
             _ => true,
         });
         let mut candidates: Vec<_> = matching.chain(host_rules).copied().collect();
         candidates.sort_unstable();
-        let is_own = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
+        let belongs_to_group = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
         let previous_len = tables.paths.len();
-        append_group_table(&rules, &candidates, is_own, host, &mut tables.paths);
+        append_group_table(&rules, &candidates, belongs_to_group, host, &mut tables.paths);
         if tables.paths.len() > previous_len {
             tables.hosts.push(((*host).to_owned(), (*host).to_owned()));
         }
@@ -160,7 +159,7 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
     for suffix in &suffixes {
-        let matching = non_exact.iter().filter(|index| match &rules[**index].host {
+        let matching = generic_rules.iter().filter(|index| match &rules[**index].host {
             Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
             _ => true,
         });
@@ -178,21 +177,22 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
             return None;
         }
     }
-    non_exact.retain(|index| rules[*index].host.is_none());
-    append_group_table(&rules, &non_exact, |_| true, "", &mut tables.paths);
+    generic_rules.retain(|index| rules[*index].host.is_none());
+    append_group_table(&rules, &generic_rules, |_| true, "", &mut tables.paths);
     tables.paths.sort_unstable();
     // The longest suffix must match first.
-    let by_length = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
-    tables.wildcards.sort_by_key(by_length);
+    let longest_first = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
+    tables.wildcards.sort_by_key(longest_first);
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
-/// Appends the table of one group to `entries`. `candidates` are the rules that match the group, in spec order. The
-/// table gets the group's own rules, and each rule that precedes and overlaps an included one.
+/// Appends the table of `group` to `entries`. `candidates` are the indexes of the rules that match the group's hosts,
+/// in spec order. The table gets the group's own rules, and each other rule that precedes and overlaps an included
+/// rule.
 fn append_group_table(
     rules: &[Rule<'_>],
     candidates: &[usize],
-    is_own: impl Fn(&Rule<'_>) -> bool,
+    belongs_to_group: impl Fn(&Rule<'_>) -> bool,
     group: &str,
     entries: &mut Vec<(String, String)>,
 ) {
@@ -201,17 +201,17 @@ fn append_group_table(
         let overlaps = |other: &&Rule<'_>| {
             rule.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&rule.prefix)
         };
-        if is_own(rule) || included.iter().any(overlaps) {
+        if belongs_to_group(rule) || included.iter().any(overlaps) {
             included.push(rule);
         }
     }
     let mut prefixes = BTreeSet::new();
     for rule in included.into_iter().rev() {
-        let is_covered = rule
+        let is_shadowed = rule
             .prefix
             .match_indices('/')
             .any(|(slash, _)| prefixes.contains(&rule.prefix[..=slash]));
-        if !is_covered {
+        if !is_shadowed {
             prefixes.insert(rule.prefix.as_str());
             entries.push((format!("{group}{}", rule.prefix), rule.target.to_string()));
         }

@@ -21,7 +21,7 @@ fn first_match(routes: &[Route], host: &str, path: &str) -> Option<String> {
 
 /// Returns the target that HAProxy would find in the maps.
 fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
-    let longest = |group: &str| {
+    let longest_prefix_match = |group: &str| {
         let key = format!("{group}{path}/");
         let matching = tables
             .paths
@@ -37,9 +37,9 @@ fn map_lookup(tables: &Tables, host: &str, path: &str) -> Option<String> {
         .iter()
         .find(|(suffix, _)| host.ends_with(suffix));
     exact
-        .and_then(|(_, group)| longest(group))
-        .or_else(|| wildcard.and_then(|(_, group)| longest(group)))
-        .or_else(|| longest(""))
+        .and_then(|(_, group)| longest_prefix_match(group))
+        .or_else(|| wildcard.and_then(|(_, group)| longest_prefix_match(group)))
+        .or_else(|| longest_prefix_match(""))
 }
 
 #[test]

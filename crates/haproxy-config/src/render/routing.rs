@@ -1,8 +1,8 @@
 //! Renders a frontend's `use_backend` rules in spec order.
 //!
 //! Routes that match only on host and path become map lookups ([`super::routes`]), and can be added and removed at
-//! runtime. Other routes become one rule each. Runs of either kind keep their position, so the first matching route
-//! wins.
+//! runtime. Other routes become one rule each. Consecutive routes of the same kind form a *run*, and runs are written
+//! in order, so the first matching route wins.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +38,7 @@ pub(super) fn write_routes(
     }
     let sni_fetches = SniFetches::for_frontend(frontend);
     sni_fetches.write_hello_wait(lines, &path, frontend);
-    let (mut first, mut map_runs) = (0, 0);
+    let (mut first, mut map_run_count) = (0, 0);
     for routes in frontend
         .routes
         .chunk_by(|a, b| a.matches_only_host_and_path() == b.matches_only_host_and_path())
@@ -49,15 +49,15 @@ pub(super) fn write_routes(
             routes,
         };
         first += routes.len();
-        let is_plain =
+        let can_use_maps =
             routes.iter().all(Route::matches_only_host_and_path) && frontend.mode == Mode::Http;
-        let maps = match is_plain {
-            true => routes::build_maps(&frontend.name, map_runs, routes),
+        let maps = match can_use_maps {
+            true => routes::build_maps(&frontend.name, map_run_count, routes),
             false => None,
         };
         match maps {
             Some(maps) => {
-                map_runs += 1;
+                map_run_count += 1;
                 run.write_as_lookups(lines, &maps, context.backends);
                 aux_files.maps.extend(maps);
             }
@@ -86,8 +86,8 @@ impl<'a> RouteRun<'a> {
         maps: &[RenderedMap; 3],
         backends: &BTreeSet<&str>,
     ) {
-        // HAProxy does not validate backend names in maps. These never-matching rules make it check the backends that
-        // are not structured.
+        // HAProxy does not validate backend names in maps, and hafleet knows only the backends under `backends`. A rule
+        // that never matches makes HAProxy check that each other backend exists.
         let raw_targets = self
             .indexed()
             .filter(|(_, route)| !backends.contains(route.backend.as_str()));
@@ -110,10 +110,10 @@ impl<'a> RouteRun<'a> {
         frontend_maps: &mut FrontendMaps<'_>,
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
-        let is_plain = self.routes.iter().all(Route::matches_only_host_and_path);
+        let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
         // This rule never matches. It stores the host for the rules that follow.
-        if let (Mode::Http, true, Some(first)) = (mode, has_host || is_plain, self.routes.first()) {
-            let line = lines.line(self.path, "use_backend").word(&first.backend);
+        if let (Mode::Http, true, Some(first_route)) = (mode, has_host || matches_only_host_and_path, self.routes.first()) {
+            let line = lines.line(self.path, "use_backend").word(&first_route.backend);
             append_host_capture(line.literal("if"))
                 .literal("FALSE")
                 .end();
@@ -122,7 +122,8 @@ impl<'a> RouteRun<'a> {
             let path = format!("{}[{index}]", self.path);
             let clients = (!route.networks.is_empty())
                 .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
-            // An SNI route needs one rule per fetch. Other routes need one rule, and ignore this placeholder.
+            // An SNI route needs one rule per sample fetch. Any other route needs one rule, so it loops once with a
+            // dummy.
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],
@@ -182,20 +183,21 @@ fn append_request_conditions<'l>(line: Line<'l>, path: &str, route: &Route) -> L
         })
 }
 
-/// Appends a condition that matches `percent` of the requests. Each route samples independently.
+/// Appends a condition that matches `percent` of the requests: it draws a number below 100, and tests whether `percent`
+/// minus that number is positive. `percent` is stored in a map, and each route draws independently.
 fn append_percentage<'l>(
     line: Line<'l>,
-    index: usize,
+    route_index: usize,
     percent: u8,
     by: ShareBy,
     frontend_maps: &mut FrontendMaps<'_>,
 ) -> Line<'l> {
-    let sample = match by {
+    let draw = match by {
         ShareBy::Request => "rand(100),set-var(txn.hafleet_drawn)".to_owned(),
-        ShareBy::Address => format!("src,xxh32({index}),mod(100),set-var(txn.hafleet_drawn)"),
+        ShareBy::Address => format!("src,xxh32({route_index}),mod(100),set-var(txn.hafleet_drawn)"),
     };
-    let line = line.literal("{").word(sample).literal("-m found } {");
-    let key = format!("share:{index}");
+    let line = line.literal("{").word(draw).literal("-m found } {");
+    let key = format!("share:{route_index}");
     frontend_maps
         .append_number(line, &key, percent, ",sub(txn.hafleet_drawn)")
         .literal("gt 0 }")
@@ -238,8 +240,8 @@ fn append_sni_condition<'l>(line: Line<'l>, fetch: &'static str, name: &str) -> 
     .literal("}")
 }
 
-/// Writes the three lookups: by host name, by wildcard, and for any host. Each selects a group, and then the longest
-/// prefix in it.
+/// Writes the three `use_backend` rules: by host name, by wildcard, and for any host. Each rule selects a group of
+/// routes (see [`super::routes`]), and then the longest matching path prefix in that group.
 fn write_map_lookups(lines: &mut Lines, path: &str, maps: &[RenderedMap; 3], is_stripping: bool) {
     let [paths, wildcards, hosts] = maps.each_ref().map(RenderedMap::file_name);
     let end_lookup = |line: Line<'_>| line.literal("-m found }").end();

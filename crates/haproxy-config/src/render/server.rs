@@ -17,7 +17,7 @@ use super::{AutomaticSni, validate_name};
 use crate::render::AdminState;
 use crate::text::{is_host_name, is_name, split};
 
-/// Checks a TLS server in plaintext.
+/// Makes the health check of a TLS server use plaintext.
 const NO_CHECK_SSL: &str = "no-check-ssl";
 /// Resolves a host name at startup. If that fails, the server stays down but HAProxy still starts.
 const INIT_ADDR: &str = "init-addr last,libc,none";
@@ -33,10 +33,10 @@ pub struct RenderedServer {
     /// `None` for a UNIX socket, or a host name that HAProxy resolves.
     pub address: Option<IpAddr>,
     pub port: u16,
-    /// 0 to 256.
+    /// The load-balancing weight, from 0 to 256.
     pub weight: u16,
     /// Whether hafleet can set the weight through the Runtime API. It cannot with static algorithms (Configuration
-    /// Manual, section 4.2, `balance`), or if an agent check may have set it.
+    /// Manual, section 4.2, `balance`), or if HAProxy's `agent-check` may have set the weight.
     pub can_set_weight: bool,
     /// The operator's override; `ready` by default.
     pub admin: AdminState,
@@ -54,7 +54,7 @@ pub struct RenderedServer {
     pub slow_start: Option<Duration>,
     /// Whether the Runtime API can add and remove the server, in HAProxy versions with dynamic servers.
     pub is_dynamic: bool,
-    /// Whether `add server` rejects [`NO_AUTO_SNI`].
+    /// Whether `add server` rejects [`NO_AUTO_SNI`], which is the case in HAProxy 3.3.
     is_auto_sni_file_only: bool,
     /// The server's definition in the spec.
     pub(super) source: Arc<Server>,
@@ -120,8 +120,8 @@ pub(super) struct ServerSettings {
     pub(super) ca_files: Arc<BTreeSet<String>>,
 }
 
-/// Renders `server`, whose spec path is `path`, with an explicit `id` if one is given. Strings that equal those of
-/// `neighbour` are shared with it.
+/// Renders `server`, whose spec path is `path`. `id` places it on the hash ring, if the backend hashes by server ID. To
+/// save memory, option strings that equal those of `neighbour` share its allocation.
 pub(super) fn render_server(
     lines: &mut Lines,
     path: &str,
@@ -179,8 +179,7 @@ pub(super) fn render_server(
     let line = line
         .flag("send-proxy", server.send_proxy)
         .flag("send-proxy-v2", server.send_proxy_v2);
-    // `slowstart` is not one of the check options, because it would stay in effect after the check is disabled at
-    // runtime.
+    // `slowstart` is kept out of `check_options`, because disabling the check at runtime would not undo it.
     let check = settings.health_check.as_ref().filter(|_| server.check);
     let slow_start = check.and_then(|check| check.slow_start);
     let line = line.option("slowstart", slow_start);
@@ -257,9 +256,9 @@ fn intern(text: &str, existing: Option<&Arc<str>>) -> Arc<str> {
 
 /// Appends the health check options.
 ///
-/// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Nor do
-/// such servers infer `check-ssl` from `ssl`, so it is explicit too (Configuration Manual, section 5.2, `check`). As in
-/// HAProxy, a separate check port is checked in plaintext unless the check enables TLS.
+/// They are repeated on each server, because servers that are added at runtime do not inherit `default-server`. Such
+/// servers also do not infer `check-ssl` from `ssl`, so it is written out (Configuration Manual, section 5.2, `check`).
+/// As in HAProxy, a separate check port is checked in plaintext unless the check enables TLS.
 fn append_check_options<'l>(
     line: Line<'l>,
     check: &HealthCheck,

@@ -33,7 +33,7 @@ impl ServerHashKey {
 /// Only the low 20 bits of an ID determine the position on the ring (`src/lb_chash.c` in 2.6).
 const MAX_ID: u32 = 0xf_ffff;
 
-/// Derives an ID for each server from its address and port. On a collision, the later server gets the next free ID.
+/// Derives an ID in `1..=MAX_ID` from each server's address and port. On a collision, the next free ID is used.
 pub(super) fn derive_server_ids(servers: &[Arc<Server>]) -> Vec<u32> {
     let preferred_id = |server: &Server| {
         let address = server.address.parse::<IpAddr>();
@@ -46,6 +46,7 @@ pub(super) fn derive_server_ids(servers: &[Arc<Server>]) -> Vec<u32> {
         .enumerate()
         .map(|(index, server)| (preferred_id(server), &server.address, &server.name, index))
         .collect();
+    // Sort, so that the winner of a collision does not depend on the order of `servers`.
     candidates.sort_unstable();
     let (mut used, mut ids) = (BTreeSet::new(), vec![0; servers.len()]);
     for (mut id, _, _, index) in candidates {

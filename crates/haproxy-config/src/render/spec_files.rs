@@ -24,7 +24,7 @@ pub struct RenderedSpecFile(Arc<Content>);
 struct Content {
     name: String,
     text: Arc<str>,
-    /// The text in the spec. It differs from `text` only for a crt-list.
+    /// The text in the spec. It differs from `text` only for a crt-list, whose certificate names become paths.
     source: Arc<str>,
     digest: Digest,
     purpose: FilePurpose,
@@ -134,7 +134,7 @@ fn resolve_certificate_names(list: &str, certificates: &InstalledCertificates) -
     lines.collect()
 }
 
-/// The names of the spec's files, and the purpose of each file that the configuration references.
+/// Records how the configuration uses each of the spec's files. A file that is not referenced has the purpose `None`.
 #[derive(Debug, Default)]
 pub(super) struct FileRegistry {
     purposes: BTreeMap<String, Option<FilePurpose>>,
@@ -188,7 +188,7 @@ impl FileRegistry {
         if self.purposes.is_empty() {
             return Cow::Borrowed(text);
         }
-        let (mut resolved, mut copied_to) = (String::new(), 0);
+        let (mut resolved, mut copied_until) = (String::new(), 0);
         for file in named_files(text) {
             let before = text.get(..file.range.start).unwrap_or_default();
             let line = before.rsplit('\n').next().unwrap_or_default();
@@ -201,14 +201,14 @@ impl FileRegistry {
                 _ => FilePurpose::Code,
             };
             if self.register(file.name, purpose) {
-                resolved.push_str(text.get(copied_to..file.range.start).unwrap_or_default());
+                resolved.push_str(text.get(copied_until..file.range.start).unwrap_or_default());
                 resolved.push_str(&quoted_path_after(line, file.name));
-                copied_to = file.range.end;
+                copied_until = file.range.end;
             }
         }
-        match copied_to {
+        match copied_until {
             0 => Cow::Borrowed(text),
-            _ => Cow::Owned(resolved + text.get(copied_to..).unwrap_or_default()),
+            _ => Cow::Owned(resolved + text.get(copied_until..).unwrap_or_default()),
         }
     }
 
@@ -253,7 +253,6 @@ impl FileRegistry {
     }
 }
 
-/// Returns whether `text` may load a Lua script.
 fn may_run_lua(text: &str) -> bool {
     let lines = text.lines().map(str::trim_start);
     // A fast filter: only such lines can start with `lua-load` once quotes and variables are resolved.
@@ -264,23 +263,24 @@ fn may_run_lua(text: &str) -> bool {
     })
 }
 
-/// Returns the path of the file `name`, quoted to continue the line `before`.
+/// Returns the path of the file `name`, quoted so that it can follow `before`, the start of its line. The path contains
+/// a variable, which HAProxy expands only inside double quotes.
 fn quoted_path_after(before: &str, name: &str) -> String {
     let path = spec_file_path(name);
-    let (quote, last) = (open_quote(before), before.chars().next_back());
-    // A converter's argument is parsed a second time, and ends at a comma.
-    let is_escaped = before.ends_with("\\\"") || before.ends_with("\\'");
-    let is_inner = |last| "\"'".contains(last) && quote != Some(last);
-    let is_quoted = is_escaped || last.is_some_and(is_inner);
+    let (outer_quote, last) = (open_quote(before), before.chars().next_back());
+    // A converter's argument is parsed again and ends at a comma, so it needs inner quotes. `set-map(…)` needs none.
+    let follows_escaped_quote = before.ends_with("\\\"") || before.ends_with("\\'");
+    let is_inner_quote = |last| "\"'".contains(last) && outer_quote != Some(last);
+    let has_inner_quotes = follows_escaped_quote || last.is_some_and(is_inner_quote);
     let callee = before.trim_end_matches(['"', '\'', '\\']);
     let callee = callee.strip_suffix("opt@").unwrap_or(callee);
-    let is_argument =
+    let is_converter_argument =
         callee.ends_with('(') && !callee.ends_with("-map(") && !callee.ends_with("-acl(");
-    let path = match is_argument && !is_quoted {
+    let path = match is_converter_argument && !has_inner_quotes {
         true => format!("'{path}'"),
         false => path,
     };
-    match quote {
+    match outer_quote {
         None => format!("\"{path}\""),
         Some('"') => path,
         Some(_) => format!("'\"{path}\"'"),

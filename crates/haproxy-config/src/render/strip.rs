@@ -1,8 +1,8 @@
 //! Strips a route's prefix from the request path.
 //!
-//! The route is known only when the backend is selected, after all frontend rules have run. The lookup therefore yields
-//! both the backend and the number of bytes to strip, such as `api/4`. That value is kept in a transaction variable,
-//! and rules in the backend do the stripping. One rule serves all prefixes of the same length, so that routes can be
+//! The route is known only when the backend is selected, after all frontend rules have run. The route lookup therefore
+//! stores both the backend and the number of bytes to strip, such as `api/4`, in the variable `txn.hafleet_backend`.
+//! Rules in the backend then do the stripping. One rule serves all prefixes of the same length, so that routes can be
 //! added and removed at runtime.
 
 use std::borrow::Cow;
@@ -40,7 +40,7 @@ pub(super) fn lengths(frontends: &[Frontend]) -> BTreeMap<&str, BTreeSet<usize>>
     lengths
 }
 
-/// Appends a final condition that sets the variable for a route that is rendered as a rule, as a map lookup would.
+/// Appends a condition that sets `txn.hafleet_backend` as a map lookup would, for a route that is rendered as a rule.
 pub(super) fn append_target_variable<'l>(line: Line<'l>, route: &Route) -> Line<'l> {
     if length(route).is_none() {
         return line;

@@ -1,7 +1,7 @@
 //! Finds the servers in a template or `haproxy_cfg` that can be added, removed or updated through the Runtime API, like
-//! structured servers.
+//! the servers that a spec lists under `servers`.
 //!
-//! A proxy qualifies only if every option of all its servers is understood. Otherwise any change to its text needs a
+//! A proxy qualifies only if hafleet knows every option of all its servers. Otherwise any change to its text needs a
 //! reload. A server that is added at runtime inherits neither `default-server` nor the health check options that
 //! HAProxy infers from other options, so both are made explicit (Configuration Manual, section 5.2, `check`; Management
 //! Guide, section 9.3, `add server`).
@@ -17,7 +17,7 @@ use crate::text::{Inheritance, Server, plain_words, sections};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextServer {
     pub address: SocketAddr,
-    /// 0 to 256.
+    /// The load-balancing weight, from 0 to 256.
     pub weight: u16,
     pub is_disabled: bool,
     /// All other options of the line and of `default-server`, in the syntax of `add server`.
@@ -28,9 +28,9 @@ impl TextServer {
     /// Returns the arguments of `add server` that follow the server's name.
     pub fn add_server_args(&self) -> Vec<String> {
         let weight = self.weight.to_string();
-        let first = [self.address.to_string(), "weight".to_owned(), weight];
+        let address_and_weight = [self.address.to_string(), "weight".to_owned(), weight];
         let options = self.options.split(' ').filter(|word| !word.is_empty());
-        first
+        address_and_weight
             .into_iter()
             .chain(options.map(str::to_owned))
             .collect()
@@ -41,9 +41,9 @@ impl TextServer {
     }
 }
 
-/// The parsed servers of one `backend` or `listen` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TextBackend {
+    /// Whether servers can be added and removed at runtime.
     pub is_dynamic: bool,
     /// Whether weights can be changed at runtime.
     pub is_weighted: bool,
@@ -80,7 +80,7 @@ pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
     let (mut backends, mut lines) = (TextBackends::new(), BTreeSet::new());
     let mut inheritance = Inheritance::<SectionSettings<'_>>::default();
     for section in sections(text) {
-        // A line in a conditional block may be inactive.
+        // Give up on the whole text, because a line in a conditional block may be inactive.
         if section.has_conditions() {
             return Default::default();
         }
@@ -160,7 +160,7 @@ fn parse_section<'t>(
     let mut servers = Vec::new();
     for (index, line) in lines {
         let words = plain_words(line);
-        let is_plain = !line.contains(['"', '\'', '\\', '$']);
+        let has_only_literal_words = !line.contains(['"', '\'', '\\', '$']);
         match words.as_slice() {
             ["balance", algorithm, ..] => {
                 let algorithm = algorithm.split('(').next().unwrap_or_default();
@@ -169,7 +169,7 @@ fn parse_section<'t>(
             ["cookie" | "dynamic-cookie-key", ..] => settings.has_cookie = true,
             ["server-template", ..] => settings.is_understood = false,
             ["default-server", options @ ..] => {
-                settings.is_understood &= is_plain && servers.is_empty();
+                settings.is_understood &= has_only_literal_words && servers.is_empty();
                 settings.defaults.extend(options);
             }
             ["server", name, _, ..] => {
@@ -177,7 +177,7 @@ fn parse_section<'t>(
                 match server
                     .as_ref()
                     .and_then(to_text_server)
-                    .filter(|_| is_plain)
+                    .filter(|_| has_only_literal_words)
                 {
                     Some(server) => servers.push((*index, *name, server)),
                     None => settings.is_understood = false,
@@ -251,7 +251,7 @@ mod tests {
             defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
         let (backends, lines) = find(text);
         assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
-        let flags = backends.values().map(|b| (b.is_dynamic, b.is_weighted));
+        let flags = backends.values().map(|backend| (backend.is_dynamic, backend.is_weighted));
         let expected = [(true, true), (false, true), (false, false), (true, true)];
         assert_eq!(flags.collect::<Vec<_>>(), expected);
         let args =

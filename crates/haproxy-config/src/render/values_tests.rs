@@ -1,4 +1,4 @@
-//! Property test: a value in a frontend's access, header, routing or log settings affects only its own word.
+//! Property test against configuration injection: an arbitrary string in a spec field must not add words or lines.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -35,7 +35,7 @@ backends:
 - {name: raw, mode: tcp, health_check: {type: mysql, user: u}}
 ";
 
-/// Sets the text field number `field` to `value`.
+/// Sets one of the spec's text fields to `value`. `field` is an arbitrary number that lets proptest choose the field.
 fn set_field(spec: &mut Spec, field: usize, value: &str) {
     let value = || value.to_owned();
     let single_entry = |name: String, value: String| BTreeMap::from([(name, value)]);

@@ -44,8 +44,8 @@ fn names_used(rendered: &RenderedConfig) -> Vec<&str> {
 
 #[test]
 fn binds_prefer_fleet_certificates() {
-    let home = tempfile::tempdir().unwrap();
-    let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::open(&data_dir.path().join("certificates")).unwrap();
     certificates
         .store(vec![
             certificate("www.pem", "one"),
@@ -53,7 +53,7 @@ fn binds_prefer_fleet_certificates() {
         ])
         .unwrap();
     let rendered = render_spec(&certificates, &spec("www.pem, other.pem"));
-    let dir = home.path().join("certificates");
+    let dir = data_dir.path().join("certificates");
     let line = format!("crt {}/www.pem crt /certs/other.pem", dir.display());
     assert!(rendered.body().contains(&line), "{}", rendered.body());
     assert_eq!(names_used(&rendered), ["www.pem"]);
@@ -61,17 +61,17 @@ fn binds_prefer_fleet_certificates() {
 
 #[test]
 fn certificate_dir_that_needs_quoting_is_recognised() {
-    let home = tempfile::tempdir().unwrap();
-    let awkward_dir = home.path().join("it's a dir");
-    let certificates = Certificates::open(&awkward_dir.join("certificates")).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let dir_needing_quotes = data_dir.path().join("it's a dir");
+    let certificates = Certificates::open(&dir_needing_quotes.join("certificates")).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();
     assert_eq!(names_used(&render_spec(&certificates, &spec("a"))), ["a"]);
 }
 
 #[test]
 fn templates_can_refer_to_fleet_certificates() {
-    let home = tempfile::tempdir().unwrap();
-    let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::open(&data_dir.path().join("certificates")).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();
     let text = "version: 1\ntemplate: |\n  bind :1 ssl crt {{ certificate('a') }} crt {{ certificate('b') }}\n";
     let rendered = render_spec(&certificates, text);
@@ -85,18 +85,18 @@ fn templates_can_refer_to_fleet_certificates() {
 
 #[test]
 fn certificate_files_are_private_and_removed_when_unused() {
-    let home = tempfile::tempdir().unwrap();
-    let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
+    let data_dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::open(&data_dir.path().join("certificates")).unwrap();
     let both = vec![certificate("a", "one"), certificate("b", "two")];
     assert!(certificates.store(both.clone()).unwrap());
     assert!(!certificates.store(both).unwrap());
-    let dir = home.path().join("certificates");
+    let dir = data_dir.path().join("certificates");
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&dir), mode(&dir.join("a"))), (0o700, 0o600));
 
-    let before = render_spec(&certificates, &spec("a"));
+    let running = render_spec(&certificates, &spec("a"));
     assert!(certificates.store(vec![certificate("b", "two")]).unwrap());
-    certificates.sweep(&before);
+    certificates.sweep(&running);
     assert!(
         dir.join("a").exists(),
         "the running configuration still uses the file"
@@ -106,15 +106,15 @@ fn certificate_files_are_private_and_removed_when_unused() {
 
     // Opening the store removes temporary files left by an interrupted check.
     fs::write(dir.join(".candidate-x.pem"), "one").unwrap();
-    Certificates::open(&home.path().join("certificates")).unwrap();
+    Certificates::open(&data_dir.path().join("certificates")).unwrap();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "only b remains");
 }
 
 #[test]
 fn modified_or_removed_certificate_file_is_restored() {
-    let home = tempfile::tempdir().unwrap();
-    let certificates = Certificates::open(&home.path().join("certificates")).unwrap();
-    let path = home.path().join("certificates/a");
+    let data_dir = tempfile::tempdir().unwrap();
+    let certificates = Certificates::open(&data_dir.path().join("certificates")).unwrap();
+    let path = data_dir.path().join("certificates/a");
     for tamper in [
         |path: &Path| fs::write(path, "x"),
         |path: &Path| fs::remove_file(path),
@@ -128,11 +128,11 @@ fn modified_or_removed_certificate_file_is_restored() {
 
 #[test]
 fn previous_certificate_dir_is_removed_when_unused() {
-    let home = tempfile::tempdir().unwrap();
-    let (previous_dir, dir) = (home.path().join("disk"), home.path().join("memory"));
-    let before = Certificates::open(&previous_dir).unwrap();
-    before.store(vec![certificate("a", "one")]).unwrap();
-    let running = render_spec(&before, &spec("a"));
+    let data_dir = tempfile::tempdir().unwrap();
+    let (previous_dir, dir) = (data_dir.path().join("disk"), data_dir.path().join("memory"));
+    let previous_store = Certificates::open(&previous_dir).unwrap();
+    previous_store.store(vec![certificate("a", "one")]).unwrap();
+    let running = render_spec(&previous_store, &spec("a"));
 
     let certificates = Certificates::open_replacing(previous_dir.clone(), &dir).unwrap();
     certificates.store(vec![certificate("a", "one")]).unwrap();

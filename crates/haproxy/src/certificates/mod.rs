@@ -24,7 +24,7 @@ use crate::render::RenderedConfig;
 pub(crate) use hafleet_haproxy_config::certificates::InstalledCertificates;
 pub use hafleet_haproxy_config::certificates::{FleetCertificate, InstalledCertificate};
 
-/// How long a placeholder file is kept after a proposed spec last needed it, so that the spec can be checked.
+/// How long a placeholder file is kept after it was last needed, so that HAProxy can still check the proposed spec.
 const PLACEHOLDER_TTL: Duration = Duration::from_secs(60);
 
 /// The fleet certificates stored on a node. Clones are cheap and share their state.
@@ -45,7 +45,6 @@ struct Shared {
     file_state: Mutex<FileState>,
 }
 
-/// The cached state of the certificate files.
 #[derive(Debug)]
 struct FileState {
     /// The content digest and metadata of each file, by path. A file with unchanged metadata is not read again.
@@ -153,7 +152,7 @@ impl Certificates {
             .try_for_each(|certificate| file_state.ensure_written(certificate))?;
         if before
             .iter()
-            .any(|before| !installed.has_file(before.path()))
+            .any(|previous| !installed.has_file(previous.path()))
         {
             file_state.files.retain(|path, _| installed.has_file(path));
             file_state.may_have_stale_files = true;
@@ -180,10 +179,10 @@ impl Certificates {
         let _ = self.shared.placeholder.set((pem, sha1));
     }
 
-    /// Returns the certificates for a spec with `orders`.
+    /// Returns the stored certificates, plus placeholders for the ACME `orders` of a spec.
     ///
-    /// Each ordered certificate that is neither in the fleet nor in `node_dir` gets a placeholder at its final path.
-    /// HAProxy can thus load the configuration, and later receives the real certificate without a reload.
+    /// For each ordered certificate that is neither in the fleet nor in `node_dir`, this writes a placeholder to its
+    /// final path. HAProxy can thus load the configuration, and later receives the real certificate without a reload.
     pub(crate) fn for_orders(
         &self,
         orders: &[CertificateOrder],
@@ -249,7 +248,6 @@ impl Certificates {
         Some(self.shared.dir.join(path.file_name()?))
     }
 
-    /// Returns a snapshot of the stored certificates.
     pub(crate) fn installed(&self) -> Arc<InstalledCertificates> {
         Arc::clone(&self.shared.installed.read())
     }
@@ -267,13 +265,13 @@ impl Certificates {
         let installed = self.installed();
         file_state
             .placeholders_needed_at
-            .retain(|_, at| at.elapsed() < PLACEHOLDER_TTL);
+            .retain(|_, needed_at| needed_at.elapsed() < PLACEHOLDER_TTL);
         // Sweep again later if a file is kept only as a placeholder or for the running configuration.
         let mut used = applied.certificates().iter();
         file_state.may_have_stale_files = !file_state.placeholders_needed_at.is_empty()
             || used.any(|used| !installed.has_file(used.path()));
         let used = applied.certificates().iter();
-        let kept: BTreeSet<_> = installed
+        let kept_paths: BTreeSet<_> = installed
             .iter()
             .chain(used)
             .map(InstalledCertificate::path)
@@ -283,7 +281,7 @@ impl Certificates {
         };
         for path in entries.flatten().map(|entry| entry.path()) {
             let is_kept = path.to_str().is_some_and(|path| {
-                kept.contains(path) || file_state.placeholders_needed_at.contains_key(path)
+                kept_paths.contains(path) || file_state.placeholders_needed_at.contains_key(path)
             });
             if is_kept || is_candidate(&path) {
                 continue;
@@ -314,7 +312,7 @@ fn remove_previous_dir(previous_dir: &Path, applied: &RenderedConfig) {
     }
 }
 
-/// Removes candidate files left by an agent that was killed during a check.
+/// Removes the temporary files of `write_candidate` that an agent left behind when it was killed during a check.
 fn remove_candidates(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         if is_candidate(&entry.path()) {

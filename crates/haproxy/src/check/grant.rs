@@ -1,7 +1,7 @@
 //! The files and environment variables that HAProxy may read when it evaluates a spec for a user who is not an admin.
 //!
 //! Such a user can propose only verbatim lines (raw HAProxy syntax) that the stored spec already has. The sandbox gets
-//! the files and variables that these lines refer to, but throwaway files replace all private keys.
+//! the files and variables that these lines refer to, except that each private key is replaced with a throwaway key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -27,7 +27,6 @@ pub(crate) struct Grant {
     /// Files with secrets that the configuration names. They stay hidden even below `/usr`.
     pub(super) secrets: BTreeSet<PathBuf>,
     pub(super) variables: BTreeSet<String>,
-    /// The directory with the configuration's auxiliary files.
     aux_dir: PathBuf,
     /// The variables that the configuration sets.
     config_variables: BTreeMap<String, String>,
@@ -59,8 +58,8 @@ impl Grant {
         grant
     }
 
-    /// Returns the configuration `text` with throwaway files in place of its secrets, and allows its CA files. Line
-    /// numbers are preserved.
+    /// Returns the configuration `text` with throwaway files in place of its secrets, and grants access to its CA
+    /// files. Line numbers are preserved.
     pub(super) fn replace_secrets(&mut self, text: &str) -> io::Result<String> {
         let certificate = self.aux_dir.join("throwaway.pem");
         let bundle = Bundle::placeholder().map_err(io::Error::other)?;
@@ -73,7 +72,7 @@ impl Grant {
         Ok(replaced)
     }
 
-    fn replace_in_line(&mut self, line: &str, certificate: &Path) -> io::Result<String> {
+    fn replace_in_line(&mut self, line: &str, throwaway_certificate: &Path) -> io::Result<String> {
         let files = named_files(line);
         if files.is_empty() {
             return Ok(line.to_owned());
@@ -84,14 +83,14 @@ impl Grant {
             let word = with_quotes(line, file.range.clone());
             let keyword = keyword_before(line, file);
             let replacement = match (file.kind, keyword) {
-                // These belong to the real certificate, so the option is dropped.
+                // These files belong to the real certificate, not the throwaway one, so the option is dropped.
                 (FileKind::Certificate, "issuer" | "ocsp" | "sctl") => {
                     let start = line[..word.start].rfind(keyword).unwrap_or(word.start);
                     replaced.replace_range(start..word.end, "");
                     continue;
                 }
-                (FileKind::Certificate, _) => self.hide(file.name).then(|| certificate.to_owned()),
-                (FileKind::CertificateList, _) => self.replace_list(file.name, certificate)?,
+                (FileKind::Certificate, _) => self.hide(file.name).then(|| throwaway_certificate.to_owned()),
+                (FileKind::CertificateList, _) => self.replace_list(file.name, throwaway_certificate)?,
                 (_, "tls-ticket-keys") if self.hide(file.name) => {
                     let keys = self.aux_dir.join("throwaway.keys");
                     // HAProxy requires three keys of 48 bytes each, in base64.
@@ -99,7 +98,7 @@ impl Grant {
                     Some(keys)
                 }
                 (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {
-                    (!self.allow(file.name)).then(|| certificate.to_owned())
+                    (!self.allow(file.name)).then(|| throwaway_certificate.to_owned())
                 }
                 _ => None,
             };
@@ -110,7 +109,7 @@ impl Grant {
             else {
                 continue;
             };
-            // A `crt-store` entry without an alias is referred to by its file name.
+            // Without an alias, a `crt-store` entry is referred to by its file name, so keep that name as the alias.
             let needs_alias = keyword == "crt"
                 && line.trim_start().starts_with("load ")
                 && !line.contains(" alias ");
@@ -121,7 +120,7 @@ impl Grant {
         Ok(replaced.replace("ocsp-update on", "ocsp-update off"))
     }
 
-    /// Writes a copy of the `crt-list` file `name` that names only `certificate`.
+    /// Writes a copy of the `crt-list` file `name` whose entries use `certificate`, and returns the copy's path.
     fn replace_list(&mut self, name: &str, certificate: &Path) -> io::Result<Option<PathBuf>> {
         let lists = self.existing_paths(name).into_iter();
         let Some(list) = lists
@@ -153,7 +152,7 @@ impl Grant {
         Ok(Some(path))
     }
 
-    /// Handles the `global` settings that affect which files HAProxy reads.
+    /// Records the effect of a `global` line that changes which files HAProxy reads. Other lines are ignored.
     fn add_setting(&mut self, words: &[String]) {
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words[..] {
@@ -178,7 +177,7 @@ impl Grant {
         }
     }
 
-    /// Allows the file or directory `name`. Returns false, and hides it, if it contains a private key.
+    /// Grants access to the file or directory `name`. If it contains a private key, hides it instead and returns false.
     fn allow(&mut self, name: &str) -> bool {
         let (secret, public): (Vec<_>, Vec<_>) = self
             .existing_paths(name)

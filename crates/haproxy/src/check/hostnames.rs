@@ -1,6 +1,6 @@
-//! Resolves the hostnames in a configuration on behalf of HAProxy, which is checked without a network.
+//! Resolves the hostnames in a configuration on behalf of HAProxy, which has no network access during a check.
 //!
-//! Because HAProxy runs with `-dr`, an unresolvable server hostname is only a warning. Elsewhere, as in `log` or
+//! With `haproxy -dr`, an unresolvable server hostname is only a warning. For a hostname elsewhere, as in `log` or
 //! `peer`, HAProxy rejects the line. The agent then replaces the hostname with its address and runs the check again.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use hafleet_model::spec::{Diagnostic, SpecPermission};
 use super::Severity;
 use crate::text::is_host_name;
 
-/// The documentation address (RFC 5737) used for hostnames that are not resolved.
+/// The documentation address (RFC 5737) that stands in for a hostname if DNS queries are not permitted.
 const PLACEHOLDER_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 /// Precedes a server's hostname in HAProxy's messages.
 const UNRESOLVED_SERVER: &str = "could not resolve address '";
@@ -132,7 +132,7 @@ pub(super) fn has_unresolved_server_alert(messages: &[(Severity, Diagnostic)]) -
     })
 }
 
-/// A hostname that HAProxy requires to resolve.
+/// A hostname that HAProxy rejected because it could not resolve it.
 #[derive(Debug, PartialEq, Eq)]
 struct UnresolvedName<'a> {
     /// The line in the configuration file, counted from 1.
@@ -176,23 +176,23 @@ fn is_non_numeric_hostname(text: &str) -> bool {
     text.contains(|c: char| c.is_ascii_alphabetic()) && is_host_name(text)
 }
 
-/// Replaces `word` in `line` or, failing that, the word that contains a variable. Returns `None` unless exactly one
-/// word matches.
+/// Replaces `word` in `line`. HAProxy reports words with their variables expanded, so if `word` is absent, the word
+/// that contains a variable is replaced. Returns `None` unless exactly one word matches.
 fn replace_word(line: &str, word: &str, replacement: &str) -> Option<String> {
     let unquote = |part: &str| part.trim_matches(['"', '\'']).to_owned();
     let parts: Vec<_> = line.split(' ').collect();
     let is_word: Vec<_> = parts.iter().map(|part| unquote(part) == word).collect();
     let has_variable: Vec<_> = parts.iter().map(|part| part.contains('$')).collect();
-    let chosen = match is_word.contains(&true) {
+    let is_match = match is_word.contains(&true) {
         true => is_word,
         false => has_variable,
     };
-    if chosen.iter().filter(|chosen| **chosen).count() != 1 {
+    if is_match.iter().filter(|is_match| **is_match).count() != 1 {
         return None;
     }
-    let parts = parts.into_iter().zip(chosen);
+    let parts = parts.into_iter().zip(is_match);
     let parts: Vec<_> = parts
-        .map(|(part, chosen)| if chosen { replacement } else { part })
+        .map(|(part, is_match)| if is_match { replacement } else { part })
         .collect();
     Some(parts.join(" "))
 }

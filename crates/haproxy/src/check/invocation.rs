@@ -1,4 +1,4 @@
-//! Runs `haproxy -c` once in the sandbox, with the file access and resource limits that the user gets.
+//! Runs `haproxy -c` once in the sandbox. Its file access and resource limits depend on whether the user is an admin.
 
 use std::ffi::OsString;
 use std::io;
@@ -62,7 +62,6 @@ pub(crate) struct CheckInvocation<'a> {
     pub(crate) grant: Option<Grant>,
 }
 
-/// The result of one run of `haproxy -c`.
 pub(super) struct CheckOutput {
     pub(super) stderr: String,
     status: ExitStatus,
@@ -93,8 +92,8 @@ impl CheckOutput {
 }
 
 impl CheckInvocation<'_> {
-    /// Runs the check. An unresolvable server hostname is an error only if `needs_names` is set and the configuration
-    /// does not tolerate it.
+    /// Runs the check. Without `needs_names`, an unresolvable server hostname is only a warning. With it, the server's
+    /// `init-addr` setting decides whether it is an error.
     pub(super) async fn run(&self, needs_names: bool) -> Result<CheckOutput, ToolError> {
         let request = CheckRequest {
             needs_names,
@@ -210,9 +209,9 @@ impl CheckInvocation<'_> {
     /// others.
     fn read_access(&self) -> ReadAccess {
         let checker = self.checker;
-        let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
-            let paths = paths.iter();
-            paths.filter_map(|path| path.canonicalize().ok()).collect()
+        let canonicalize = |roots: &[PathBuf]| -> Vec<_> {
+            let roots = roots.iter();
+            roots.filter_map(|path| path.canonicalize().ok()).collect()
         };
         let (mut hidden, mut certificates) = (
             canonicalize(checker.hidden),
@@ -226,9 +225,9 @@ impl CheckInvocation<'_> {
                 shown: certificates,
             };
         };
-        let mut allowed = vec![self.config.to_owned(), self.aux_dir.to_owned()];
+        let mut shown = vec![self.config.to_owned(), self.aux_dir.to_owned()];
         // The grant may include a CA file in the certificate directory, but never the agent's files. Granted
-        // directories do not expose the hidden paths below them.
+        // directories become roots rather than exceptions, so that hidden paths below them stay hidden.
         let is_agent_file = |file: &Path| {
             hidden
                 .iter()
@@ -240,27 +239,27 @@ impl CheckInvocation<'_> {
             .filter(|file| !is_agent_file(file))
             .cloned();
         let (directories, files): (Vec<_>, Vec<_>) = granted.partition(|path| path.is_dir());
-        allowed.extend(files);
+        shown.extend(files);
         hidden.extend(
             certificates
                 .into_iter()
                 .chain(grant.secrets.iter().cloned()),
         );
-        let mut paths = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
-        paths.extend(directories);
-        let program = checker.binary.path.canonicalize().ok();
+        let mut roots = canonicalize(&SYSTEM_PATHS.map(PathBuf::from));
+        roots.extend(directories);
+        let binary = checker.binary.path.canonicalize().ok();
         // An HAProxy built from source has its libraries under its installation prefix, next to `sbin`.
-        let prefix = program
+        let prefix = binary
             .as_deref()
             .and_then(Path::parent)
             .and_then(Path::parent);
         let prefix = prefix.filter(|prefix| prefix.parent().is_some());
-        paths.extend(prefix.map(Path::to_owned));
-        allowed.extend(program);
+        roots.extend(prefix.map(Path::to_owned));
+        shown.extend(binary);
         ReadAccess::Below {
-            roots: paths,
+            roots: roots,
             hidden,
-            shown: allowed,
+            shown: shown,
         }
     }
 }

@@ -109,7 +109,8 @@ fn without_pid(rest: &str) -> &str {
     }
 }
 
-/// Maps the message `text` to a spec path, by its line number in `file` or else by the section that it names.
+/// Converts the message `text` into a diagnostic. The spec path comes from the message's line number in `file`, or else
+/// from the section that the message names. `lines` are the lines of the body of `rendered`.
 fn locate(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> Diagnostic {
     let marker = format!("[{file}:");
     let located = text.split_once(&marker).and_then(|(before, rest)| {
@@ -129,15 +130,15 @@ fn locate(text: &str, file: &str, rendered: &RenderedConfig, lines: &[&str]) -> 
         .trim_start_matches("Parsing ");
     let after = after.trim_start_matches([' ', ':']);
     let mut message = translate_line_references(&format!("{before}{after}"), file, rendered);
-    let source = lines.get(body_line.saturating_sub(1));
-    if let Some(cause) = source.and_then(|source| paste_artifact_hint(source)) {
-        message = format!("{cause} ({message})");
+    let source_line = lines.get(body_line.saturating_sub(1));
+    if let Some(hint) = source_line.and_then(|source_line| paste_artifact_hint(source_line)) {
+        message = format!("{hint} ({message})");
     }
-    match (origin.as_str(), source) {
+    match (origin.as_str(), source_line) {
         ("haproxy_cfg", _) => message = format!("line {body_line}: {message}"),
         // The author of a template does not know the expanded text, so quote the line instead of its number.
-        ("template" | "raw", Some(source)) if body_line > 0 => {
-            message = format!("{message} (in the line `{}`)", source.trim());
+        ("template" | "raw", Some(source_line)) if body_line > 0 => {
+            message = format!("{message} (in the line `{}`)", source_line.trim());
         }
         _ => {}
     }
@@ -163,9 +164,9 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
     ))
 }
 
-/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in one: `… at line 3 of
-/// file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the one named last
-/// is at fault.
+/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in such a file: `… at line
+/// 3 of file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the script that
+/// is named last is at fault.
 fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let candidates = rendered.file_names().filter_map(|name| {
         let (before, digits) = match message.split_once(&format!(" of file '{name}'")) {
@@ -186,8 +187,8 @@ fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagn
     last.map(|(_, diagnostic)| diagnostic)
 }
 
-/// Replaces each `file:LINE` in `message` with the location that the author knows. HAProxy uses such references, for
-/// example, for an earlier section of the same name.
+/// Replaces each `file:LINE` in `message` with a spec path, or a line of `haproxy_cfg`. HAProxy uses such references,
+/// for example, to point at an earlier section of the same name.
 fn translate_line_references(message: &str, file: &str, rendered: &RenderedConfig) -> String {
     let marker = format!("{file}:");
     let mut parts = message.split(&marker);
