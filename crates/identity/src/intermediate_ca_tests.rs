@@ -164,10 +164,13 @@ fn per_node_ca_signs_only_valid_node_csrs_within_its_lifetime() {
             "{result:?}"
         );
     }
-    // The last byte of a CSR belongs to its signature.
-    let mut forged = key.csr().to_vec();
-    *forged.last_mut().unwrap() ^= 1;
-    assert!(intermediate.sign_csr(&forged, &lb9_request(), now).is_err());
+    let mut bad_signature = key.csr().to_vec();
+    *bad_signature.last_mut().unwrap() ^= 1;
+    assert!(
+        intermediate
+            .sign_csr(&bad_signature, &lb9_request(), now)
+            .is_err()
+    );
 }
 
 #[test]

@@ -64,7 +64,7 @@ impl JoinIncoming {
             async move {
                 let stream = accept_tls(&acceptor, stream).await?;
                 Ok(PeerStream::new(stream, JoinPeer { remote })
-                    // No client sends `usize::MAX` bytes, so the deadline is never lifted and closes the connection.
+                    // No client sends `usize::MAX` bytes, so the connection always closes at the deadline.
                     .with_read_deadline(CONNECTION_TIMEOUT, usize::MAX)
                     .with_permit(permit.into_anonymous()))
             }

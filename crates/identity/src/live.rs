@@ -178,8 +178,7 @@ impl LiveCredentials {
     }
 
     /// Returns the identity in `leaf`, whose signatures and validity period the caller has already verified. Checks
-    /// that the certificate belongs to this fleet, is not revoked, and, for a user, is not from a per-node intermediate
-    /// CA.
+    /// that the certificate belongs to this fleet, is not revoked, and, for a user, is not from a per-node CA.
     pub(crate) fn verify_membership(
         &self,
         leaf: &CertificateDer<'_>,
@@ -222,7 +221,6 @@ fn remaining_user_access(leaf: &CertificateDer<'_>) -> Option<Duration> {
     is_user.then(|| remaining.unwrap_or_default())
 }
 
-/// Resolves the current local certificate for each handshake.
 #[derive(Debug)]
 pub(crate) struct CurrentCertResolver(pub(crate) Arc<LiveCredentials>);
 
@@ -251,7 +249,13 @@ pub(crate) struct OpenConnections {
 #[derive(Debug, Default)]
 struct Table {
     next_id: u64,
-    open: HashMap<u64, (Vec<RevocationKey>, CancellationToken)>,
+    open: HashMap<u64, OpenConnection>,
+}
+
+#[derive(Debug)]
+struct OpenConnection {
+    peer_certificates: Vec<RevocationKey>,
+    close_signal: CancellationToken,
 }
 
 impl OpenConnections {
@@ -260,7 +264,11 @@ impl OpenConnections {
         let mut table = self.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        table.open.insert(id, (certificates.clone(), token.clone()));
+        let connection = OpenConnection {
+            peer_certificates: certificates.clone(),
+            close_signal: token.clone(),
+        };
+        table.open.insert(id, connection);
         RevocationGuard {
             id,
             connections: Arc::clone(self),
@@ -272,9 +280,9 @@ impl OpenConnections {
     }
 
     pub(crate) fn close_matching(&self, predicate: impl Fn(&RevocationKey) -> bool) {
-        for (certificates, token) in self.table.lock().open.values() {
-            if certificates.iter().any(&predicate) {
-                token.cancel();
+        for connection in self.table.lock().open.values() {
+            if connection.peer_certificates.iter().any(&predicate) {
+                connection.close_signal.cancel();
             }
         }
     }

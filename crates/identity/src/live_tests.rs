@@ -48,7 +48,11 @@ async fn existing_listeners_and_channels_use_the_renewed_certificate() {
     client.replace(&issue(&shop, node("lb2"))).unwrap();
     assert_ne!(server.certificate_details().serial, old_server_serial);
     // Revoke the old certificates. A peer that has this CRL accepts a connection only with a renewed certificate.
-    let crl = sign_crl(&shop, None, &[old_server_serial.clone(), old_client_serial.clone()]);
+    let crl = sign_crl(
+        &shop,
+        None,
+        &[old_server_serial.clone(), old_client_serial.clone()],
+    );
     let observer = issue(&shop, node("lb3"));
     assert!(observer.add_crl(crl.as_bytes()).unwrap());
     assert!(
@@ -84,7 +88,6 @@ async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
     let crl = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
     assert!(valid.add_crl(crl.as_bytes()).unwrap());
 
-    // A client rejects a revoked server.
     let test_server = serve(&revoked).await;
     let target = test_server.address.to_string();
     let error = connect(&valid, &target, ExpectedPeer::AnyNode)
@@ -100,7 +103,7 @@ async fn revoked_certificate_is_rejected_by_both_sides_with_the_reason() {
         ),
         "{error}"
     );
-    // A server rejects a revoked client, and the client learns the reason.
+    // Swap the roles: the server rejects a revoked client, and the client learns the reason.
     let test_server = serve(&valid).await;
     let target = test_server.address.to_string();
     let error = connect(&revoked, &target, ExpectedPeer::AnyNode)
@@ -118,22 +121,21 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
     let test_server = serve(&server).await;
     let target = test_server.address.to_string();
     let (revoked, valid) = (issue(&shop, node("lb2")), issue(&shop, node("lb3")));
-    let mut clients = Vec::new();
-    for client in [&revoked, &valid] {
-        let connected = connect(client, &target, ExpectedPeer::AnyNode)
-            .await
-            .unwrap();
-        clients.push(HealthClient::new(connected.channel));
-    }
-    assert!(request_succeeds(&mut clients[0]).await && request_succeeds(&mut clients[1]).await);
+    let revoked_connection = connect(&revoked, &target, ExpectedPeer::AnyNode).await;
+    let mut revoked_client = HealthClient::new(revoked_connection.unwrap().channel);
+    let valid_connection = connect(&valid, &target, ExpectedPeer::AnyNode).await;
+    let mut valid_client = HealthClient::new(valid_connection.unwrap().channel);
+    assert!(
+        request_succeeds(&mut revoked_client).await && request_succeeds(&mut valid_client).await
+    );
 
     let client_crl = sign_crl(&shop, None, &[revoked.certificate_details().serial]);
     assert!(server.add_crl(client_crl.as_bytes()).unwrap());
     assert!(
-        !request_succeeds(&mut clients[0]).await,
+        !request_succeeds(&mut revoked_client).await,
         "the revoked client must not be able to reconnect"
     );
-    assert!(request_succeeds(&mut clients[1]).await);
+    assert!(request_succeeds(&mut valid_client).await);
 
     // The remaining client now learns that the server is revoked.
     let revocations = server.revocations();
@@ -144,7 +146,7 @@ async fn revocation_closes_only_the_revoked_peers_connections() {
         &[server.certificate_details().serial],
     );
     assert!(valid.add_crl(server_crl.as_bytes()).unwrap());
-    assert!(!request_succeeds(&mut clients[1]).await);
+    assert!(!request_succeeds(&mut valid_client).await);
 }
 
 #[test]
@@ -176,7 +178,11 @@ fn crl_is_installed_only_if_signed_and_newer() {
     let previous = local.revocations().lists().next().unwrap().clone();
     let second_crl = sign_crl(&shop, Some(&previous), &[lb3.certificate_details().serial]);
     assert_eq!(local.add_crl(second_crl.as_bytes()), Ok(true));
-    assert_eq!(local.add_crl(first_crl.as_bytes()), Ok(false), "an older CRL");
+    assert_eq!(
+        local.add_crl(first_crl.as_bytes()),
+        Ok(false),
+        "an older CRL"
+    );
     let revocations = local.revocations();
     assert!(
         revocations.is_revoked(&lb2.certificate_details().revocation_key()),
@@ -243,6 +249,7 @@ fn serial_numbers_parse_with_colons_and_mixed_case() {
 #[tokio::test]
 async fn stream_of_a_user_closes_when_the_certificate_expires() {
     let shop = root_ca("shop");
+    // `Ok` is an interceptor that admits every request.
     let test_server = serve_with(&issue(&shop, node("lb1")), Ok).await;
     // Issue a user's and a node's certificate in the past, so that both expire in 4 s.
     let issued_at = SystemTime::now() - CERTIFICATE_VALIDITY + Duration::from_secs(4);
@@ -257,10 +264,12 @@ async fn stream_of_a_user_closes_when_the_certificate_expires() {
         assert!(stream.message().await.unwrap().is_some());
         streams.push((client, stream));
     }
-    let closed = tokio::time::timeout(Duration::from_secs(20), streams[0].1.message()).await;
+    let (mut node_client, _node_stream) = streams.pop().unwrap();
+    let (_user_client, mut user_stream) = streams.pop().unwrap();
+    let closed = tokio::time::timeout(Duration::from_secs(20), user_stream.message()).await;
     assert!(closed.expect("the stream is still open").is_err());
     assert!(
-        request_succeeds(&mut streams[1].0).await,
+        request_succeeds(&mut node_client).await,
         "a node must stay connected after its certificate expires"
     );
 }

@@ -105,10 +105,7 @@ impl fmt::Display for UserName {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
     Node(NodeId),
-    User {
-        name: UserName,
-        role: Role,
-    },
+    User { name: UserName, role: Role },
 }
 
 impl fmt::Display for Principal {
@@ -153,7 +150,6 @@ impl Identity {
         }
     }
 
-    /// Returns the node ID, or `None` for a user.
     pub fn node_id(&self) -> Option<&NodeId> {
         match &self.principal {
             Principal::Node(id) => Some(id),

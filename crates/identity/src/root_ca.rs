@@ -130,9 +130,7 @@ impl IssueRequest {
             ..Self::new(Principal::Node(id))
         }
     }
-}
 
-impl IssueRequest {
     /// Creates a request with the same identity and names as an existing certificate. Every kind of renewal starts
     /// here.
     ///
@@ -308,7 +306,9 @@ impl RootCa {
         let fleet = fleet
             .and_then(|name| FleetName::new(name).ok())
             .filter(|_| details.is_ca);
-        let fleet = fleet.ok_or_else(|| CaError::NotARootCa { path: certificate_path.clone() })?;
+        let fleet = fleet.ok_or_else(|| CaError::NotARootCa {
+            path: certificate_path.clone(),
+        })?;
         if !matches_key(&certificate_pem, &key) {
             return Err(CaError::WrongKey { path: key_path });
         }
@@ -384,7 +384,6 @@ impl RootCa {
     }
 }
 
-/// Builds the parameters of the leaf certificate that `request` describes.
 pub(crate) fn leaf_params(
     fleet: &FleetName,
     request: &IssueRequest,

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 const PREFIX: &str = "hafleet-join-1.";
 const MAX_LEN: usize = 4096;
+const ID_BYTES: usize = 6;
 const SECRET_LEN: usize = 32;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,7 +72,7 @@ impl JoinToken {
             Ok(URL_SAFE_NO_PAD.encode(bytes))
         };
         // Keep the ID alphanumeric.
-        let id = random(6)?.replace(['-', '_'], "x");
+        let id = random(ID_BYTES)?.replace(['-', '_'], "x");
         Ok((id, Confidential::new(random(SECRET_LEN)?)))
     }
 
@@ -141,7 +142,7 @@ mod tests {
             secret,
             fleet: FleetName::new("shop").unwrap(),
             node: Some(NodeId::new("lb9").unwrap()),
-            root_ca_digest: Digest::of(b"authority"),
+            root_ca_digest: Digest::of(b"root CA"),
             join_address: "10.0.0.1:7441".parse().unwrap(),
             expires_at: Timestamp::from_second(1_800_000_000).unwrap(),
         }

@@ -56,10 +56,13 @@ impl TrustStore {
         let local_chain = material.certified.cert.iter().skip(1);
         let mut known: Vec<KnownIntermediate> = Vec::new();
         for candidate in candidates.iter().chain(local_chain) {
-            let is_new = known.iter().all(|ca| ca.certificate != *candidate);
-            known.extend(
-                KnownIntermediate::verify(fleet, candidate, &material.root_cas).filter(|_| is_new),
-            );
+            if known.iter().all(|ca| ca.certificate != *candidate) {
+                known.extend(KnownIntermediate::verify(
+                    fleet,
+                    candidate,
+                    &material.root_cas,
+                ));
+            }
         }
         // Start with only the root CAs, then add the unrevoked intermediate CAs as further trust anchors.
         let mut trust = Self {
@@ -78,9 +81,12 @@ impl TrustStore {
         let roots = Arc::new(roots);
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider());
         // Without a usable intermediate CA, keep the verifier that trusts only the root CAs.
-        if let (true, Ok(verifier)) = (added_count > 0, verifier.build()) {
-            (trust.trusted_intermediates, trust.roots, trust.verifier) =
-                (unrevoked, roots, verifier);
+        if added_count > 0
+            && let Ok(verifier) = verifier.build()
+        {
+            trust.trusted_intermediates = unrevoked;
+            trust.roots = roots;
+            trust.verifier = verifier;
         }
         trust
     }
@@ -102,9 +108,11 @@ impl TrustStore {
     pub(crate) fn revocation_keys(&self, chain: &[CertificateDer<'_>]) -> Vec<RevocationKey> {
         let omitted = self.known_intermediates.iter().filter(|ca| {
             let issuer = std::slice::from_ref(&ca.certificate);
-            let mut chain = chain.iter();
-            !chain.clone().any(|presented| *presented == ca.certificate)
-                && chain.any(|presented| certificate::is_signed_by_any(presented, issuer))
+            let is_in_chain = chain.contains(&ca.certificate);
+            !is_in_chain
+                && chain
+                    .iter()
+                    .any(|presented| certificate::is_signed_by_any(presented, issuer))
         });
         let omitted = omitted.map(|ca| ca.revocation_key.clone());
         // The handshake has already parsed the whole chain, so parsing it again is not expected to fail.

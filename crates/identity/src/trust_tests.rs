@@ -141,7 +141,10 @@ fn user_leaf_verifies_without_its_chain() {
     // An agent also trusts the intermediate CA in its own chain.
     let certified_by_intermediate = credentials_from(&shop, &intermediate, node("lb2"), true);
     assert_eq!(
-        certified_by_intermediate.verify_user_certificate(&leaf).unwrap().principal,
+        certified_by_intermediate
+            .verify_user_certificate(&leaf)
+            .unwrap()
+            .principal,
         ada()
     );
     // Trusting an intermediate CA does not change the root CA fingerprints.
@@ -151,8 +154,8 @@ fn user_leaf_verifies_without_its_chain() {
     );
 }
 
-/// CA issues a short-lived substitute certificate.
 /// The owner of an API token or access key remains valid after their certificate expires, because the intermediate
+/// CA issues a short-lived substitute certificate.
 #[test]
 fn token_owner_stays_valid_until_revoked() {
     let shop = root_ca("shop");
@@ -199,7 +202,9 @@ fn only_fleet_wide_cas_signed_by_the_root_are_trusted() {
     );
     // Another root's intermediate CA, a per-node CA, and a leaf certificate. Only the root CA remains trusted.
     let untrusted = [
-        foreign_ca.issue_fleet_intermediate(SystemTime::now()).unwrap(),
+        foreign_ca
+            .issue_fleet_intermediate(SystemTime::now())
+            .unwrap(),
         per_node_ca.unwrap(),
         foreign_ca.issue(&IssueRequest::new(node("lb2"))).unwrap(),
     ];

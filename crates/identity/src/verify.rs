@@ -139,7 +139,7 @@ pub(crate) fn to_tls_error(rejection: TlsRejection) -> rustls::Error {
     let error = match rejection {
         // Revocation has its own TLS alert, so the peer also learns the reason.
         TlsRejection::Revoked => TlsCertificateError::Revoked,
-        rejection => TlsCertificateError::Other(OtherError(Arc::new(rejection))),
+        other => TlsCertificateError::Other(OtherError(Arc::new(other))),
     };
     rustls::Error::InvalidCertificate(error)
 }
@@ -181,7 +181,6 @@ pub(crate) struct ClientVerifier {
 }
 
 impl ClientVerifier {
-    /// Creates a verifier that requires a client certificate.
     pub(crate) fn new(live: Arc<LiveCredentials>) -> Self {
         Self {
             live,

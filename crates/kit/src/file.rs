@@ -63,7 +63,6 @@ impl StagedFile {
         &self.file
     }
 
-    /// Copies the owner, group and permissions from `other`.
     pub fn copy_owner_and_mode(&self, other: &Metadata) -> io::Result<()> {
         let current = self.file.metadata()?;
         if (current.uid(), current.gid()) != (other.uid(), other.gid()) {
@@ -174,7 +173,6 @@ pub fn open(path: &Path) -> io::Result<File> {
     block_in_place(|| Location::follow(path)?.open(OFlags::RDWR))
 }
 
-/// Opens a file for reading and writing, creating it if necessary.
 pub fn open_or_create(path: &Path, mode: u32) -> io::Result<File> {
     block_in_place(|| open_or_create_with_flags(path, OFlags::RDWR, mode))
 }
@@ -274,11 +272,10 @@ pub fn find_writable_by_non_root(path: &Path) -> Option<&Path> {
     path.ancestors().find(|part| !is_protected(part))
 }
 
-/// Returns whether only root can modify a file with this `metadata`.
 pub fn is_writable_only_by_root(metadata: &Metadata) -> bool {
     let (other_write, group_write) = (0o002, 0o020);
     let is_writable_by_others = metadata.mode() & other_write != 0
-        || metadata.mode() & group_write != 0 && metadata.gid() != 0;
+        || (metadata.mode() & group_write != 0 && metadata.gid() != 0);
     metadata.uid() == 0 && !is_writable_by_others
 }
 

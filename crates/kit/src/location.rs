@@ -118,7 +118,6 @@ impl Location {
         Ok(created)
     }
 
-    /// Opens the existing entry.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
         let flags = flags | OFlags::CLOEXEC | nofollow_flag(&self.directory)?;
         let file = rustix::fs::openat(&self.directory, &self.name, flags, Mode::empty())?;
@@ -132,7 +131,8 @@ impl Location {
         let created = self.open(OFlags::RDONLY | OFlags::DIRECTORY)?;
         // Another directory may have been moved to this name in the meantime, so change the owner only if it is empty.
         let mut entries = Dir::read_from(&created)?;
-        let is_empty = entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
+        let is_empty =
+            entries.all(|entry| entry.is_ok_and(|entry| is_dot_entry(entry.file_name())));
         match is_empty {
             true => self.inherit_directory_owner(&created),
             false => Ok(()),
@@ -217,7 +217,11 @@ impl Location {
         if created.metadata()?.uid() != 0 || directory_stat.st_uid == 0 {
             return Ok(());
         }
-        match fchown(created, Some(directory_stat.st_uid), Some(directory_stat.st_gid)) {
+        match fchown(
+            created,
+            Some(directory_stat.st_uid),
+            Some(directory_stat.st_gid),
+        ) {
             // Root may lack `CAP_CHOWN`.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
             result => result,
@@ -227,7 +231,8 @@ impl Location {
     /// Rejects a hard-linked file in a non-root user's directory unless that user owns it. The user could have linked a
     /// sensitive file there.
     fn reject_foreign_hard_link(&self, file: &File) -> io::Result<()> {
-        let (metadata, directory_owner) = (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
+        let (metadata, directory_owner) =
+            (file.metadata()?, rustix::fs::fstat(&self.directory)?.st_uid);
         let is_hard_linked = metadata.is_file() && metadata.nlink() > 1;
         match is_hard_linked && directory_owner != 0 && metadata.uid() != directory_owner {
             true => Err(io::Error::new(

@@ -36,10 +36,8 @@ impl RateQuota {
         I: Copy + Ord + Add<Duration, Output = I> + Sub<I, Output = Duration>,
     {
         let next_full_at = full_at.map_or(now, |at| at.max(now)) + self.interval;
-        (
-            next_full_at,
-            (next_full_at - now).saturating_sub(self.burst),
-        )
+        let wait = (next_full_at - now).saturating_sub(self.burst);
+        (next_full_at, wait)
     }
 }
 
@@ -100,7 +98,11 @@ mod tests {
     fn per_second_limit_allows_burst_then_steady_rate() {
         let limiter = KeyedRateLimiter::per_second(NonZeroU32::new(10).unwrap());
         let start = Instant::now();
-        let count_allowed_after = |elapsed: Duration| (0..100).filter(|_| limiter.allow("a", start + elapsed)).count();
+        let count_allowed_after = |elapsed: Duration| {
+            (0..100)
+                .filter(|_| limiter.allow("a", start + elapsed))
+                .count()
+        };
         // One token is added every 100 ms, and the bucket holds 20.
         assert_eq!(count_allowed_after(Duration::ZERO), 20);
         assert_eq!(count_allowed_after(Duration::from_millis(500)), 5);
@@ -116,7 +118,10 @@ mod tests {
         let count_allowed_after = |elapsed_secs: u64| {
             let now = start + Duration::from_secs(elapsed_secs);
             // `would_allow` consumes no token, so repeating it gives the same result.
-            assert_eq!(limiter.would_allow(&"a", now), limiter.would_allow(&"a", now));
+            assert_eq!(
+                limiter.would_allow(&"a", now),
+                limiter.would_allow(&"a", now)
+            );
             let allowed =
                 (0..100).take_while(|_| limiter.would_allow(&"a", now) && limiter.allow("a", now));
             allowed.count()

@@ -12,18 +12,28 @@ pub struct Step {
     pub duration: Duration,
 }
 
-/// Measures consecutive steps.
 #[derive(Debug, Default)]
 pub struct Stopwatch {
     finished: Vec<Step>,
-    running: Option<(&'static str, SystemTime, Instant)>,
+    running: Option<RunningStep>,
+}
+
+#[derive(Debug)]
+struct RunningStep {
+    name: &'static str,
+    wall_clock_start: SystemTime,
+    monotonic_start: Instant,
 }
 
 impl Stopwatch {
     /// Finishes the current step and starts the step `name`.
     pub fn start(&mut self, name: &'static str) {
         self.finish_current();
-        self.running = Some((name, SystemTime::now(), Instant::now()));
+        self.running = Some(RunningStep {
+            name,
+            wall_clock_start: SystemTime::now(),
+            monotonic_start: Instant::now(),
+        });
     }
 
     /// Finishes the current step, and records a step `name` that ended just now after `duration`.
@@ -45,12 +55,11 @@ impl Stopwatch {
     }
 
     fn finish_current(&mut self) {
-        if let Some((name, started_at, start)) = self.running.take() {
-            let duration = start.elapsed();
+        if let Some(step) = self.running.take() {
             self.finished.push(Step {
-                name,
-                started_at,
-                duration,
+                name: step.name,
+                started_at: step.wall_clock_start,
+                duration: step.monotonic_start.elapsed(),
             });
         }
     }

@@ -92,14 +92,31 @@ fn static_server_on_agent_port_causes_warning() {
         };
         warnings.iter().filter_map(summarize).collect::<Vec<_>>()
     };
-    let text = "version: 1\nbackends:\n- name: app\n  servers:\n  - {name: a, address: 127.0.0.21, port: 9000}\n  - {name: b, address: 192.0.2.11, port: 6666}\n  - {name: c, address: localhost, port: 6666}\n  raw: [server d ipv4@127.0.0.1:7440 check]\n";
+    let text = "\
+version: 1
+backends:
+- name: app
+  servers:
+  - {name: a, address: 127.0.0.21, port: 9000}
+  - {name: b, address: 192.0.2.11, port: 6666}
+  - {name: c, address: localhost, port: 6666}
+  raw: [server d ipv4@127.0.0.1:7440 check]
+";
     let expected = [
         "backends[0].servers[1].port: 192.0.2.11:6666",
         "backends[0].servers[2].port: 127.0.0.1:6666",
         "backends[0].raw[0]: 127.0.0.1:7440",
     ];
     assert_eq!(flagged_servers(text), expected);
-    let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  listen a\n    bind :80\n    server b 192.0.2.11:6666\n    server c 192.0.2.11:80\n    # server d 192.0.2.11:6666\n";
+    let haproxy_cfg = "\
+version: 1
+haproxy_cfg: |
+  listen a
+    bind :80
+    server b 192.0.2.11:6666
+    server c 192.0.2.11:80
+    # server d 192.0.2.11:6666
+";
     assert_eq!(
         flagged_servers(haproxy_cfg),
         ["haproxy_cfg: 192.0.2.11:6666"]

@@ -16,7 +16,6 @@ impl Attachments {
     /// The maximum total size of one revision's attachments.
     pub const MAX_BYTES: usize = 64 * 1024 * 1024;
 
-    /// Adds `text`, and returns its digest.
     pub fn add(&mut self, text: impl Into<Arc<str>>) -> Digest {
         let text = text.into();
         let digest = Digest::of(text.as_bytes());
@@ -36,8 +35,8 @@ impl Attachments {
 
     /// Takes the entry for `digest` from `source` if it is missing, without copying. Returns whether it is now present.
     pub fn share_from(&mut self, digest: Digest, source: &Self) -> bool {
-        if let (false, Some(text)) = (self.0.contains_key(&digest), source.get(digest)) {
-            self.0.insert(digest, Arc::clone(text));
+        if let Some(text) = source.get(digest) {
+            self.0.entry(digest).or_insert_with(|| Arc::clone(text));
         }
         self.0.contains_key(&digest)
     }

@@ -109,7 +109,7 @@ mod tests {
                 (network("2001:db8::/64"), provenance(None)),
             ]
             .into(),
-            others: [("later".to_owned(), Value::from(1))].into(),
+            others: [("future_field".to_owned(), Value::from(1))].into(),
         };
         assert_eq!(Blocklist::parse(&blocks.body()).unwrap(), blocks);
         assert_eq!(blocks.next_expiry(), Some(10));

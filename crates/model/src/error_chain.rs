@@ -26,13 +26,9 @@ mod tests {
 
     #[test]
     fn repeated_cause_is_skipped() {
-        let error = Layer(
-            "no: disk full",
-            Some(Box::new(Layer(
-                "disk full",
-                Some(Box::new(Layer("28", None))),
-            ))),
-        );
-        assert_eq!(with_causes(&error), "no: disk full: 28");
+        let errno = Layer("errno 28", None);
+        let cause = Layer("disk full", Some(Box::new(errno)));
+        let error = Layer("cannot write: disk full", Some(Box::new(cause)));
+        assert_eq!(with_causes(&error), "cannot write: disk full: errno 28");
     }
 }

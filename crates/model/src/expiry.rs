@@ -14,12 +14,9 @@ pub const MAX_USER_EXPIRY_WARNING: Duration = Duration::from_secs(30 * DAY);
 pub fn is_near_expiry(not_before: i64, not_after: i64, now: i64) -> bool {
     let remaining_at =
         |from: i64| u64::try_from(not_after.saturating_sub(from)).unwrap_or_default();
-    remaining_at(now)
-        < expiry_warning_period(
-            Duration::from_secs(remaining_at(not_before)),
-            MAX_EXPIRY_WARNING,
-        )
-        .as_secs()
+    let lifetime = Duration::from_secs(remaining_at(not_before));
+    let warning_period = expiry_warning_period(lifetime, MAX_EXPIRY_WARNING);
+    remaining_at(now) < warning_period.as_secs()
 }
 
 /// Returns how long before expiry to warn: a quarter of `lifetime`, capped at `max`. Automatic renewal has normally

@@ -24,7 +24,9 @@ impl FleetId {
     pub fn generate(node_count: usize, random: u128) -> Self {
         // A count of at least one ensures that the result is never `NONE`.
         let node_count = u16::try_from(node_count).unwrap_or(u16::MAX).max(1);
-        Self(u128::from(node_count) << RANDOM_BITS | random >> u16::BITS)
+        let high_bits = u128::from(node_count) << RANDOM_BITS;
+        let low_bits = random >> u16::BITS;
+        Self(high_bits | low_bits)
     }
 }
 

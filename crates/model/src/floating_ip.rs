@@ -96,8 +96,9 @@ pub fn plan<A: Ord + Clone>(
     let addresses: BTreeSet<_> = hosts.values().flat_map(|host| &host.assignable).collect();
     let orders = addresses.into_iter().map(|address| {
         // Simulate the failure of each chosen node in turn, to find the next standby.
-        let (mut nodes, mut failed, mut assignment) =
-            (Vec::new(), BTreeSet::new(), initial.clone());
+        let mut nodes = Vec::new();
+        let mut failed = BTreeSet::new();
+        let mut assignment = initial.clone();
         while let Some(next) = assignment.get(address).cloned() {
             failed.insert(next.clone());
             nodes.push(next);
@@ -176,8 +177,8 @@ fn assign<A: Ord + Clone>(
                 && host.assignable.contains(address)
                 && host.capacity > 0
         });
-        let best = eligible.clone().map(|(_, host)| host.eligibility).min();
-        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best);
+        let best_eligibility = eligible.clone().map(|(_, host)| host.eligibility).min();
+        let best = eligible.filter(|(_, host)| Some(host.eligibility) == best_eligibility);
         best.collect::<Vec<_>>()
     };
     let addresses: BTreeSet<_> = remaining
@@ -199,12 +200,11 @@ fn assign<A: Ord + Clone>(
     }
     // Give each unassigned address to the node with the fewest addresses that has spare capacity.
     let least_loaded = |address: &A, counts: &BTreeMap<&NodeId, usize>| {
-        let loads = best_hosts(address).into_iter().map(|(id, host)| {
+        let with_spare_capacity = best_hosts(address).into_iter().filter_map(|(id, host)| {
             let count = counts.get(id).copied().unwrap_or_default();
-            (count, id, host.capacity)
+            (count < host.capacity).then_some((count, id))
         });
-        let free = loads.filter(|(count, _, capacity)| count < capacity);
-        free.min().map(|(count, id, _)| (count, id))
+        with_spare_capacity.min()
     };
     for address in &addresses {
         if assignment.contains_key(*address) {
@@ -219,8 +219,8 @@ fn assign<A: Ord + Clone>(
     while let Some((address, from, to)) = addresses.iter().find_map(|address| {
         let from = assignment.get(*address)?;
         let (from, from_count) = counts.get_key_value(from)?;
-        let (count, to) = least_loaded(address, &counts)?;
-        (*from_count >= count + 2).then_some((*address, *from, to))
+        let (to_count, to) = least_loaded(address, &counts)?;
+        (*from_count >= to_count + 2).then_some((*address, *from, to))
     }) {
         assignment.insert(address.clone(), to.clone());
         *counts.entry(from).or_default() -= 1;

@@ -187,7 +187,8 @@ fn standard_verifier_ignores_private_extensions() {
     use rustls::server::WebPkiClientVerifier;
 
     let shop = root_ca("shop");
-    let [revoked_by_serial, revoked_as_holder] = [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
+    let [revoked_by_serial, revoked_as_holder] =
+        [issue(&shop, node("lb3")), issue(&shop, node("lb1"))];
     let request = RevokeRequest {
         serials: vec![revoked_by_serial.certificate_details().serial],
         holders: vec![lb3(), Holder::from(&node("lb1"))],
@@ -205,7 +206,11 @@ fn standard_verifier_ignores_private_extensions() {
     };
     let leaf = |credentials: &Credentials| credentials.live().material().certified.cert[0].clone();
     // webpki honours the serial number, but ignores the revoked holders and a renewal's `held_since` extension.
-    assert!(verify(&leaf(&revoked_by_serial)).unwrap_err().contains("Revoked"));
+    assert!(
+        verify(&leaf(&revoked_by_serial))
+            .unwrap_err()
+            .contains("Revoked")
+    );
     verify(&leaf(&revoked_as_holder)).unwrap();
     let renewed = IssueRequest {
         held_since: Some(revoked_as_holder.certificate_details().held_since),
@@ -215,7 +220,6 @@ fn standard_verifier_ignores_private_extensions() {
     verify(&CertificateDer::from_pem_slice(renewed.as_bytes()).unwrap()).unwrap();
 }
 
-/// Returns the encoded OIDs of a certificate's extensions.
 fn extension_oids(certificate_pem: &str) -> Vec<Vec<u8>> {
     let (_, block) = x509_parser::pem::parse_x509_pem(certificate_pem.as_bytes()).unwrap();
     let parsed = block.parse_x509().unwrap();

@@ -183,10 +183,17 @@ impl SealedKey {
         let undecryptable = SealingError::DecryptionFailed {
             what: "the fleet key",
         };
-        let encapsulated_secret = EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
+        let encapsulated_secret =
+            EncapsulatedSecret(STANDARD.decode(&self.share).map_err(malformed)?);
         let ciphertext = STANDARD.decode(&self.key).map_err(malformed)?;
         let private_key = HpkePrivateKey::from(node_key.secret().to_vec());
-        let opened = SUITE.open(&encapsulated_secret, &hpke_info(fleet), b"", &ciphertext, &private_key);
+        let opened = SUITE.open(
+            &encapsulated_secret,
+            &hpke_info(fleet),
+            b"",
+            &ciphertext,
+            &private_key,
+        );
         let Ok(opened) = opened.map(Zeroizing::new) else {
             return Err(undecryptable);
         };

@@ -43,9 +43,9 @@ impl Keyring {
     /// # Errors
     /// Fails if the file is unreadable or malformed.
     pub fn open(node_key: NodeKey, fleet: FleetName, path: PathBuf) -> Result<Self, SealingError> {
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => Some(text),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        let sealed_keys = match fs::read_to_string(&path) {
+            Ok(text) => parse_file(&text)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(source) => return Err(SealingError::File { path, source }),
         };
         let mut keyring = Self {
@@ -54,12 +54,7 @@ impl Keyring {
             path,
             keys: Vec::new(),
         };
-        for sealed in text
-            .as_deref()
-            .map(parse_file)
-            .transpose()?
-            .unwrap_or_default()
-        {
+        for sealed in sealed_keys {
             match sealed.open(&keyring.node_key, &keyring.fleet) {
                 Ok(key) => keyring.keys.push(key),
                 Err(error) => {

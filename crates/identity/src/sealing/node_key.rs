@@ -67,7 +67,7 @@ impl fmt::Debug for NodeKey {
 }
 
 impl NodeKey {
-    /// Generates a random key pair.
+    /// Generates a random X25519 key pair.
     ///
     /// # Errors
     /// Fails if the system random number generator fails.
@@ -109,7 +109,8 @@ impl NodeKey {
             source,
         })?;
         let mode = metadata.permissions().mode() & 0o777;
-        if mode & 0o077 != 0 {
+        let group_and_other_bits = mode & 0o077;
+        if group_and_other_bits != 0 {
             return Err(SealingError::Exposed { path: path(), mode });
         }
         let invalid_key = |reason| SealingError::NoKey {

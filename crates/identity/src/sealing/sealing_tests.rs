@@ -5,7 +5,7 @@ use hafleet_model::{FleetName, NodeId};
 
 use super::*;
 
-const TEXT: &str = "the text that nobody else may read";
+const TEXT: &str = "a confidential plaintext";
 
 fn fleet() -> FleetName {
     FleetName::new("shop").unwrap()
@@ -32,7 +32,7 @@ fn only_recipients_can_decrypt() {
     let public_keys = recipients(&[("lb1", &lb1_key), ("lb2", &lb2_key)]);
     let sealed = SealedText::seal(TEXT, &original_key, &public_keys, &fleet()).unwrap();
     let body = sealed.to_json();
-    assert!(!body.contains("nobody else"), "{body}");
+    assert!(!body.contains("confidential"), "{body}");
     assert!(SealedText::is_sealed(&body));
     let parsed = SealedText::parse(&body).unwrap();
     assert_eq!(parsed, sealed);
@@ -80,7 +80,10 @@ fn tampering_is_detected() {
             undetected_changes += 1;
         }
     }
-    assert!(undetected_changes <= "lb1".len(), "{undetected_changes} changes went unnoticed");
+    assert!(
+        undetected_changes <= "lb1".len(),
+        "{undetected_changes} changes went unnoticed"
+    );
 }
 
 #[test]

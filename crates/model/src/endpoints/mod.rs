@@ -77,7 +77,6 @@ impl Endpoints {
         serialize_body(Self::VERSION, &self.clone().sorted())
     }
 
-    /// Returns the servers of `backend`, or an empty slice if it has no entry.
     pub fn for_backend(&self, backend: &str) -> &[Endpoint] {
         self.backends.get(backend).map_or(&[], Vec::as_slice)
     }
@@ -124,9 +123,7 @@ pub enum ServiceKind {
         certificate: Option<String>,
     },
     /// A dedicated TCP frontend.
-    Tcp {
-        external_port: u16,
-    },
+    Tcp { external_port: u16 },
 }
 
 #[cfg(test)]

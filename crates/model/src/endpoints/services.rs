@@ -8,7 +8,6 @@ use hafleet_haproxy_text::{raw_binds, sections};
 use super::{Service, ServiceKind};
 use crate::spec::{Backend, Bind, BindAddress, Frontend, Mode, Route, ServicesSource, Spec};
 
-/// A service that cannot be added to the spec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SkippedService {
     pub service: String,
@@ -159,15 +158,28 @@ fn route_key(route: &Route) -> RouteKey {
     (host, path.trim_end_matches('/').to_owned())
 }
 
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum HostMatch {
+    Exact,
+    Wildcard,
+    Any,
+}
+
 /// Returns a sort key that orders exact hosts before wildcards before routes without a host, and longer patterns first.
 fn specificity(route: &Route) -> impl Ord + use<> {
     let (host, path) = route_key(route);
-    let (host_rank, length) = match &host {
-        Some(host) if host.starts_with('*') => (1, host.len()),
-        Some(_) => (0, 0),
-        None => (2, 0),
+    let (host_match, wildcard_length) = match &host {
+        Some(host) if host.starts_with('*') => (HostMatch::Wildcard, host.len()),
+        Some(_) => (HostMatch::Exact, 0),
+        None => (HostMatch::Any, 0),
     };
-    (host_rank, Reverse(length), host, Reverse(path.len()), path)
+    (
+        host_match,
+        Reverse(wildcard_length),
+        host,
+        Reverse(path.len()),
+        path,
+    )
 }
 
 /// Adds the service's route to the frontend that `source.frontend` names, and to `source.tls_frontend` if the service
@@ -208,7 +220,8 @@ fn add_routes(
         let used_keys = in_use.route_keys.entry(frontend.name.clone()).or_default();
         if !used_keys.insert(route_key(&route)) {
             let name = &frontend.name;
-            skip_reason = format!("frontend {name:?} already has a route for the same host and path");
+            skip_reason =
+                format!("frontend {name:?} already has a route for the same host and path");
             continue;
         }
         frontend.routes.push(route.clone());

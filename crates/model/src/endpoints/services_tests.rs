@@ -3,6 +3,9 @@ use proptest::prelude::*;
 use super::*;
 use crate::spec::load;
 
+const WEB_FRONTEND: usize = 0;
+const TLS_FRONTEND: usize = 1;
+
 fn spec() -> Spec {
     let text = "
 version: 1
@@ -60,8 +63,8 @@ fn service_routes_follow_static_routes_by_specificity() {
     let services = [
         http("a-any", None, Some("/")),
         http("b-path", None, Some("/long/path")),
-        http("c-wild", Some("*.test"), None),
-        http("d-wilder", Some("*.shop.test"), None),
+        http("c-wildcard", Some("*.test"), None),
+        http("d-longer-wildcard", Some("*.shop.test"), None),
         http("e-host", Some("shop.test"), None),
         http("f-host-path", Some("shop.test"), Some("/cart")),
         http("g-host-path", Some("shop.test"), Some("/cart/now/")),
@@ -73,19 +76,22 @@ fn service_routes_follow_static_routes_by_specificity() {
         "g-host-path",
         "f-host-path",
         "e-host",
-        "d-wilder",
-        "c-wild",
+        "d-longer-wildcard",
+        "c-wildcard",
         "b-path",
         "a-any",
     ];
-    assert_eq!(routes(&merged, 0), expected);
-    let strip_prefix_flags: Vec<_> = merged.frontends[0]
+    assert_eq!(routes(&merged, WEB_FRONTEND), expected);
+    let strip_prefix_flags: Vec<_> = merged.frontends[WEB_FRONTEND]
         .routes
         .iter()
         .map(|route| route.strip_prefix)
         .collect();
     // Only service routes with a path prefix strip it.
-    assert_eq!(strip_prefix_flags, [false, true, true, false, false, false, true, true]);
+    assert_eq!(
+        strip_prefix_flags,
+        [false, true, true, false, false, false, true, true]
+    );
 }
 
 #[test]
@@ -96,9 +102,12 @@ fn service_with_certificate_is_added_to_tls_frontend() {
         add_services(&mut merged, &[http("plain", Some("p.test"), None), secured]),
         []
     );
-    assert_eq!(routes(&merged, 0), ["app", "plain", "shop"]);
-    assert_eq!(routes(&merged, 1), ["shop"]);
-    let tls = merged.frontends[1].binds[0].tls.as_ref().unwrap();
+    assert_eq!(routes(&merged, WEB_FRONTEND), ["app", "plain", "shop"]);
+    assert_eq!(routes(&merged, TLS_FRONTEND), ["shop"]);
+    let tls = merged.frontends[TLS_FRONTEND].binds[0]
+        .tls
+        .as_ref()
+        .unwrap();
     assert_eq!(tls.certificates, ["default.pem", "etcd-shop.pem"]);
 }
 
@@ -140,7 +149,7 @@ fn http_service_needs_a_frontend() {
 fn names_and_ports_in_raw_config_conflict() {
     let mut spec = spec();
     spec.raw = Some("listen stats\n  bind 127.0.0.1:9000,[::1]:9100-9101 tfo\n".into());
-    spec.frontends[0].raw = vec!["bind :9200".into(), "bind abns@x".into()];
+    spec.frontends[WEB_FRONTEND].raw = vec!["bind :9200".into(), "bind abns@x".into()];
     let services = [
         http("stats", Some("s.test"), None),
         tcp("a", 9000),
@@ -165,6 +174,7 @@ proptest! {
             let skipped = add_services(&mut merged, &services.collect::<Vec<_>>());
             (merged, skipped)
         };
-        prop_assert_eq!(merge(&parts.0), merge(&parts.1));
+        let (original, shuffled) = parts;
+        prop_assert_eq!(merge(&original), merge(&shuffled));
     }
 }
