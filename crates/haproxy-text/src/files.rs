@@ -190,6 +190,7 @@ fn scan_reply<'a, 't: 'a>(
             "content-type" | "deny_status" | "errorfiles" | "lf-string" | "status" | "string" => {
                 words.next();
             }
+            // Skip the header's name and value.
             "hdr" => drop(words.nth(1)),
             _ => {}
         }
@@ -207,6 +208,7 @@ fn scan_acls<'t>(words: &[&'t str], emit: &mut impl FnMut(FileKind, &'t str)) {
     while let Some(word) = rest.next() {
         match *word {
             "{" | "!{" => {
+                // Skip the sample fetch.
                 rest.next();
                 (in_flags, kind) = (true, List);
             }

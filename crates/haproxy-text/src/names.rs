@@ -6,7 +6,8 @@ pub fn is_name(text: &str) -> bool {
 }
 
 pub fn is_host_name(text: &str) -> bool {
-    text.len() <= 253 && is_alphanumeric_or(text, "-_.")
+    const MAX_DNS_NAME_LENGTH: usize = 253;
+    text.len() <= MAX_DNS_NAME_LENGTH && is_alphanumeric_or(text, "-_.")
 }
 
 fn is_alphanumeric_or(text: &str, punctuation: &str) -> bool {

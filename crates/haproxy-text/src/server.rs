@@ -31,13 +31,16 @@ impl<'t> Server<'t> {
         }
         let has = |word: &str| dynamic_options.iter().any(|(option, _)| *option == word);
         let sends_proxy = has("send-proxy") || has("send-proxy-v2");
-        let implied = [("check-ssl", has("ssl")), ("check-send-proxy", sends_proxy)];
         // A health check on the traffic port inherits TLS and the PROXY protocol.
         let check_inherits = has("check") && !has("port");
-        let implied =
-            implied.map(|(word, applies)| (word, check_inherits && applies && !has(word)));
-        let implied = implied.into_iter().filter(|(_, applies)| *applies);
-        dynamic_options.extend(implied.map(|(word, _)| (word, None)));
+        let implies_ssl = check_inherits && has("ssl") && !has("check-ssl");
+        let implies_proxy = check_inherits && sends_proxy && !has("check-send-proxy");
+        if implies_ssl {
+            dynamic_options.push(("check-ssl", None));
+        }
+        if implies_proxy {
+            dynamic_options.push(("check-send-proxy", None));
+        }
         Some(Self {
             name,
             address,

@@ -17,6 +17,9 @@ use crate::render::{
 };
 use crate::state_file;
 
+/// The number of hex digits of the digest that name a map directory.
+const DIR_NAME_LENGTH: usize = 16;
+
 impl Files {
     /// Returns the parent of all per-configuration map directories.
     pub(crate) fn maps_root(&self) -> PathBuf {
@@ -37,7 +40,7 @@ impl Files {
         let parts =
             parts.chain(attached.map(|file| format!("{}\0{}\0", file.name(), file.digest())));
         let digest = Digest::of(parts.collect::<String>().as_bytes()).to_string();
-        self.maps_root().join(&digest[..16])
+        self.maps_root().join(&digest[..DIR_NAME_LENGTH])
     }
 
     /// Writes the missing or outdated files in the map directory of `rendered`. `previous` is the previous map

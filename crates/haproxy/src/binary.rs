@@ -231,7 +231,7 @@ mod tests {
         };
         let other = script("other", "busybox");
         let old = script("old", "HA-Proxy version 2.2.9 2023/12/30");
-        // The script prints the same for `-v` and `-c`: the version on stdout and the check result on stderr.
+        // These scripts ignore their arguments, and print both the version (stdout) and the result of `-c` (stderr).
         let version_without_all_options = "HAProxy version 2.4.8 2021/11/03";
         let [lacks_option, has_option] = ["unknown option", "valid"].map(|check_result| {
             script(

@@ -38,8 +38,7 @@ impl Listener {
     }
 
     /// Returns whether a socket bound to `other` would receive connections for this listener. A wildcard IPv6 socket is
-    /// assumed to be IPv6-only. If it is in fact dual-stack, the overlap is missed here and the kernel rejects the
-    /// bind.
+    /// assumed to be IPv6-only. If it is dual-stack, the overlap is missed and the kernel rejects the bind.
     pub fn overlaps(&self, other: SocketAddr) -> bool {
         let is_same_address = match self.address {
             None => true,
@@ -122,10 +121,8 @@ pub fn in_line(line: &str) -> Vec<Listener> {
     else {
         return Vec::new();
     };
-    let (tls, is_v6_only) = (
-        bind.has_any_option(&["ssl"]),
-        bind.has_any_option(&["v6only"]),
-    );
+    let tls = bind.has_any_option(&["ssl"]);
+    let is_v6_only = bind.has_any_option(&["v6only"]);
     let endpoints = bind.addresses.into_iter().filter_map(parse_socket_address);
     let listeners = endpoints.map(|(address, port)| {
         let is_specific = !address.is_unspecified() || (is_v6_only && address.is_ipv6());
@@ -174,7 +171,10 @@ mod tests {
                     listen e\n bind :6\n enabled\n\
                     peers p\n bind :7\n server me\n";
         let listeners = in_text(text);
-        let summary: Vec<_> = listeners.iter().map(|listener| (listener.port, listener.http)).collect();
+        let summary: Vec<_> = listeners
+            .iter()
+            .map(|listener| (listener.port, listener.http))
+            .collect();
         assert_eq!(summary, [(1, false), (3, true), (6, true)]);
         assert_eq!(by_line(text).len(), 3);
     }

@@ -254,6 +254,7 @@ fn render_text(
         let text = template::expand(source, spec, node, certificates, engine)?;
         return render_verbatim("template", &text);
     }
+
     reject_duplicate_binds(spec, node)?;
     let ca_files = file_registry.register_ca_files(spec);
     let mut lines = Lines::with_files(file_registry);
@@ -289,6 +290,7 @@ fn render_text(
         let path = format!("frontends[{index}]");
         frontend::write_frontend(&mut lines, &path, frontend, context, &mut aux_files);
     }
+
     let strip_lengths = strip::lengths(&spec.frontends);
     let frontends = spec.frontends.iter();
     let routed_backends = frontends.flat_map(Frontend::backends).collect();
@@ -326,6 +328,7 @@ fn render_text(
             &mut backend_templates,
         ));
     }
+
     if let Some(text) = &spec.raw {
         lines.verbatim("raw", "", "\n");
         lines.verbatim("raw", "", text);

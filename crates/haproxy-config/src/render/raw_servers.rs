@@ -41,7 +41,7 @@ impl RawServer {
             return None;
         }
         let mut rest = self.text.as_str();
-        for _ in ["server", "name", "address"] {
+        for _leading_word in ["server", "name", "address"] {
             rest = rest.trim_start();
             let word_end = rest.find(char::is_whitespace).unwrap_or(rest.len());
             let (word, remainder) = rest.split_at(word_end);

@@ -35,7 +35,10 @@ pub(super) fn write_redirect(
             Some(443) => line.literal(r"(.*):[0-9]+$ \\1"),
             Some(port) => line.word("(.*):[0-9]+$").word(format!(r"\1:{port}")),
         };
-        end_with_condition(line.literal("if").literal(scheme_source.plaintext_condition()));
+        end_with_condition(
+            line.literal("if")
+                .literal(scheme_source.plaintext_condition()),
+        );
     }
     if let Some(www) = redirect.www {
         for (scheme_condition, url_scheme) in [
@@ -62,7 +65,9 @@ pub(super) fn write_redirect(
         && redirect.except_paths.is_empty()
         && redirect.except_hosts.is_empty();
     end_with_condition(match redirect.scheme {
-        Some(RedirectScheme::Https) => line.literal("if").literal(scheme_source.plaintext_condition()),
+        Some(RedirectScheme::Https) => line
+            .literal("if")
+            .literal(scheme_source.plaintext_condition()),
         Some(RedirectScheme::Http) => line.literal("if").literal(scheme_source.tls_condition()),
         None if is_unconditional => line,
         None => line.literal("if"),
@@ -80,7 +85,8 @@ fn append_target<'l>(line: Line<'l>, redirect: &Redirect) -> Line<'l> {
         return line.literal("prefix").format_word(prefix);
     }
     let line = line.literal("location");
-    let (Some(new_prefix), Some(old_prefix)) = (&redirect.replace_prefix, &redirect.path_prefix) else {
+    let (Some(new_prefix), Some(old_prefix)) = (&redirect.replace_prefix, &redirect.path_prefix)
+    else {
         return line.format_word(redirect.location.as_deref().unwrap_or_default());
     };
     let new_prefix = escape_log_format(new_prefix.trim_end_matches('/'));

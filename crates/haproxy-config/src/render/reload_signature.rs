@@ -147,6 +147,7 @@ impl ReloadSignature {
 
 /// Appends a clause such as `frontend web and backend app changed`, naming at most four sections.
 fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
+    const NAMED_IF_ABBREVIATED: usize = 3;
     let Some((last, others)) = headers.split_last() else {
         return;
     };
@@ -155,8 +156,11 @@ fn append_clause(description: &mut String, verb: &str, headers: &[String]) {
     }
     let subject = match others.len() {
         0 => last.clone(),
-        1..=3 => format!("{} and {last}", others.join(", ")),
-        count => format!("{} and {} others", others[..3].join(", "), count - 2),
+        1..=NAMED_IF_ABBREVIATED => format!("{} and {last}", others.join(", ")),
+        _ => {
+            let (named, unnamed) = headers.split_at(NAMED_IF_ABBREVIATED);
+            format!("{} and {} others", named.join(", "), unnamed.len())
+        }
     };
     let _ = write!(description, "{subject} {verb}");
 }
@@ -211,7 +215,9 @@ mod tests {
 
     #[test]
     fn long_section_list_is_abbreviated() {
-        let text: String = (0..9).map(|number| format!("backend b{number}\n")).collect();
+        let text: String = (0..9)
+            .map(|number| format!("backend b{number}\n"))
+            .collect();
         let description = ReloadSignature::from_text(&text)
             .difference_from(&ReloadSignature::from_text(""))
             .unwrap();

@@ -190,7 +190,11 @@ fn lines_map_to_spec_paths() {
 #[test]
 fn exposes_listeners_and_servers() {
     let config = rendered(FULL);
-    let ports: Vec<_> = config.listeners().iter().map(|listener| (listener.port, listener.tls)).collect();
+    let ports: Vec<_> = config
+        .listeners()
+        .iter()
+        .map(|listener| (listener.port, listener.tls))
+        .collect();
     assert_eq!(
         ports,
         [
@@ -228,7 +232,8 @@ fn backend_templates_come_last() {
         let config = render_on(&spec, &node(), platform, &InProcess).unwrap();
         config.body().to_owned()
     };
-    let (without_templates, with_templates) = (render_body(text, "3.4.3"), render_body(text, "3.4.4"));
+    let (without_templates, with_templates) =
+        (render_body(text, "3.4.3"), render_body(text, "3.4.4"));
     let templates = with_templates.strip_prefix(&without_templates).unwrap();
     // Backends a and b share one template and c needs another. Raw lines (d) and static algorithms (e) get none.
     assert_eq!(
@@ -323,10 +328,10 @@ fn hosts_share_one_condition_and_overlong_lines_are_rejected() {
 #[test]
 fn https_redirect_uses_the_tls_port() {
     let host_rewrite = |binds: &str| {
-        let body = rendered(&format!(
+        let config = rendered(&format!(
             "version: 1\nfrontends: [{{name: web, binds: [{binds}], redirects: [{{scheme: https}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
         ));
-        let mut lines = body.body().lines();
+        let mut lines = config.body().lines();
         lines
             .find(|line| line.contains("replace-header"))
             .unwrap()
@@ -376,6 +381,7 @@ fn reload_signature_ignores_only_runtime_changes() {
         );
         assert_ne!(config.digest(), original.digest());
     }
+
     let reload_changes = [
         spec_text(&server(1), "balance: leastconn"),
         spec_text(&server(1), "balance: roundrobin, cookie: {name: S}"),
@@ -388,6 +394,7 @@ fn reload_signature_ignores_only_runtime_changes() {
             "{spec}"
         );
     }
+
     let settings_without_dynamic_servers = [
         "balance: source",
         "balance: first",
@@ -408,6 +415,7 @@ fn reload_signature_ignores_only_runtime_changes() {
             "{settings}: removing a server needs a reload"
         );
     }
+
     let http_check = "health_check: {type: http}";
     for (settings, can_toggle) in [("raw: []", true), ("raw: ['default-server check']", false)] {
         let signature = |settings: &str| {
@@ -419,8 +427,13 @@ fn reload_signature_ignores_only_runtime_changes() {
             signature(settings),
             signature(&format!("{settings}, {http_check}")),
         );
-        assert_eq!(without_check == with_check, can_toggle, "{settings}: toggling health checks");
+        assert_eq!(
+            without_check == with_check,
+            can_toggle,
+            "{settings}: toggling health checks"
+        );
     }
+
     let signature_with_weight = |weight| {
         rendered(&spec_text(&server(weight), "balance: source"))
             .reload_signature()
@@ -466,6 +479,7 @@ fn template_can_access_node_and_spec() {
 
 #[test]
 fn template_error_reports_its_line() {
+    // The template, then the location (empty if unchecked) and the text that its error must contain.
     let cases = [
         ("x\n{{ nothing }}", "line 2", "undefined"),
         ("x\n\n{% for %}", "line 3", "syntax"),
@@ -548,7 +562,10 @@ fn unsupported_option_is_commented_out() {
     let with_option = rendered(&text);
     let mut without_option = with_option.clone();
     without_option.disable_idle_close();
-    let lines = with_option.body().lines().zip(without_option.body().lines());
+    let lines = with_option
+        .body()
+        .lines()
+        .zip(without_option.body().lines());
     let changed: Vec<_> = lines.filter(|(before, after)| before != after).collect();
     let expected = [IDLE_CLOSE.to_owned(), format!("no {IDLE_CLOSE}")];
     let options = changed.iter().map(|(before, _)| before.trim().to_owned());
@@ -558,7 +575,10 @@ fn unsupported_option_is_commented_out() {
             .iter()
             .all(|(_, after)| after.trim_start().starts_with('#'))
     );
-    assert_eq!(with_option.body().lines().count(), without_option.body().lines().count());
+    assert_eq!(
+        with_option.body().lines().count(),
+        without_option.body().lines().count()
+    );
 }
 
 /// After an upgrade, the agent compares the digest and the reload signature with those that the previous release stored.

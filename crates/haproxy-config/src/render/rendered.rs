@@ -402,7 +402,7 @@ impl RenderedConfig {
             maps,
             files,
             certificate_lists,
-            block_counting_frontends: counting,
+            block_counting_frontends,
         } = aux_files;
         Self {
             text_backends: TextBackends::new(),
@@ -426,7 +426,7 @@ impl RenderedConfig {
             aux_files: files,
             spec_files: Vec::new(),
             certificate_lists,
-            block_counting_frontends: counting,
+            block_counting_frontends,
             body: Arc::new(built.text),
         }
     }

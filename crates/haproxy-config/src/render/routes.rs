@@ -90,7 +90,11 @@ struct Rule<'a> {
 
 /// Compiles consecutive `routes` into the path, wildcard and host maps of `frontend`. A frontend can have several such
 /// runs of routes, and `run_index` keeps their map names apart. Returns `None` if the maps would be too large.
-pub(super) fn build_maps(frontend: &str, run_index: usize, routes: &[Route]) -> Option<[RenderedMap; 3]> {
+pub(super) fn build_maps(
+    frontend: &str,
+    run_index: usize,
+    routes: &[Route],
+) -> Option<[RenderedMap; 3]> {
     let tables = compile(routes, MAX_ENTRIES)?;
     let build_map = |kind: &str, entries, is_ordered| RenderedMap {
         name: match run_index {
@@ -128,7 +132,9 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         })
         .collect();
     let mut rules_by_host: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    let (mut suffixes, mut generic_rules) = (BTreeSet::new(), Vec::new());
+    let mut suffixes = BTreeSet::new();
+    // The indexes of the rules for a wildcard or for any host.
+    let mut generic_rules = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
         match &rule.host {
             Some(HostPattern::Exact(host)) => rules_by_host.entry(host).or_default().push(index),
@@ -142,15 +148,23 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     let mut tables = Tables::default();
     // Build the tables of exact hosts, then those of wildcards, and finally the table for any host.
     for (host, host_rules) in &rules_by_host {
-        let matching = generic_rules.iter().filter(|index| match &rules[**index].host {
-            Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
-            _ => true,
-        });
+        let matching = generic_rules
+            .iter()
+            .filter(|index| match &rules[**index].host {
+                Some(HostPattern::Suffix(suffix)) => host.ends_with(suffix),
+                _ => true,
+            });
         let mut candidates: Vec<_> = matching.chain(host_rules).copied().collect();
         candidates.sort_unstable();
         let belongs_to_group = |rule: &Rule<'_>| matches!(rule.host, Some(HostPattern::Exact(_)));
         let previous_len = tables.paths.len();
-        append_group_table(&rules, &candidates, belongs_to_group, host, &mut tables.paths);
+        append_group_table(
+            &rules,
+            &candidates,
+            belongs_to_group,
+            host,
+            &mut tables.paths,
+        );
         if tables.paths.len() > previous_len {
             tables.hosts.push(((*host).to_owned(), (*host).to_owned()));
         }
@@ -159,10 +173,12 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
         }
     }
     for suffix in &suffixes {
-        let matching = generic_rules.iter().filter(|index| match &rules[**index].host {
-            Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
-            _ => true,
-        });
+        let matching = generic_rules
+            .iter()
+            .filter(|index| match &rules[**index].host {
+                Some(HostPattern::Suffix(other)) => suffix.ends_with(other.as_str()),
+                _ => true,
+            });
         let candidates: Vec<_> = matching.copied().collect();
         let group = format!("*{suffix}");
         append_group_table(
@@ -181,14 +197,14 @@ fn compile(routes: &[Route], max_entries: usize) -> Option<Tables> {
     append_group_table(&rules, &generic_rules, |_| true, "", &mut tables.paths);
     tables.paths.sort_unstable();
     // The longest suffix must match first.
-    let longest_first = |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
+    let longest_first =
+        |(suffix, _): &(String, String)| (usize::MAX - suffix.len(), suffix.clone());
     tables.wildcards.sort_by_key(longest_first);
     (tables.paths.len() <= max_entries).then_some(tables)
 }
 
 /// Appends the table of `group` to `entries`. `candidates` are the indexes of the rules that match the group's hosts,
-/// in spec order. The table gets the group's own rules, and each other rule that precedes and overlaps an included
-/// rule.
+/// in spec order. The table gets the group's own rules, and other rules that precede and overlap an included rule.
 fn append_group_table(
     rules: &[Rule<'_>],
     candidates: &[usize],

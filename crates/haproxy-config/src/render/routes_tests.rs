@@ -4,6 +4,8 @@ use proptest::prelude::*;
 
 use super::*;
 
+const ENTRY_LIMIT: usize = 100;
+
 fn route(host: Option<&str>, prefix: Option<&str>, backend: &str) -> Route {
     Route {
         host: host.map(str::to_owned),
@@ -50,7 +52,7 @@ fn simple_routes_compile_to_one_entry_each() {
         route(Some("*.b.org"), None, "wild"),
         route(None, Some("/x/"), "x"),
     ];
-    let tables = compile(&routes, 100).unwrap();
+    let tables = compile(&routes, ENTRY_LIMIT).unwrap();
     let lines = |entries: &[(String, String)]| -> Vec<String> {
         entries
             .iter()
@@ -71,7 +73,7 @@ fn earlier_general_route_keeps_precedence() {
         route(None, Some("/.well-known"), "acme"),
         route(Some("a.com"), None, "a"),
     ];
-    let tables = compile(&routes, 100).unwrap();
+    let tables = compile(&routes, ENTRY_LIMIT).unwrap();
     let target = map_lookup(&tables, "a.com", "/.well-known/x");
     assert_eq!(target.as_deref(), Some("acme"));
     assert_eq!(tables.paths.len(), 3);
@@ -85,7 +87,7 @@ fn map_value_includes_the_strip_length() {
         ..route(None, Some(prefix), "api")
     };
     let routes = [stripped("/api/"), stripped("/")];
-    let tables = compile(&routes, 100).unwrap();
+    let tables = compile(&routes, ENTRY_LIMIT).unwrap();
     let target = |path| map_lookup(&tables, "a.com", path);
     assert_eq!(target("/api/x").as_deref(), Some("api/4"));
     assert_eq!(target("/x").as_deref(), Some("api"), "nothing to strip");

@@ -36,6 +36,7 @@ pub(super) fn write_routes(
             lines.report_error(&format!("{origin}.strip_prefix"), message);
         }
     }
+
     let sni_fetches = SniFetches::for_frontend(frontend);
     sni_fetches.write_hello_wait(lines, &path, frontend);
     let (mut first, mut map_run_count) = (0, 0);
@@ -111,9 +112,12 @@ impl<'a> RouteRun<'a> {
     ) {
         let has_host = self.routes.iter().any(|route| route.host.is_some());
         let matches_only_host_and_path = self.routes.iter().all(Route::matches_only_host_and_path);
-        // This rule never matches. It stores the host for the rules that follow.
-        if let (Mode::Http, true, Some(first_route)) = (mode, has_host || matches_only_host_and_path, self.routes.first()) {
-            let line = lines.line(self.path, "use_backend").word(&first_route.backend);
+        let needs_host = mode == Mode::Http && (has_host || matches_only_host_and_path);
+        // This rule never matches. It only stores the host in a variable, for the rules that follow.
+        if needs_host && let Some(first_route) = self.routes.first() {
+            let line = lines
+                .line(self.path, "use_backend")
+                .word(&first_route.backend);
             append_host_capture(line.literal("if"))
                 .literal("FALSE")
                 .end();
@@ -122,8 +126,7 @@ impl<'a> RouteRun<'a> {
             let path = format!("{}[{index}]", self.path);
             let clients = (!route.networks.is_empty())
                 .then(|| frontend_maps.add_networks(&format!("route:{index}"), &route.networks));
-            // An SNI route needs one rule per sample fetch. Any other route needs one rule, so it loops once with a
-            // dummy.
+            // An SNI route needs one rule per sample fetch. Other routes loop once, with a value that is not used.
             let fetches: &[&'static str] = match &route.sni {
                 Some(_) => &sni_fetches.0,
                 None => &["if"],
@@ -157,30 +160,40 @@ impl<'a> RouteRun<'a> {
 fn append_request_conditions<'l>(line: Line<'l>, path: &str, route: &Route) -> Line<'l> {
     let line =
         Condition::unchecked(route.host.as_deref(), route.path_prefix.as_deref()).append(line);
-    let line = match route.methods.as_slice() {
+    let mut line = match route.methods.as_slice() {
         [] => line,
         methods => {
             let line = line.literal("{ method --");
             methods.iter().fold(line, Line::pattern).literal("}")
         }
     };
-    let headers = route.headers.iter();
-    let headers = headers.map(|(name, value)| ("headers", "req.hdr", "", name, value));
-    let query = route.query.iter();
-    let query = query.map(|(name, value)| ("query", "url_param", ",url_dec", name, value));
-    headers
-        .chain(query)
-        .fold(line, |line, (field, fetch, convert, name, value)| {
-            let line = line.validate_name(&format!("{path}.{field}"), name);
-            let line = line.literal("{");
-            match value {
-                Some(value) => {
-                    let line = line.word(format!("{fetch}({name}){convert}"));
-                    line.literal("-m str --").pattern(value).literal("}")
-                }
-                None => line.word(format!("{fetch}({name})")).literal("-m found }"),
-            }
-        })
+    for (name, value) in &route.headers {
+        line = line.validate_name(&format!("{path}.headers"), name);
+        line = append_value_condition(line, &format!("req.hdr({name})"), "", value.as_deref());
+    }
+    for (name, value) in &route.query {
+        line = line.validate_name(&format!("{path}.query"), name);
+        let fetch = format!("url_param({name})");
+        line = append_value_condition(line, &fetch, ",url_dec", value.as_deref());
+    }
+    line
+}
+
+/// Appends a condition that `fetch`, after `converters`, equals `value`. Without a `value`, any result matches.
+fn append_value_condition<'l>(
+    line: Line<'l>,
+    fetch: &str,
+    converters: &str,
+    value: Option<&str>,
+) -> Line<'l> {
+    let line = line.literal("{");
+    match value {
+        Some(value) => {
+            let line = line.word(format!("{fetch}{converters}"));
+            line.literal("-m str --").pattern(value).literal("}")
+        }
+        None => line.word(fetch).literal("-m found }"),
+    }
 }
 
 /// Appends a condition that matches `percent` of the requests: it draws a number below 100, and tests whether `percent`

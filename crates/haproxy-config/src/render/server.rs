@@ -83,7 +83,8 @@ impl RenderedServer {
             Some(address) => SocketAddr::new(address, self.port).to_string(),
             None => {
                 // Remove the leading `host:port` and `INIT_ADDR`.
-                options.drain(..=INIT_ADDR.split(' ').count());
+                let init_addr_words = INIT_ADDR.split(' ').count();
+                options.drain(..=init_addr_words);
                 format!("{}:{}", self.source.address, self.port)
             }
         };
@@ -144,8 +145,9 @@ pub(super) fn render_server(
     if let Some(name) = server.tls.as_ref().and_then(|tls| tls.server_name.as_ref()) {
         validate_name(lines, &format!("{path}.tls.server_name"), name);
     }
+
+    // Write the line, and record offsets so that `fixed_options` can be cut out of it afterwards.
     let line = lines.line(path, "server").word(&server.name);
-    // Offsets are recorded along the way, so that `fixed_options` can be cut out of the finished line.
     let name_end = line.text().len();
     let line = match (address, socket) {
         (Some(address), _) => line.runtime_value(SocketAddr::new(address, port)).id_slot(),
@@ -201,6 +203,8 @@ pub(super) fn render_server(
         }
         None => line,
     };
+
+    // `fixed_options` is the line without the name, IP address, weight, `maxconn` and `check_options`.
     let text = line.text();
     let address_range = match address {
         Some(_) => 0..0,
@@ -284,14 +288,18 @@ fn append_check_options<'l>(
         .option("check-sni", tls.and_then(sni_name))
         // A server that is added at runtime does not infer `check-send-proxy` either.
         .flag("check-send-proxy", sends_proxy && check.port.is_none());
-    let is_http = check.check_type == HealthCheckType::Http;
-    match (proto.filter(|_| is_http), &server.tls, check.port) {
-        (None, _, _) | (Some(_), Some(_), Some(_)) => line,
-        (Some(Proto::H2), Some(_), None) if !checks_over_tls => line,
-        (Some(Proto::H2), Some(_), None) => line.literal("check-alpn h2"),
-        (Some(Proto::H2), None, None) => line.literal("check-proto h2"),
+    if check.check_type != HealthCheckType::Http {
+        return line;
+    }
+    let Some(Proto::H2) = proto else {
+        return line;
+    };
+    match (&server.tls, check.port) {
+        (Some(_), None) if checks_over_tls => line.literal("check-alpn h2"),
+        (Some(_), _) => line,
+        (None, None) => line.literal("check-proto h2"),
         // Assume that a dedicated check port speaks HTTP/1.
-        (Some(Proto::H2), None, Some(_)) => line.literal("check-proto h1"),
+        (None, Some(_)) => line.literal("check-proto h1"),
     }
 }
 

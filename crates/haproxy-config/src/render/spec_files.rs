@@ -320,6 +320,7 @@ mod tests {
 
     #[test]
     fn names_resolve_to_paths_in_any_quoting() {
+        // The input and the resolved line, in which `${M}` abbreviates the directory of the spec's files.
         let cases = [
             ("lua-load c.lua 1", r#"lua-load "${M}/c.lua" 1"#),
             ("lua-load 'c.lua'", r#"lua-load ''"${M}/c.lua"''"#),
@@ -361,10 +362,10 @@ mod tests {
     fn file_used_as_map_and_page_is_static_data() {
         let mut registry = test_registry();
         registry.resolve("acl a path,map(a.map) x\nerrorfile 503 a.map\nacl b src -f b.lst\n");
-        let purposes: Vec<_> = registry.purposes.values().copied().collect();
-        assert_eq!(purposes[0], Some(FilePurpose::StaticData));
-        assert!(matches!(purposes[1], Some(FilePurpose::Patterns(_))));
-        assert_eq!(purposes[2], None);
+        let purposes = &registry.purposes;
+        assert_eq!(purposes["a.map"], Some(FilePurpose::StaticData));
+        assert!(matches!(purposes["b.lst"], Some(FilePurpose::Patterns(_))));
+        assert_eq!(purposes["c.lua"], None);
     }
 
     #[test]

@@ -38,6 +38,7 @@ pub(super) fn expand(
             certificate.path().to_owned(),
         )
     });
+    let [http_deny_rule, _tcp_deny_rule] = BLOCKLIST_DENY_RULES;
     let template = Template {
         source: source.to_owned(),
         variables: json!({
@@ -54,7 +55,7 @@ pub(super) fn expand(
             "backends": spec.backends,
             "vars": spec.vars,
             "acme": ACME_CHALLENGE_RULES.join("\n"),
-            "blocks": BLOCKLIST_DENY_RULES[0],
+            "blocks": http_deny_rule,
         }),
         certificates: Some(CertificateFiles {
             fleet: fleet_paths.collect(),

@@ -97,16 +97,16 @@ pub(super) fn find(text: &str) -> (TextBackends, BTreeSet<usize>) {
         let backend = TextBackend {
             is_dynamic: settings.is_weighted
                 && !settings.has_cookie
-                && !servers.iter().any(|(_, _, server)| has_cookie(server)),
+                && !servers.iter().any(|line| has_cookie(&line.server)),
             is_weighted: settings.is_weighted,
             servers: servers
                 .iter()
-                .map(|(_, name, server)| ((*name).to_owned(), server.clone()))
+                .map(|line| (line.name.to_owned(), line.server.clone()))
                 .collect(),
         };
         // The lengths differ if a server name is duplicated.
         if backend.servers.len() == servers.len() {
-            lines.extend(servers.iter().map(|(line, _, _)| *line));
+            lines.extend(servers.iter().map(|line| line.index));
             backends.insert((*name).to_owned(), backend);
         }
     }
@@ -152,11 +152,18 @@ pub fn without_empty_slots(statistics: String, text: impl FnOnce() -> String) ->
     lines.filter(|line| !is_empty_slot(line)).collect()
 }
 
-/// Applies the lines of a section to `settings`, and returns its servers with their line numbers and names.
+struct ParsedServerLine<'t> {
+    /// The 0-based line number.
+    index: usize,
+    name: &'t str,
+    server: TextServer,
+}
+
+/// Applies the lines of a section to `settings`, and returns its servers.
 fn parse_section<'t>(
     lines: &[(usize, &'t str)],
     settings: &mut SectionSettings<'t>,
-) -> Vec<(usize, &'t str, TextServer)> {
+) -> Vec<ParsedServerLine<'t>> {
     let mut servers = Vec::new();
     for (index, line) in lines {
         let words = plain_words(line);
@@ -179,7 +186,11 @@ fn parse_section<'t>(
                     .and_then(to_text_server)
                     .filter(|_| has_only_literal_words)
                 {
-                    Some(server) => servers.push((*index, *name, server)),
+                    Some(server) => servers.push(ParsedServerLine {
+                        index: *index,
+                        name,
+                        server,
+                    }),
                     None => settings.is_understood = false,
                 }
             }
@@ -251,7 +262,10 @@ mod tests {
             defaults other\nlisten d from other\n  server one 192.0.2.1:80 port 81 check ssl\n";
         let (backends, lines) = find(text);
         assert_eq!(backends.keys().collect::<Vec<_>>(), ["a", "b", "c", "d"]);
-        let flags = backends.values().map(|backend| (backend.is_dynamic, backend.is_weighted));
+        let flags = backends
+            .values()
+            .map(|backend| (backend.is_dynamic, backend.is_weighted));
+        // Backend b has a cookie, and c has a static algorithm.
         let expected = [(true, true), (false, true), (false, false), (true, true)];
         assert_eq!(flags.collect::<Vec<_>>(), expected);
         let args =

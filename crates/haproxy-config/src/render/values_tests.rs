@@ -116,7 +116,7 @@ proptest! {
         if let Ok(config) = render(&spec, &node(), &InProcess) {
             let expected = render(&plain, &node(), &InProcess).unwrap();
             prop_assert_eq!(structure(&config), structure(&expected), "{}", config.body());
-            // Values that precede the condition may legitimately be a brace.
+            // The realm, header, CORS and `replace_prefix` values below precede their rule's `if`, so may be a brace.
             let precedes_condition = [3, 8, 9, 10, 11, 13, 14, 15, 19].contains(&field);
             prop_assert!(precedes_condition || words_outside_acls(&config) == words_outside_acls(&expected), "{}", config.body());
         }

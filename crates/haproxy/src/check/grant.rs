@@ -89,12 +89,17 @@ impl Grant {
                     replaced.replace_range(start..word.end, "");
                     continue;
                 }
-                (FileKind::Certificate, _) => self.hide(file.name).then(|| throwaway_certificate.to_owned()),
-                (FileKind::CertificateList, _) => self.replace_list(file.name, throwaway_certificate)?,
+                (FileKind::Certificate, _) => self
+                    .hide(file.name)
+                    .then(|| throwaway_certificate.to_owned()),
+                (FileKind::CertificateList, _) => {
+                    self.replace_list(file.name, throwaway_certificate)?
+                }
                 (_, "tls-ticket-keys") if self.hide(file.name) => {
                     let keys = self.aux_dir.join("throwaway.keys");
-                    // HAProxy requires three keys of 48 bytes each, in base64.
-                    aux_files::write_transient(&keys, &format!("{}\n", "A".repeat(64)).repeat(3))?;
+                    // HAProxy requires three keys of 48 bytes each, which is 64 characters in base64.
+                    let zero_key = format!("{}\n", "A".repeat(64));
+                    aux_files::write_transient(&keys, &zero_key.repeat(3))?;
                     Some(keys)
                 }
                 (FileKind::Authority, _) if keyword.starts_with("ca-") || keyword == "crl-file" => {

@@ -209,14 +209,12 @@ impl CheckInvocation<'_> {
     /// others.
     fn read_access(&self) -> ReadAccess {
         let checker = self.checker;
-        let canonicalize = |roots: &[PathBuf]| -> Vec<_> {
-            let roots = roots.iter();
-            roots.filter_map(|path| path.canonicalize().ok()).collect()
+        let canonicalize = |paths: &[PathBuf]| -> Vec<_> {
+            let paths = paths.iter();
+            paths.filter_map(|path| path.canonicalize().ok()).collect()
         };
-        let (mut hidden, mut certificates) = (
-            canonicalize(checker.hidden),
-            canonicalize(checker.certificates),
-        );
+        let mut hidden = canonicalize(checker.hidden);
+        let mut certificates = canonicalize(checker.certificates);
         let Some(grant) = &self.grant else {
             certificates.push(checker.dir.to_owned());
             return ReadAccess::Below {
@@ -257,9 +255,9 @@ impl CheckInvocation<'_> {
         roots.extend(prefix.map(Path::to_owned));
         shown.extend(binary);
         ReadAccess::Below {
-            roots: roots,
+            roots,
             hidden,
-            shown: shown,
+            shown,
         }
     }
 }

@@ -42,11 +42,10 @@ pub(crate) fn parse_diagnostics(
         .into_iter()
         .partition(|(_, message)| is_summary(message));
     // Summaries such as "Fatal errors found" are kept only if no specific alert explains the failure.
-    let kept = if details
+    let has_specific_alert = details
         .iter()
-        .any(|(severity, _)| *severity == Severity::Alert)
-        || summaries.is_empty()
-    {
+        .any(|(severity, _)| *severity == Severity::Alert);
+    let kept = if has_specific_alert || summaries.is_empty() {
         details
     } else {
         details.into_iter().chain(summaries).collect()
@@ -164,9 +163,9 @@ fn paste_artifact_hint(line: &str) -> Option<String> {
     ))
 }
 
-/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in such a file: `… at line
-/// 3 of file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the script that
-/// is named last is at fault.
+/// Converts `message` into a diagnostic for one of the spec's files, if it refers to a line in such a file:
+/// `… at line 3 of file 'a.lst'` for a list, or `a.lua:3: …` for a Lua script. If a script failed to load another, the
+/// script that is named last is at fault.
 fn locate_in_spec_file(message: &str, rendered: &RenderedConfig) -> Option<Diagnostic> {
     let candidates = rendered.file_names().filter_map(|name| {
         let (before, digits) = match message.split_once(&format!(" of file '{name}'")) {
