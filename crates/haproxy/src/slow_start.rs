@@ -1,8 +1,8 @@
 //! Continues the slow start of servers across a reload.
 //!
 //! HAProxy (2.6 to 3.x) treats loading a server's state as a state change and restarts its slow start, so frequent
-//! reloads could keep a server at a low weight indefinitely. Instead, the server starts with the effective weight that
-//! it had, and the agent ramps that weight up. If the agent dies meanwhile, the next agent sets the full weight.
+//! reloads could keep a server at a low weight indefinitely. To avoid this, the new process starts the server at its
+//! last effective weight, which the agent ramps up. If the agent dies meanwhile, the next agent sets the full weight.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -16,23 +16,23 @@ pub(crate) struct SlowStarts(BTreeMap<ServerRef, WeightRamp>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct WeightRamp {
-    since: Instant,
+    started_at: Instant,
     duration: Duration,
-    weight: u16,
+    full_weight: u16,
 }
 
 impl WeightRamp {
-    /// Returns the interpolated weight at `now`. It is at least 1 unless the target weight is 0.
+    /// Returns the interpolated weight at `now`. It is at least 1 unless the full weight is 0.
     fn weight_at(self, now: Instant) -> u16 {
-        let elapsed = now.saturating_duration_since(self.since);
+        let elapsed = now.saturating_duration_since(self.started_at);
         if elapsed >= self.duration {
-            return self.weight;
+            return self.full_weight;
         }
         let scaled =
-            u128::from(self.weight) * elapsed.as_millis() / self.duration.as_millis().max(1);
+            u128::from(self.full_weight) * elapsed.as_millis() / self.duration.as_millis().max(1);
         u16::try_from(scaled)
-            .unwrap_or(self.weight)
-            .max(self.weight.min(1))
+            .unwrap_or(self.full_weight)
+            .max(self.full_weight.min(1))
     }
 }
 
@@ -47,9 +47,9 @@ impl SlowStarts {
     ) -> Option<u16> {
         let duration = server.slow_start.filter(|duration| elapsed < *duration)?;
         let ramp = WeightRamp {
-            since: now.checked_sub(elapsed)?,
+            started_at: now.checked_sub(elapsed)?,
             duration,
-            weight: server.weight,
+            full_weight: server.weight,
         };
         self.0.insert(ServerRef::for_server(server), ramp);
         Some(ramp.weight_at(now))
@@ -58,10 +58,10 @@ impl SlowStarts {
     /// Returns how long `server` has been in slow start, if the agent is ramping it up.
     pub(crate) fn elapsed(&self, server: &RenderedServer, now: Instant) -> Option<Duration> {
         let ramp = self.0.get(&ServerRef::for_server(server))?;
-        Some(now.saturating_duration_since(ramp.since))
+        Some(now.saturating_duration_since(ramp.started_at))
     }
 
-    /// Returns these slow starts with the target weights of `rendered`. Servers that `rendered` lacks, or that no
+    /// Returns these slow starts with the full weights of `rendered`. Servers that `rendered` lacks, or that no
     /// longer use slow start, are dropped.
     pub(crate) fn retarget(&self, rendered: &RenderedConfig) -> Self {
         let mut slow_starts = Self::default();
@@ -71,8 +71,14 @@ impl SlowStarts {
         for server in rendered.servers() {
             let target = ServerRef::for_server(server);
             if let Some(ramp) = self.0.get(&target).filter(|_| server.slow_start.is_some()) {
-                let weight = server.weight;
-                slow_starts.0.insert(target, WeightRamp { weight, ..*ramp });
+                let full_weight = server.weight;
+                slow_starts.0.insert(
+                    target,
+                    WeightRamp {
+                        full_weight,
+                        ..*ramp
+                    },
+                );
             }
         }
         slow_starts
@@ -84,7 +90,7 @@ impl SlowStarts {
         let weights = weights.map(|(target, ramp)| (target.clone(), ramp.weight_at(now)));
         let weights = weights.collect();
         self.0
-            .retain(|_, ramp| now.saturating_duration_since(ramp.since) < ramp.duration);
+            .retain(|_, ramp| now.saturating_duration_since(ramp.started_at) < ramp.duration);
         weights
     }
 
@@ -105,9 +111,9 @@ mod tests {
     fn weight_ramps_up_to_target() {
         let now = Instant::now();
         let ramp = WeightRamp {
-            since: now,
+            started_at: now,
             duration: Duration::from_secs(10),
-            weight: 200,
+            full_weight: 200,
         };
         let weight_after = |secs| ramp.weight_at(now + Duration::from_secs(secs));
         assert_eq!(
@@ -120,6 +126,13 @@ mod tests {
             ],
             [1, 20, 100, 200, 200]
         );
-        assert_eq!(WeightRamp { weight: 0, ..ramp }.weight_at(now), 0);
+        assert_eq!(
+            WeightRamp {
+                full_weight: 0,
+                ..ramp
+            }
+            .weight_at(now),
+            0
+        );
     }
 }

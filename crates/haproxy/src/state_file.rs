@@ -13,7 +13,7 @@ use crate::render::{RenderedConfig, RenderedServer};
 use crate::runtime::{AdminState, admin_state};
 use crate::slow_start::SlowStarts;
 
-/// A state file without any servers.
+/// A state file without any servers: only the format version (1) and the column header.
 pub(crate) const EMPTY: &str = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_iweight \
     srv_time_since_last_change srv_check_status srv_check_result srv_check_health srv_check_state srv_agent_state \
     bk_f_forced_id srv_f_forced_id srv_fqdn srv_port srvrecord srv_use_ssl srv_check_port srv_check_addr \
@@ -65,8 +65,7 @@ pub(crate) fn carry_over(
             continue;
         };
         let Some(server) = servers.get(&(backend, name)) else {
-            // A raw server (written in HAProxy syntax) keeps its row if its section, line and admin state are
-            // unchanged.
+            // A raw server (in HAProxy syntax) keeps its row if its section, line and admin state are unchanged.
             if desired
                 .reload_signature()
                 .has_same_sections(&applied.reload_signature, backend)
@@ -197,7 +196,7 @@ pub(crate) fn host_names(state: &str) -> BTreeSet<String> {
     let rows = StateRows::parse(state)
         .into_iter()
         .flat_map(|rows| rows.rows);
-    rows.filter_map(|(_, name)| name).collect()
+    rows.filter_map(|row| row.host_name).collect()
 }
 
 /// Updates the addresses in the state file `state` from `resolved`, which maps host names to their current addresses. A
@@ -210,31 +209,37 @@ pub(crate) fn with_addresses(state: &str, resolved: &BTreeMap<String, Vec<IpAddr
         return state.to_owned();
     };
     let mut text = rows.header;
-    for (mut row, name) in rows.rows {
-        let addresses = name.and_then(|name| resolved.get(&name));
-        let stored: Option<IpAddr> = row
-            .get(rows.address_index)
-            .and_then(|word| word.parse().ok());
-        let first = addresses.and_then(|addresses| addresses.first().copied());
-        let is_current = addresses
-            .is_some_and(|addresses| stored.is_some_and(|stored| addresses.contains(&stored)));
-        if let (Some(first), Some(cell), false) =
-            (first, row.get_mut(rows.address_index), is_current)
+    for StateRow {
+        mut cells,
+        host_name,
+    } in rows.rows
+    {
+        if let Some(addresses) = host_name.and_then(|name| resolved.get(&name))
+            && let Some(first) = addresses.first()
+            && let Some(cell) = cells.get_mut(rows.address_index)
+            && !cell
+                .parse::<IpAddr>()
+                .is_ok_and(|stored| addresses.contains(&stored))
         {
             *cell = first.to_string();
         }
-        text.push_str(&row.join(" "));
+        text.push_str(&cells.join(" "));
         text.push('\n');
     }
     text
 }
 
-/// The rows of a state file, each with the host name from which its address was resolved.
 struct StateRows {
     header: String,
-    rows: Vec<(Vec<String>, Option<String>)>,
+    rows: Vec<StateRow>,
     /// The index of the `srv_addr` column.
     address_index: usize,
+}
+
+struct StateRow {
+    cells: Vec<String>,
+    /// The host name from which the address was resolved. It is `None` for a server from an SRV record.
+    host_name: Option<String>,
 }
 
 impl StateRows {
@@ -246,8 +251,9 @@ impl StateRows {
             let row: Vec<_> = line.split_whitespace().collect();
             let cell = |column| columns.get(&row, column).filter(|word| *word != "-");
             let name = cell("srv_fqdn").filter(|_| cell("srvrecord").is_none());
-            let name = name.map(str::to_owned);
-            (row.into_iter().map(str::to_owned).collect(), name)
+            let host_name = name.map(str::to_owned);
+            let cells = row.into_iter().map(str::to_owned).collect();
+            StateRow { cells, host_name }
         });
         Some(Self {
             header: format!("{version}\n{header}\n"),
@@ -305,7 +311,6 @@ impl<'a> Columns<'a> {
         }
     }
 
-    /// Returns how long the server has been in slow start, if it is in slow start.
     fn slow_start_elapsed(&self, row: &[&str]) -> Option<Duration> {
         self.get(row, "srv_op_state")
             .filter(|state| *state == STARTING)?;

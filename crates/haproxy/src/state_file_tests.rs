@@ -15,6 +15,7 @@ const SPEC: &str = "- {name: app, health_check: {type: http, path: /h}, servers:
 /// `app/a`: after the address come `srv_op_state` (0, down), the admin state, two weights (7) and the age (99 s).
 const ROW: &str = "3 app 1 a 192.0.2.1 0 0 7 7 99 8 2 0 6 0 0 0 - 80 - 0 0 - - 0";
 
+/// Returns the state file for a reload from the backends `before` to `after`, given the old process's `reply`.
 fn carried_state(reply: &str, before: &str, after: &str) -> String {
     let (applied, desired) = (AppliedConfig::new(&rendered(before)), rendered(after));
     let (text, slow_starts) = carry_over(
@@ -60,9 +61,10 @@ fn changed_server_loses_its_state() {
         SPEC,
         &SPEC.replace("name: app,", "name: app, timeouts: {server: 9s},")
     ));
+    let in_maintenance = ROW.replace(" 0 0 7", " 0 1 7");
     assert!(
-        !is_carried(&ROW.replace(" 0 0 7", " 0 1 7"), SPEC, SPEC),
-        "manual maintenance mode"
+        !is_carried(&in_maintenance, SPEC, SPEC),
+        "a maintenance mode that was set manually is not carried over"
     );
 }
 
@@ -81,19 +83,19 @@ fn malformed_reply_carries_no_state() {
 fn slow_start_continues_as_weight_ramp() {
     let spec = SPEC.replace("path: /h", "path: /h, slow_start: 200s");
     let (applied, desired) = (AppliedConfig::new(&rendered(&spec)), rendered(&spec));
-    // Starting (state 1) for 50 of 200 s, so the weight is 25 of 100.
+    // The server has been starting (state 1) for 50 of 200 s, so it is carried over as running (2) at weight 25 of 100.
     let row = ROW.replace(".1 0 0 7 7 99", ".1 1 0 100 100 50");
     let reply = format!("{EMPTY}{row}\n");
     let now = Instant::now();
     let (text, slow_starts) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), now);
     assert!(text.contains(" 192.0.2.1 2 0 25 100 50 "), "{text}");
-    // The ramp survives a second reload, although HAProxy's own timer has restarted.
+    // The ramp survives a second reload, although the age that HAProxy reports has restarted (1 s).
     let later = now + Duration::from_secs(50);
     let reply = text.replace(" 50 8 ", " 1 8 ");
     let (text, mut slow_starts) = carry_over(&reply, &applied, &desired, &slow_starts, later);
     assert!(text.contains(" 192.0.2.1 2 0 50 100 1 "), "{text}");
-    let due = slow_starts.advance(later + Duration::from_secs(100));
-    assert_eq!(due, [(ServerRef::new("app", "a"), 100)]);
+    let weights = slow_starts.advance(later + Duration::from_secs(100));
+    assert_eq!(weights, [(ServerRef::new("app", "a"), 100)]);
     assert!(slow_starts.is_empty());
 }
 
@@ -111,8 +113,8 @@ proptest::proptest! {
             let (carried, _) = carry_over(&reply, &applied, &desired, &SlowStarts::default(), Instant::now());
             proptest::prop_assert!(carried.starts_with("1\n# "), "{}", carried);
             for row in carried.lines().skip(2) {
-                let server: Vec<_> = row.split(' ').skip(1).step_by(2).take(2).collect();
-                let is_configured = server == ["app", "a"];
+                let backend_and_name: Vec<_> = row.split(' ').skip(1).step_by(2).take(2).collect();
+                let is_configured = backend_and_name == ["app", "a"];
                 proptest::prop_assert!(is_configured || reply.lines().any(|line| line == row), "{}", row);
             }
         }
@@ -125,8 +127,11 @@ fn host_name_gets_its_current_address() {
     let srv_row = ROW.replace(" - 80 -", " db.internal 80 _db._tcp.internal");
     let state = format!("{EMPTY}{ROW}\n{named_row}\n{srv_row}\n");
     assert_eq!(host_names(&state), ["db.internal".to_owned()].into());
-    let resolved = |last: u8| {
-        let addresses = vec![IpAddr::from([192, 0, 2, last]), [192, 0, 2, 99].into()];
+    let resolved = |last_octet: u8| {
+        let addresses = vec![
+            IpAddr::from([192, 0, 2, last_octet]),
+            [192, 0, 2, 99].into(),
+        ];
         BTreeMap::from([("db.internal".to_owned(), addresses)])
     };
     assert_eq!(with_addresses(&state, &resolved(1)), state);
@@ -140,17 +145,17 @@ fn host_name_gets_its_current_address() {
 
 #[test]
 fn new_server_starts_down_if_another_is_up() {
-    let new = ", {name: b, address: 192.0.2.2, port: 81}]";
-    let both = rendered(&SPEC.replacen(']', new, 1));
-    let up = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
+    let second_server = ", {name: b, address: 192.0.2.2, port: 81}]";
+    let both = rendered(&SPEC.replacen(']', second_server, 1));
+    let up_row = ROW.replace(".1 0 0 7 7", ".1 2 0 7 7");
     let rows = |row: &str| {
         let state = format!("{EMPTY}{row}\n");
         pending_server_rows(&state, &state, &both)
     };
-    let row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
+    let pending_row = "3 app 0 b 192.0.2.2 0 0 100 100 0 1 0 0 6 0 0 0 - 81 - 0 0 - - 0\n";
     assert_eq!(
-        rows(&up),
-        (row.to_owned(), vec![ServerRef::new("app", "b")])
+        rows(&up_row),
+        (pending_row.to_owned(), vec![ServerRef::new("app", "b")])
     );
     assert_eq!(
         rows(ROW),

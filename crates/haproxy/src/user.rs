@@ -50,8 +50,7 @@ pub(crate) enum PrivilegeDrop {
 /// The user that HAProxy runs as with a particular configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RunAs<'a> {
-    /// HAProxy switches to `account`. Its group is also set, unless the configuration already specifies one
-    /// (`has_group`).
+    /// HAProxy switches to `account`. Its group is also set, unless the configuration specifies one (`has_group`).
     Account {
         account: &'a Account,
         has_group: bool,
@@ -84,8 +83,9 @@ impl PrivilegeDrop {
         let config = files.read_config().ok().flatten();
         let has_user = config.is_some_and(|text| specifies_user(&text));
         let is_root = || {
+            let (binary, include_containers) = (Path::new("haproxy"), false);
             let mut processes =
-                find_by_config(Path::new(HAPROXY_USER), &files.config(), false).into_iter();
+                find_by_config(binary, &files.config(), include_containers).into_iter();
             processes.any(|process| process.user() == Some(0))
         };
         match has_user || is_root() {
@@ -168,7 +168,6 @@ impl PrivilegeDrop {
 
 const USER_KEYWORDS: [&str; 2] = ["user", "uid"];
 
-/// Returns whether the `global` section of `body` specifies a user.
 pub(crate) fn specifies_user(body: &str) -> bool {
     global_keywords(body).any(|word| USER_KEYWORDS.contains(&word))
 }
@@ -265,9 +264,9 @@ mod tests {
         };
         assert_eq!((account.name.as_str(), account.gid), ("haproxy", 105));
         assert!(!has_group);
-        let grouped = format!("{body}global\n    group www-data\n");
+        let with_group = format!("{body}global\n    group www-data\n");
         assert!(matches!(
-            privilege_drop.run_as(&grouped),
+            privilege_drop.run_as(&with_group),
             RunAs::Account {
                 has_group: true,
                 ..
@@ -323,7 +322,7 @@ mod tests {
             missing_capabilities("CapEff:\t000001ffffffffff\n"),
             Vec::<&str>::new()
         );
-        // Docker's default.
+        // Docker's default capability set.
         assert_eq!(
             missing_capabilities("CapEff:\t00000000a80425fb\n"),
             ["CAP_SYS_PTRACE"]

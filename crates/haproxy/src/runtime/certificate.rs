@@ -71,9 +71,10 @@ impl RuntimeSocket {
         let reply = self
             .query(&Command::from_static("show ssl ca-file"))
             .await?;
-        let lines =
+        // Each line has the form `PATH - 1 certificate(s)`.
+        let paths =
             loaded_files(&reply).map(|line| line.rsplit_once(" - ").map_or(line, |(path, _)| path));
-        Ok(lines.map(str::to_owned).collect())
+        Ok(paths.map(str::to_owned).collect())
     }
 
     /// Atomically replaces the certificate loaded from `path` with `pem` (`set ssl cert`, `commit ssl cert`). Existing
@@ -170,11 +171,14 @@ impl RuntimeSocket {
 
 /// Returns the value that follows `label` in `reply`, the output of `show ssl cert FILE`.
 fn field_value(reply: &str, label: &str) -> Option<String> {
-    let value = |line: &str| line.strip_prefix(label).map(|value| value.trim().to_owned());
+    let value = |line: &str| {
+        line.strip_prefix(label)
+            .map(|value| value.trim().to_owned())
+    };
     reply.lines().find_map(value)
 }
 
-/// Extracts the host names from a certificate's details.
+/// Returns the DNS subject alternative names in `reply`, or the common name if there are none.
 fn host_names(reply: &str) -> Vec<String> {
     let alt_names = field_value(reply, "Subject Alternative Name:").unwrap_or_default();
     let alt_names = alt_names.split(", ");

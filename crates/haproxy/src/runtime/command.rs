@@ -66,13 +66,12 @@ impl Command {
         self.0.len()
     }
 
-    /// Creates a command from trusted static text.
+    /// Creates a command from trusted static text, without validating it.
     pub(crate) fn from_static(text: &'static str) -> Self {
         Self(text.to_owned())
     }
 
-    /// Creates the command `TEXT MASK -1`. `text` is `show stat` with a proxy ID (-1 for all), `mask` selects the row
-    /// types, and the final -1 selects all servers.
+    /// Completes `text`, such as `show stat -1` (all proxies), with the row type `mask` and -1 (all servers).
     pub(crate) fn with_type_mask(text: &'static str, mask: u8) -> Self {
         Self(format!("{text} {mask} -1"))
     }
@@ -82,9 +81,7 @@ impl Command {
         let mask = TrafficTotals::KINDS.iter().map(|kind| kind.mask()).sum();
         Self::with_type_mask("show stat -1", mask)
     }
-}
 
-impl Command {
     /// Creates the `show stat` command for all servers (type mask 4) of the backend with the numeric ID `id` (`iid`).
     pub(crate) fn show_server_stat(id: u64) -> Self {
         Self(format!("show stat {id} 4 -1"))

@@ -1,9 +1,8 @@
-//! Parses the output of `show info`.
+//! Parses the output of `show info`, which describes one HAProxy process.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The process information reported by `show info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Info {
     /// The PID in the process's own PID namespace.

@@ -8,6 +8,8 @@ use hafleet_model::with_causes;
 use super::RuntimeSocket;
 use crate::text::{parse_socket_address, split};
 
+const DISCARD_PORT: u16 = 9;
+
 /// The information needed, besides the configuration, to locate a process's runtime sockets.
 pub(crate) struct SocketLocator<'a, F> {
     /// The master CLI socket (`-S`), if there is one.
@@ -60,7 +62,7 @@ pub(crate) fn is_local_address(address: IpAddr) -> bool {
     // destination is local.
     let source = || {
         let socket = UdpSocket::bind(SocketAddr::new(unspecified, 0)).ok()?;
-        socket.connect((address, 9)).ok()?;
+        socket.connect((address, DISCARD_PORT)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
     address.is_loopback() || address == unspecified || source() == Some(address)
@@ -90,7 +92,9 @@ mod tests {
         let locator = |shares_network| SocketLocator {
             master: Some(Path::new("/run/master.sock")),
             shares_network,
-            resolve_path: |path: &Path| Path::new("/there").join(path.strip_prefix("/").unwrap()),
+            resolve_path: |path: &Path| {
+                Path::new("/container").join(path.strip_prefix("/").unwrap())
+            },
         };
         let paths = |shares_network| -> Vec<_> {
             let sockets = locator(shares_network).sockets(text).into_iter();
@@ -99,12 +103,18 @@ mod tests {
                 .collect()
         };
         let unix_sockets = [
-            "/there/run/a.sock",
-            "/there/run/b.sock",
-            "/there/run/master.sock",
+            "/container/run/a.sock",
+            "/container/run/b.sock",
+            "/container/run/master.sock",
         ];
         assert_eq!(paths(false), unix_sockets);
-        let all = [unix_sockets[0], "127.0.0.1:9", unix_sockets[1], "127.0.0.1:10", unix_sockets[2]];
+        let all = [
+            unix_sockets[0],
+            "127.0.0.1:9",
+            unix_sockets[1],
+            "127.0.0.1:10",
+            unix_sockets[2],
+        ];
         assert_eq!(paths(true), all);
     }
 

@@ -72,6 +72,10 @@ pub enum RuntimeError {
 /// The initial capacity of the reply buffer in bytes, which is enough for most replies.
 const INITIAL_REPLY_CAPACITY: usize = 2 * 1024;
 
+// The arguments of `show stat` are a proxy ID, a row type mask and a server ID. The ID -1 selects all.
+const SHOW_FRONTEND_STATS: &str = "show stat -1 1 -1";
+const SHOW_SERVER_STATS: &str = "show stat -1 4 -1";
+
 /// The kind of listener behind a runtime socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SocketKind {
@@ -83,7 +87,6 @@ enum SocketKind {
     Master,
 }
 
-/// A connection to a runtime socket.
 trait Stream: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin> Stream for T {}
@@ -231,12 +234,11 @@ impl RuntimeSocket {
     /// # Errors
     /// See [`Self::stat`].
     pub async fn frontends(&self) -> Result<Statistics, RuntimeError> {
-        let command = Command::from_static("show stat -1 1 -1");
+        let command = Command::from_static(SHOW_FRONTEND_STATS);
         let reply = self.query(&command).await?;
         Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
-    /// Returns the traffic counters of the process.
     pub(crate) async fn traffic(&self) -> Result<TrafficTotals, RuntimeError> {
         let command = Command::show_traffic();
         let reply = self.query(&command).await?;
@@ -250,13 +252,12 @@ impl RuntimeSocket {
     /// # Errors
     /// See [`Self::stat`].
     pub async fn servers_stat(&self) -> Result<Statistics, RuntimeError> {
-        let command = Command::from_static("show stat -1 4 -1");
+        let command = Command::from_static(SHOW_SERVER_STATS);
         let reply = self.query(&command).await?;
         Statistics::parse(&reply).map_err(|error| malformed(&command)(error.to_string()))
     }
 
-    /// Returns the unparsed output of `show stat` for the row types in `mask`: 1 for frontends, 2 for backends and 4
-    /// for servers.
+    /// Returns the unparsed output of `show stat` for the row types in `mask` (1: frontends, 2: backends, 4: servers).
     pub(crate) async fn raw_stat(&self, mask: u8) -> Result<String, RuntimeError> {
         self.query(&Command::with_type_mask("show stat -1", mask))
             .await
@@ -309,6 +310,7 @@ impl RuntimeSocket {
         }
         let mut reply = Vec::with_capacity(INITIAL_REPLY_CAPACITY);
         let limit = u64::try_from(self.max_reply).unwrap_or(u64::MAX);
+        // The extra byte reveals a reply that exceeds the limit.
         let mut bounded = stream.take(limit.saturating_add(1));
         bounded.read_to_end(&mut reply).await.map_err(io_error)?;
         if reply.len() > self.max_reply {
@@ -361,6 +363,7 @@ fn check_confirmation(command: &Command, reply: &str) -> Result<(), RuntimeError
     })
 }
 
+/// Returns a function that converts a parser's error message into [`RuntimeError::Malformed`].
 fn malformed(command: &Command) -> impl Fn(String) -> RuntimeError {
     let command = command.to_string();
     move |reason| RuntimeError::Malformed {

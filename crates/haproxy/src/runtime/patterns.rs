@@ -29,7 +29,19 @@ impl PatternRef {
 }
 
 /// A command line and its optional payload, sent over one connection.
-pub(super) type CommandBatch = (Command, Option<String>);
+pub(super) struct CommandBatch {
+    command: Command,
+    payload: Option<String>,
+}
+
+impl CommandBatch {
+    fn from_commands(commands: &[Command]) -> Self {
+        Self {
+            command: Command::batch(commands),
+            payload: None,
+        }
+    }
+}
 
 impl RuntimeSocket {
     /// Finds a loaded map or ACL list whose path either equals `name`, or starts with `root` and ends with `name`.
@@ -97,6 +109,7 @@ impl RuntimeSocket {
             Ok(additions) => self.execute_batches(additions).await,
             Err(error) => Err(error),
         };
+        // Activate the new version, or discard it if an entry could not be added.
         let verb = if added.is_ok() { "commit" } else { "clear" };
         let finish = command(Command::new(&[verb, kind, &version, id]))?;
         let finished = self.execute(&finish).await;
@@ -108,7 +121,7 @@ impl RuntimeSocket {
         &self,
         batches: Vec<CommandBatch>,
     ) -> Result<(), RuntimeError> {
-        for (command, payload) in batches {
+        for CommandBatch { command, payload } in batches {
             let reply = self
                 .query_with_payload(&command, payload.as_deref())
                 .await?;
@@ -163,11 +176,17 @@ impl PatternRef {
         for (key, value) in entries {
             let line = format!("{key} {value}");
             match batches.last_mut() {
-                Some((_, Some(lines))) if lines.len() + line.len() < MAX_BATCH_BYTES => {
+                Some(CommandBatch {
+                    payload: Some(lines),
+                    ..
+                }) if lines.len() + line.len() < MAX_BATCH_BYTES => {
                     lines.push('\n');
                     lines.push_str(&line);
                 }
-                _ => batches.push((add.clone(), Some(line))),
+                _ => batches.push(CommandBatch {
+                    command: add.clone(),
+                    payload: Some(line),
+                }),
             }
         }
         Ok(batches)
@@ -182,14 +201,14 @@ pub(super) fn into_batches(
     for next in commands {
         let next = command(next)?;
         if length + next.len() > MAX_BATCH_BYTES && !batch.is_empty() {
-            batches.push((Command::batch(&batch), None));
+            batches.push(CommandBatch::from_commands(&batch));
             (batch, length) = (Vec::new(), 0);
         }
-        length += next.len() + 1;
+        length += next.len() + ";".len();
         batch.push(next);
     }
     if !batch.is_empty() {
-        batches.push((Command::batch(&batch), None));
+        batches.push(CommandBatch::from_commands(&batch));
     }
     Ok(batches)
 }

@@ -14,7 +14,7 @@ pub type ClientRates = BTreeMap<Ipv6Addr, u32>;
 /// The maximum number of clients read from or written to one table. Processing 1,000 blocks HAProxy for 43 ms.
 const MAX_CLIENTS: usize = 1_000;
 
-/// Returns the `MAX_CLIENTS` clients with the most requests.
+/// Returns the (at most 1,000) clients with the most requests.
 pub fn keep_busiest(clients: ClientRates) -> ClientRates {
     if clients.len() <= MAX_CLIENTS {
         return clients;
@@ -27,6 +27,9 @@ pub fn keep_busiest(clients: ClientRates) -> ClientRates {
 
 impl RuntimeSocket {
     /// Returns the clients that made more than `threshold` requests in the period over which `table` measures rates.
+    ///
+    /// # Errors
+    /// Fails if the query fails or the table does not store request rates.
     pub async fn client_rates(
         &self,
         table: &str,
@@ -47,6 +50,9 @@ impl RuntimeSocket {
     }
 
     /// Stores the request count of each client in `gpc0`, the first general-purpose counter of `table`.
+    ///
+    /// # Errors
+    /// Fails if HAProxy rejects a command or does not respond. Some clients may have been stored.
     pub async fn set_client_rates(
         &self,
         table: &str,

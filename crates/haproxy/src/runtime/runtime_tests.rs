@@ -4,8 +4,17 @@ use tokio::net::UnixListener;
 
 use super::*;
 
-/// Starts a mock socket that reads one command and sends `reply`. With `keep_open`, it never closes the connection.
-async fn mock_socket(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDir, RuntimeSocket) {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AfterReply {
+    Close,
+    KeepOpen,
+}
+
+/// Starts a mock socket that reads one command and sends `reply`.
+async fn mock_socket(
+    reply: &'static [u8],
+    after_reply: AfterReply,
+) -> (tempfile::TempDir, RuntimeSocket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
     let listener = UnixListener::bind(&path).unwrap();
@@ -14,7 +23,7 @@ async fn mock_socket(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDi
         let mut command = [0; 64];
         let _ = stream.read(&mut command).await;
         stream.write_all(reply).await.unwrap();
-        if keep_open {
+        if after_reply == AfterReply::KeepOpen {
             std::future::pending::<()>().await;
         }
     });
@@ -24,7 +33,7 @@ async fn mock_socket(reply: &'static [u8], keep_open: bool) -> (tempfile::TempDi
 #[tokio::test]
 async fn truncated_reply_is_an_error() {
     for reply in [&b""[..], b"Name: HAProxy\nVers", b"Name: HAProxy\n"] {
-        let (_dir, socket) = mock_socket(reply, false).await;
+        let (_dir, socket) = mock_socket(reply, AfterReply::Close).await;
         let error = socket.info().await.unwrap_err();
         assert!(matches!(error, RuntimeError::ClosedEarly { .. }), "{error}");
     }
@@ -32,7 +41,7 @@ async fn truncated_reply_is_an_error() {
 
 #[tokio::test]
 async fn unfinished_reply_times_out() {
-    let (_dir, socket) = mock_socket(b"Name: HAProxy\n\n", true).await;
+    let (_dir, socket) = mock_socket(b"Name: HAProxy\n\n", AfterReply::KeepOpen).await;
     let socket = socket.with_timeout(Duration::from_millis(30));
     let error = socket.info().await.unwrap_err();
     assert!(matches!(error, RuntimeError::TimedOut { .. }), "{error}");
@@ -40,7 +49,7 @@ async fn unfinished_reply_times_out() {
 
 #[tokio::test]
 async fn oversized_reply_is_rejected() {
-    let (_dir, socket) = mock_socket(&[b'x'; 4096], false).await;
+    let (_dir, socket) = mock_socket(&[b'x'; 4096], AfterReply::Close).await;
     let error = socket.with_max_reply(1000).stat().await.unwrap_err();
     assert!(
         matches!(error, RuntimeError::TooLong { limit: 1000, .. }),
@@ -56,18 +65,21 @@ async fn missing_socket_is_unreachable() {
 
 #[tokio::test]
 async fn rejection_includes_haproxy_message() {
-    let set = Command::new(&["set", "server", "a/b", "weight", "1"]).unwrap();
-    let (_dir, socket) = mock_socket(b"No such server.\n\n", false).await;
-    let error = socket.execute(&set).await.unwrap_err();
+    let set_weight = Command::new(&["set", "server", "a/b", "weight", "1"]).unwrap();
+    let (_dir, socket) = mock_socket(b"No such server.\n\n", AfterReply::Close).await;
+    let error = socket.execute(&set_weight).await.unwrap_err();
     assert!(error.to_string().contains("No such server."), "{error}");
-    let (_dir, socket) =
-        mock_socket(b"Unknown command: 'x', but maybe\n  show info\n\n", false).await;
+    let (_dir, socket) = mock_socket(
+        b"Unknown command: 'x', but maybe\n  show info\n\n",
+        AfterReply::Close,
+    )
+    .await;
     assert!(matches!(
-        socket.query(&set).await,
+        socket.query(&set_weight).await,
         Err(RuntimeError::Rejected { .. })
     ));
-    let (_dir, socket) = mock_socket(b"\n", false).await;
-    socket.execute(&set).await.unwrap();
+    let (_dir, socket) = mock_socket(b"\n", AfterReply::Close).await;
+    socket.execute(&set_weight).await.unwrap();
 }
 
 #[test]
@@ -91,11 +103,10 @@ proptest! {
     }
 }
 
-/// Starts a mock socket that answers each command of a session with the next of `replies`. It then closes the
-/// connection unless `keep_open` is set.
+/// Starts a mock socket that answers each command of a session with the next of `replies`.
 async fn mock_session_socket(
     replies: &'static [&'static [u8]],
-    keep_open: bool,
+    after_reply: AfterReply,
 ) -> (tempfile::TempDir, RuntimeSocket) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("s");
@@ -107,7 +118,7 @@ async fn mock_session_socket(
             let _ = stream.read(&mut command).await;
             let _ = stream.write_all(reply).await;
         }
-        if keep_open {
+        if after_reply == AfterReply::KeepOpen {
             std::future::pending::<()>().await;
         }
     });
@@ -122,7 +133,7 @@ async fn session_separates_replies_and_reports_rejections() {
         b"New server registered.\n\n> ",
         b"Only servers in maintenance mode can be deleted.\n> ",
     ];
-    let (_dir, socket) = mock_session_socket(replies, false).await;
+    let (_dir, socket) = mock_session_socket(replies, AfterReply::Close).await;
     let mut session = socket.session().await.unwrap();
     let command = Command::from_static("add server a/b 192.0.2.1:80");
     session.execute(&command).await.unwrap();
@@ -144,7 +155,7 @@ async fn session_separates_replies_and_reports_rejections() {
 #[tokio::test]
 async fn session_failures_have_distinct_errors() {
     let command = Command::from_static("show map");
-    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"half"], true).await;
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"incomplete"], AfterReply::KeepOpen).await;
     let socket = socket.with_timeout(Duration::from_millis(30));
     let mut session = socket.session().await.unwrap();
     let timed_out = session.query(&command).await.unwrap_err();
@@ -153,11 +164,11 @@ async fn session_failures_have_distinct_errors() {
         "{timed_out}"
     );
 
-    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"half"], false).await;
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", b"incomplete"], AfterReply::Close).await;
     let truncated = socket.session().await.unwrap().query(&command).await;
     assert!(matches!(truncated, Err(RuntimeError::ClosedEarly { .. })));
 
-    let (_dir, socket) = mock_session_socket(&[b"\n> ", &[b'x'; 4096]], false).await;
+    let (_dir, socket) = mock_session_socket(&[b"\n> ", &[b'x'; 4096]], AfterReply::Close).await;
     let mut session = socket.with_max_reply(1000).session().await.unwrap();
     let too_long = session.query(&command).await.unwrap_err();
     assert!(
@@ -165,7 +176,8 @@ async fn session_failures_have_distinct_errors() {
         "{too_long}"
     );
 
-    let (_dir, socket) = mock_session_socket(&[b"Permission denied\n\n> "], false).await;
+    let (_dir, socket) =
+        mock_session_socket(&[b"Permission denied\n\n> "], AfterReply::Close).await;
     let rejected = socket.session().await.unwrap_err();
     assert!(
         matches!(rejected, RuntimeError::Rejected { .. }),
@@ -173,12 +185,12 @@ async fn session_failures_have_distinct_errors() {
     );
 }
 
-const MAPS: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \
+const SHOW_MAP_REPLY: &str = "# id (file) description\n0 (/a (b)/x.map) pattern loaded from file '/a (b)/x.map' used by map at file \
                     'h.cfg' line 15. curr_ver=0 next_ver=0 entry_cnt=1\n-1 (virt) no file\n";
 
 #[tokio::test]
 async fn parses_maps_and_rejects_malformed_replies() {
-    let maps = super::maps::parse_list(MAPS).unwrap();
+    let maps = super::maps::parse_list(SHOW_MAP_REPLY).unwrap();
     assert_eq!(maps.len(), 1);
     assert_eq!(
         (maps[0].id, maps[0].path.to_str()),
@@ -189,25 +201,25 @@ async fn parses_maps_and_rejects_malformed_replies() {
     assert_eq!(entries.len(), 2);
     let (_dir, socket) = mock_socket(
         b"Unknown map identifier. Please use #<id> or <file>.\n\n",
-        false,
+        AfterReply::Close,
     )
     .await;
     let error = socket.map(7).await.unwrap_err();
     assert!(matches!(error, RuntimeError::Malformed { .. }), "{error}");
-    let (_dir, socket) = mock_socket(b"0x1 a b", false).await;
+    let (_dir, socket) = mock_socket(b"0x1 a b", AfterReply::Close).await;
     let error = socket.map(7).await.unwrap_err();
     assert!(matches!(error, RuntimeError::ClosedEarly { .. }), "{error}");
-    let (_dir, socket) = mock_socket(b"garbage\n\n", false).await;
+    let (_dir, socket) = mock_socket(b"garbage\n\n", AfterReply::Close).await;
     let error = socket.maps().await.unwrap_err();
     assert!(matches!(error, RuntimeError::Malformed { .. }), "{error}");
 }
 
 proptest! {
     #[test]
-    fn map_parsers_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), cut in 0..MAPS.len()) {
+    fn map_parsers_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), prefix_len in 0..SHOW_MAP_REPLY.len()) {
         let text = String::from_utf8_lossy(&bytes);
         let _ = super::maps::parse_list(&format!("# id (file) \n{text}"));
-        let _ = super::maps::parse_list(&MAPS[..cut]);
+        let _ = super::maps::parse_list(&SHOW_MAP_REPLY[..prefix_len]);
         let _ = super::maps::parse_entries(&text);
     }
 }

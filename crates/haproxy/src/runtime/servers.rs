@@ -5,6 +5,15 @@ use std::net::IpAddr;
 
 pub use hafleet_haproxy_config::render::AdminState;
 
+const ADMIN_FORCED_MAINT: u32 = 0x01;
+const ADMIN_DISABLED_IN_CONFIG: u32 = 0x04;
+const ADMIN_FORCED_DRAIN: u32 = 0x08;
+const CHECK_CONFIGURED: u32 = 0x02;
+const CHECK_ENABLED: u32 = 0x04;
+const CHECK_CONFIGURED_AND_ENABLED: u32 = CHECK_CONFIGURED | CHECK_ENABLED;
+const STATE_STOPPED: u32 = 0;
+const STATE_STOPPING: u32 = 3;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerState {
     pub backend: String,
@@ -29,11 +38,11 @@ pub struct ServerState {
     pub check_address: Option<IpAddr>,
 }
 
-/// Extracts the state set by an operator from the `srv_admin_state` bits: 0x01 is maintenance and 0x08 is drain.
+/// Extracts the state set by an operator from the `srv_admin_state` bits.
 pub(crate) fn admin_state(bits: u32) -> AdminState {
     match bits {
-        bits if bits & 0x01 != 0 => AdminState::Maint,
-        bits if bits & 0x08 != 0 => AdminState::Drain,
+        bits if bits & ADMIN_FORCED_MAINT != 0 => AdminState::Maint,
+        bits if bits & ADMIN_FORCED_DRAIN != 0 => AdminState::Drain,
         _ => AdminState::Ready,
     }
 }
@@ -46,28 +55,31 @@ impl ServerState {
     }
 
     pub(crate) fn is_disabled_in_config(&self) -> bool {
-        self.admin_state & 0x04 != 0
+        self.admin_state & ADMIN_DISABLED_IN_CONFIG != 0
     }
 
     /// Returns whether a health check is configured but was turned off with `disable health`.
     pub fn is_check_disabled(&self) -> bool {
-        self.check_state.is_some_and(|state| state & 0x06 == 0x02)
+        self.check_state
+            .is_some_and(|state| state & CHECK_CONFIGURED_AND_ENABLED == CHECK_CONFIGURED)
     }
 
-    /// Returns whether a health check is configured and enabled.
     pub fn is_check_enabled(&self) -> bool {
-        self.check_state.is_some_and(|state| state & 0x06 == 0x06)
+        self.check_state.is_some_and(|state| {
+            state & CHECK_CONFIGURED_AND_ENABLED == CHECK_CONFIGURED_AND_ENABLED
+        })
     }
 
     /// Returns whether a health check is configured, or `None` if this version does not report it.
     pub fn has_check(&self) -> Option<bool> {
-        self.check_state.map(|state| state & 0x02 != 0)
+        self.check_state.map(|state| state & CHECK_CONFIGURED != 0)
     }
 
     /// Returns whether the server is down because it failed a check or was marked down, and not because of maintenance
     /// or a drain.
     pub fn is_down(&self) -> bool {
-        self.admin_state & !0x04 == 0 && matches!(self.operational_state, 0 | 3)
+        self.admin_state & !ADMIN_DISABLED_IN_CONFIG == 0
+            && matches!(self.operational_state, STATE_STOPPED | STATE_STOPPING)
     }
 }
 
@@ -178,7 +190,7 @@ enum Column {
     CheckAddress,
 }
 
-/// Parses one row. This is a hot path: it runs for every server on every change.
+/// Parses one row, given the position of each of [`COLUMNS`]. This hot path runs for every server on every change.
 fn parse_row(
     cells: &[&str],
     indices: &[Option<usize>; COLUMNS.len()],

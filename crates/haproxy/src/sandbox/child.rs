@@ -47,18 +47,13 @@ type Error = Box<dyn std::error::Error>;
 
 fn handle_request() -> Result<(), Error> {
     match serde_json::from_reader(io::stdin().lock())? {
-        SandboxRequest::Check(check) => Err(exec_check(&check)?),
-        SandboxRequest::Answer(dry_run) => Err(exec_dry_run(&dry_run)?),
+        SandboxRequest::Check(check) => exec_check(&check),
+        SandboxRequest::Answer(dry_run) => exec_dry_run(&dry_run),
         SandboxRequest::Expand(template) => {
-            confine(&ReadAccess::Nothing, TEMPLATE_LIMITS, false, false)?;
+            confine_without_file_access()?;
             write_response(&expand(template))
         }
-        SandboxRequest::Try => write_response(&confine(
-            &ReadAccess::Nothing,
-            TEMPLATE_LIMITS,
-            false,
-            false,
-        )?),
+        SandboxRequest::Try => write_response(&confine_without_file_access()?),
     }
 }
 
@@ -82,28 +77,44 @@ fn confine(
     Ok(SandboxLayers { files, calls })
 }
 
+fn confine_without_file_access() -> Result<SandboxLayers, Error> {
+    let (requires_seccomp, serves_clients) = (false, false);
+    confine(
+        &ReadAccess::Nothing,
+        TEMPLATE_LIMITS,
+        requires_seccomp,
+        serves_clients,
+    )
+}
+
 fn write_response(response: &impl Serialize) -> Result<(), Error> {
     Ok(serde_json::to_writer(io::stdout().lock(), response)?)
 }
 
-/// Executes `haproxy -c` in the sandbox. Returns only on failure: `Ok` for a failed `exec`, `Err` for a failed setup.
-fn exec_check(check: &CheckRequest) -> Result<Error, Error> {
+/// Executes `haproxy -c` in the sandbox. Returns only on failure.
+fn exec_check(check: &CheckRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let mut haproxy = check.haproxy_command();
-    confine(&check.reach, check.limits, check.must_filter, false)?;
+    let serves_clients = false;
+    confine(
+        &check.reach,
+        check.limits,
+        check.must_filter,
+        serves_clients,
+    )?;
     let error = haproxy.exec();
-    Ok(exec_error(check, &error))
+    Err(exec_error(check, &error))
 }
 
-/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns like [`exec_check`].
-fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
+/// Binds the sockets, which the sandboxed HAProxy may not do, and executes HAProxy. Returns only on failure.
+fn exec_dry_run(dry_run: &DryRunRequest) -> Result<(), Error> {
     rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
     let check = &dry_run.checking;
     let mut haproxy = dry_run.haproxy_command();
     for (index, path) in dry_run.sockets.iter().enumerate() {
         let socket = UnixListener::bind(path)?;
         socket.set_nonblocking(true)?;
-        // Clear `FD_CLOEXEC`.
+        // Clear `FD_CLOEXEC`, so that the socket survives `exec`.
         fcntl_setfd(&socket, FdFlags::empty())?;
         haproxy.env(
             format!("{SOCKET_VAR_PREFIX}{index}"),
@@ -112,12 +123,18 @@ fn exec_dry_run(dry_run: &DryRunRequest) -> Result<Error, Error> {
         // Leak the descriptor so that HAProxy inherits it.
         let _ = socket.into_raw_fd();
     }
-    confine(&check.reach, check.limits, check.must_filter, true)?;
+    let serves_clients = true;
+    confine(
+        &check.reach,
+        check.limits,
+        check.must_filter,
+        serves_clients,
+    )?;
     // Without this, HAProxy would wait for clients forever if the parent died.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     writeln!(io::stdout(), "{READY_LINE}")?;
     let error = haproxy.exec();
-    Ok(exec_error(check, &error))
+    Err(exec_error(check, &error))
 }
 
 fn exec_error(check: &CheckRequest, error: &io::Error) -> Error {

@@ -83,6 +83,7 @@ mod tests {
         let classify =
             |status, stderr| ExitReason::classify(ExitStatus::from_raw(status), stderr, limits);
         let (xcpu, abort) = (Signal::XCPU.as_raw(), Signal::ABORT.as_raw());
+        // The fatal signal, the child's stderr, and a fragment of the expected message.
         let cases = [
             (xcpu, "", "30 s of CPU time"),
             (
@@ -106,8 +107,8 @@ mod tests {
         assert_eq!(classify(1 << 8, ""), ExitReason::Normal);
         let failed = i32::from(EXIT_SETUP_FAILED) << 8;
         assert_eq!(
-            classify(failed, "no\n"),
-            ExitReason::SetupFailed("no".to_owned())
+            classify(failed, "setup failed\n"),
+            ExitReason::SetupFailed("setup failed".to_owned())
         );
     }
 }

@@ -1,4 +1,18 @@
-//! In a dry run, which sends test requests through HAProxy, HAProxy may also respond to clients that connect to it.
+//! Child processes that drop their privileges before they process untrusted input.
+//!
+//! Two programs evaluate the text of a spec: HAProxy, which reads, loads and runs the files that a configuration names
+//! even during a check, and the template engine. Neither runs with the agent's privileges. The agent re-executes its
+//! own binary with the argument [`SUBCOMMAND`] and a [`SandboxRequest`] on standard input. That binary's `main` starts
+//! with [`serve`], which applies the following restrictions and then executes HAProxy or expands the template:
+//!
+//! - `privileges`: memory and CPU limits, the user `nobody` if the agent is root, no capability except the one needed
+//!   to read root's keys, and no way to gain any;
+//! - `filesystem`: read access only to the [`ReadAccess`] paths, no write access, and no TCP (Landlock);
+//! - `seccomp`: no connections, no new processes, and no other way to modify files.
+//!
+//! In a dry run, which tests routing with real requests, HAProxy may also respond to clients that connect to it.
+//!
+//! Input that exceeds a limit or causes a crash kills only the child.
 
 mod child;
 mod exit;
@@ -61,7 +75,7 @@ pub fn serve() -> Option<ExitCode> {
 /// The task of a sandboxed child, sent as JSON on its standard input.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SandboxRequest {
-    /// Executes `haproxy -c`.
+    /// Validates a configuration with `haproxy -c`.
     Check(CheckRequest),
     /// Executes HAProxy for a dry run. It serves clients on UNIX sockets and cannot reach anything else.
     Answer(DryRunRequest),
@@ -99,6 +113,7 @@ impl CheckRequest {
 /// The parameters for running HAProxy in a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct DryRunRequest {
+    /// The binary, configuration and restrictions, which are the same as for `haproxy -c`.
     pub(crate) checking: CheckRequest,
     /// The UNIX sockets to listen on. They must not exist yet.
     pub(crate) sockets: Vec<PathBuf>,
@@ -115,7 +130,7 @@ impl DryRunRequest {
     }
 }
 
-/// A launcher of sandboxed children.
+/// A launcher of sandboxed child processes.
 #[derive(Debug, Clone)]
 pub struct Sandbox(Launcher);
 

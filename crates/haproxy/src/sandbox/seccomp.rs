@@ -94,9 +94,10 @@ fn build_filters(serves_clients: bool) -> Result<[BpfProgram; 2], BackendError> 
         .collect();
     // `clone` creates both threads and processes. Only threads are allowed.
     let thread_flag = flag_bits(libc::CLONE_THREAD);
-    let not_a_thread = masked_rule(0, thread_flag, 0)?;
+    let clone_flags_index = 0;
+    let not_a_thread = masked_rule(clone_flags_index, thread_flag, 0)?;
     forbidden.insert(libc::SYS_clone, vec![not_a_thread]);
-    // A process may signal itself, as it does when it aborts.
+    // A process may signal itself, as it does when it aborts. Argument 0 of `tgkill` is the target PID.
     let own_pid = u64::from(std::process::id());
     let other_process =
         SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Ne, own_pid)?;
@@ -141,7 +142,7 @@ fn flag_bits(flag: i32) -> u64 {
     u64::from(flag.unsigned_abs())
 }
 
-/// Builds a rule that matches if `argument & mask == value`.
+/// Builds a rule that matches if the system call's argument at index `argument`, masked with `mask`, equals `value`.
 fn masked_rule(argument: u8, mask: u64, value: u64) -> Result<SeccompRule, BackendError> {
     let operator = SeccompCmpOp::MaskedEq(mask);
     let condition = SeccompCondition::new(argument, SeccompCmpArgLen::Dword, operator, value)?;

@@ -117,14 +117,14 @@ fn unrecorded_process_is_soft_stopped() {
             .stderr(Stdio::null())
             .status();
         assert!(status.unwrap().success());
-        let proxy = home.open().await;
+
+        let mut proxy = home.open().await;
         assert_eq!(proxy.applied_revision(), Some(revision(1)));
         assert_eq!(
             home.config(),
             original,
             "the file matches the running process"
         );
-        let mut proxy = proxy;
         wait_for_old_processes(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
         assert_eq!(served_by(web(), "x", "/").await, "a");
@@ -186,7 +186,8 @@ fn foreign_process_is_never_signalled() {
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
         assert!(!is_running(first.pid));
-        // Point the PID file and `applied.json` at an unrelated process.
+
+        // First point the PID file at an unrelated process.
         let mut foreign = Command::new("sleep").arg("60").spawn().unwrap();
         let foreign_started = hafleet_haproxy::ProcessId::of(foreign.id())
             .unwrap()
@@ -202,6 +203,8 @@ fn foreign_process_is_never_signalled() {
         let haproxy_started = hafleet_haproxy::ProcessId::of(pid).unwrap().started;
         proxy.stop(Duration::from_secs(2)).await;
         drop(proxy);
+
+        // Then make `applied.json`, which records the running HAProxy, name that process too.
         let forged = applied_json
             .replace(
                 &format!("\"pid\":{pid}"),

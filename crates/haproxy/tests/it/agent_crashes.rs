@@ -24,6 +24,8 @@ const APP_PORT_VAR: &str = "HAFLEET_TEST_APPLICATION";
 /// which 150 ms is the settle time (`Settings::settle`), so these times cover every step from validation to cleanup.
 const CRASH_DELAYS_MS: [u64; 9] = [5, 40, 80, 110, 150, 190, 230, 260, 290];
 
+const CLIENTS: usize = 4;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
@@ -90,7 +92,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
     drop(proxy);
     for delay_ms in CRASH_DELAYS_MS {
         let mut victim = spawn_victim(&home, strategy, app_port);
-        let traffic = Traffic::start(web(), 4);
+        let traffic = Traffic::start(web(), CLIENTS);
         let started_marker = home.path().join("started");
         wait_until("the reload starts", async || started_marker.exists()).await;
         tokio::time::sleep(Duration::from_millis(delay_ms)).await;
@@ -100,6 +102,7 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
             kill(victim.id(), Signal::KILL);
         }
         victim.wait().unwrap();
+
         let mut proxy = Proxy::open(settings(home.path(), strategy)).await.unwrap();
         assert_eq!(
             hafleet_rules(),
@@ -111,8 +114,11 @@ async fn crash_at_every_step(strategy: &str, signal: Signal) {
         // If the next agent stops an extra process left by the crash, that process's accept queue is lost, unless the
         // sockets are shared or the kernel migrates them. Each client loses at most one connection.
         let is_lossless = ["pass-fds", "migrate"].contains(&strategy);
-        let allowed = if is_lossless { 0 } else { 4 };
-        assert!(failures.len() <= allowed, "crash at {delay_ms} ms: {failures:?}");
+        let max_failures = if is_lossless { 0 } else { CLIENTS };
+        assert!(
+            failures.len() <= max_failures,
+            "crash at {delay_ms} ms: {failures:?}"
+        );
         wait_until("one process is left", async || {
             let status = proxy.observe().await;
             status.pid.is_some() && status.old_processes == 0 && count_haproxy_processes() == 1

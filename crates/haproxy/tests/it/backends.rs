@@ -35,6 +35,7 @@ fn spec(services: &[(&str, &str, SocketAddr)]) -> String {
     )
 }
 
+/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -130,8 +131,9 @@ fn deleted_backend_is_restored_after_agent_restart() {
         let mut proxy = home.open().await;
         let unchanged = apply(&mut proxy, &both, 2).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
-        let commands = "unpublish backend new;set server new/one state maint;del server new/one;del backend new";
-        for command in commands.split(';') {
+
+        let delete_backend = "unpublish backend new;set server new/one state maint;del server new/one;del backend new";
+        for command in delete_backend.split(';') {
             let arguments: Vec<_> = command.split(' ').collect();
             let command = Command::new(&arguments).unwrap();
             socket(&home, 1).query(&command).await.unwrap();
@@ -156,17 +158,27 @@ fn hostname_server_is_added_at_runtime_and_survives_reload() {
         };
         let hostname_server = format!("{{name: a, address: localhost, port: {port}, weight: 7}}");
         apply(&mut proxy, &spec_with("", 9), 1).await;
-        for (client_timeout_secs, change) in [
+        for (client_timeout_secs, expected_method) in [
             (9, ApplyMethod::Runtime),
             (9, ApplyMethod::Nothing),
             (8, ApplyMethod::Reload),
         ] {
-            let applied = apply(&mut proxy, &spec_with(&hostname_server, client_timeout_secs), 2).await;
-            assert_eq!(applied.change, change, "{applied:?}");
+            let applied = apply(
+                &mut proxy,
+                &spec_with(&hostname_server, client_timeout_secs),
+                2,
+            )
+            .await;
+            assert_eq!(applied.change, expected_method, "{applied:?}");
             assert_eq!(served_by(web(), "x", "/").await, "a");
         }
         let unresolvable_server = "{name: b, address: none.invalid, port: 80}";
-        let applied = apply(&mut proxy, &spec_with(&format!("{hostname_server}, {unresolvable_server}"), 8), 3).await;
+        let applied = apply(
+            &mut proxy,
+            &spec_with(&format!("{hostname_server}, {unresolvable_server}"), 8),
+            3,
+        )
+        .await;
         assert_eq!(
             applied.change,
             ApplyMethod::Reload,

@@ -15,6 +15,8 @@ use crate::harness::{Home, apply, is_running, kill, sandboxed, wait_until};
 use crate::web::spawn_app;
 
 const BLOCKED_CLIENT: &str = "127.0.0.5";
+const OTHER_CLIENT: &str = "127.0.0.6";
+const NO_RESPONSE: u16 = 0;
 
 /// Builds a spec with an HTTP and a TCP frontend. With `zero-warning`, any warning is an error.
 fn spec(server: SocketAddr, timeout: &str) -> String {
@@ -32,10 +34,10 @@ frontends:
   mode: tcp
   binds: [{{port: 8081}}]
   raw: ['tcp-request connection accept if {{ src 127.0.0.9 }}', 'tcp-request content accept']
-  default_backend: passed
+  default_backend: tcp-app
 backends:
 - {{name: app, servers: [{{name: a, address: 127.0.0.1, port: {port}}}]}}
-- {{name: passed, mode: tcp, servers: [{{name: a, address: 127.0.0.1, port: {port}}}]}}
+- {{name: tcp-app, mode: tcp, servers: [{{name: a, address: 127.0.0.1, port: {port}}}]}}
 - {{name: other, raw: ['stick-table type ip size 1k expire 1m store conn_cnt']}}
 "
     )
@@ -53,7 +55,7 @@ async fn connect_from(client: &str, port: u16) -> TcpStream {
     socket.connect(to).await.unwrap()
 }
 
-/// Sends a request on `stream` and returns the status, or 0 if there is no response.
+/// Sends a request on `stream` and returns the status, or [`NO_RESPONSE`].
 async fn request_status(stream: &mut TcpStream) -> u16 {
     let written = stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
     let mut response = vec![0; 4096];
@@ -61,7 +63,7 @@ async fn request_status(stream: &mut TcpStream) -> u16 {
     let read = written.and(read).unwrap_or_default();
     let head = String::from_utf8_lossy(&response[..read]).into_owned();
     let status = head.split(' ').nth(1);
-    status.map_or(0, |status| status.parse().unwrap())
+    status.map_or(NO_RESPONSE, |status| status.parse().unwrap())
 }
 
 async fn status_from(client: &str, port: u16) -> u16 {
@@ -82,27 +84,27 @@ fn block_applies_immediately_and_survives_reload_and_restart() {
         assert_eq!(
             request_status(&mut keep_alive).await,
             403,
-            "on an open connection"
+            "the block also applies to an open connection"
         );
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         assert_eq!(
             status_from(BLOCKED_CLIENT, 8081).await,
-            0,
+            NO_RESPONSE,
             "the TCP connection is closed"
         );
-        assert_eq!(status_from("127.0.0.6", 8080).await, 200);
-        assert_eq!(status_from("127.0.0.6", 8081).await, 200);
-        let count = async || {
+        assert_eq!(status_from(OTHER_CLIENT, 8080).await, 200);
+        assert_eq!(status_from(OTHER_CLIENT, 8081).await, 200);
+        let rejection_count = async || {
             let (rejections, _) = blocker.counts().await;
             rejections.get(&BLOCKED_CLIENT.parse().unwrap()).copied()
         };
-        assert_eq!(count().await, Some(3));
+        assert_eq!(rejection_count().await, Some(3));
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
 
         let reloaded = apply(&mut proxy, &spec(server, "6s"), 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload, "{reloaded:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
-        assert_eq!(count().await, Some(5));
+        assert_eq!(rejection_count().await, Some(5));
         // An HAProxy started manually from the file also blocks the client.
         kill(reloaded.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(reloaded.pid)).await;
@@ -127,6 +129,7 @@ fn unblocking_works_and_haproxy_cfg_needs_block_rule() {
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
         blocker.block(&BTreeSet::new()).await.unwrap();
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 200);
+
         let haproxy_cfg_spec = |rule: &str| {
             format!(
                 "version: 1\nhaproxy_cfg: |\n  defaults\n    mode http\n    timeout client 5s\n    timeout server 5s\n    timeout connect 5s\n  \
@@ -169,7 +172,9 @@ fn updated_deny_file_needs_no_reload() {
         let many_addresses: String = (0..100_000_u32)
             .map(|number| format!("{}\n", std::net::Ipv4Addr::from(0xc000_0000 + number)))
             .collect();
-        write_list(&format!("# from a feed\n{many_addresses}{BLOCKED_CLIENT}\n"));
+        write_list(&format!(
+            "# from a feed\n{many_addresses}{BLOCKED_CLIENT}\n"
+        ));
         let applied = apply(&mut proxy, &spec, 1).await;
         assert_eq!(
             (applied.change, applied.pid),
@@ -177,10 +182,10 @@ fn updated_deny_file_needs_no_reload() {
             "{applied:?}"
         );
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);
-        assert_eq!(status_from("127.0.0.6", 8080).await, 200);
+        assert_eq!(status_from(OTHER_CLIENT, 8080).await, 200);
         let again = apply(&mut proxy, &spec, 1).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
-        write_list("nowhere\n");
+        write_list("not-an-address\n");
         let rejected = apply(&mut proxy, &spec, 1).await;
         assert_eq!(rejected.change, ApplyMethod::Nothing, "{rejected:?}");
         assert_eq!(status_from(BLOCKED_CLIENT, 8080).await, 403);

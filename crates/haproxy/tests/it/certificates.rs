@@ -22,7 +22,7 @@ fn certificate(home: &Home, name: &str, subject: &str) -> FleetCertificate {
         .distinguished_name
         .push(rcgen::DnType::CommonName, subject);
     let generated = params.self_signed(&key).unwrap();
-    let file = home.path().join("made.pem");
+    let file = home.path().join("generated.pem");
     std::fs::write(&file, generated.pem()).unwrap();
     let output = Command::new("openssl")
         .args(["x509", "-noout", "-fingerprint", "-sha1", "-in"])
@@ -108,7 +108,10 @@ fn a_certificate_is_replaced_in_the_running_process() {
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let path = home.path().join("certificates/www.pem");
         let path = path.display().to_string();
-        socket.replace_certificate(&path, &original.pem).await.unwrap();
+        socket
+            .replace_certificate(&path, &original.pem)
+            .await
+            .unwrap();
         assert_eq!(served_cn(8443).await, "one.example.com");
         let repaired = apply(&mut proxy, &spec_text, 1).await;
         assert_eq!(
@@ -150,7 +153,7 @@ fn bind_certificates_change_at_runtime_where_supported() {
         apply(&mut proxy, &spec("a", "", app), 1).await;
         // Each case lists the bind's certificates, the expected apply method, and the names served for b.test and
         // c.test. The first certificate is the default. Changing the default or reordering the others needs a reload.
-        for (list, change, expected) in [
+        for (list, expected_method, expected) in [
             ("a, b", runtime_if_supported, ["b.test", "a.test"]),
             ("a, c", runtime_if_supported, ["a.test", "c.test"]),
             ("a, c, b", runtime_if_supported, ["b.test", "c.test"]),
@@ -160,7 +163,7 @@ fn bind_certificates_change_at_runtime_where_supported() {
         ] {
             let text = spec(list, "", app);
             let applied = apply(&mut proxy, &text, 2).await;
-            assert_eq!(applied.change, change, "{list}: {applied:?}");
+            assert_eq!(applied.change, expected_method, "{list}: {applied:?}");
             assert_eq!(served().await, expected, "{list}");
             let again = apply(&mut proxy, &text, 2).await;
             assert_eq!(again.change, ApplyMethod::Nothing, "{list}: {again:?}");
@@ -169,7 +172,7 @@ fn bind_certificates_change_at_runtime_where_supported() {
             return;
         }
 
-        // Remove a certificate manually while the agent restarts.
+        // Remove a certificate manually while no agent runs. After two reloads, the third process is active.
         drop(proxy);
         let socket = RuntimeSocket::new(home.path().join("run/haproxy-3.sock"));
         let lists = RuntimeCommand::new(&["show", "ssl", "crt-list"]).unwrap();
@@ -191,7 +194,7 @@ fn missing_crt_list_entry_does_not_block_other_binds() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let app = spawn_app("a").await;
-        // More than 16 certificates go into a crt-list.
+        // A bind with more than 16 certificates is rendered with a crt-list file.
         let names: Vec<_> = (0..17).map(|number| format!("c{number}")).collect();
         let all: Vec<_> = names
             .iter()
@@ -352,11 +355,14 @@ fn certificate_is_validated_before_it_is_stored() {
             &good[..key_offset(good)],
             &other[key_offset(other)..]
         );
-        let result = inspector.check_certificate(&Confidential::new(with_wrong_key)).await;
+        let result = inspector
+            .check_certificate(&Confidential::new(with_wrong_key))
+            .await;
         let Err(CheckError::Invalid(diagnostics)) = result else {
             panic!("{result:?}");
         };
         let message = diagnostics.to_string();
+        // The message must not mention the temporary `candidate-*` files of the validation.
         assert!(!message.contains("candidate"), "{message}");
         let remaining = std::fs::read_dir(home.path().join("certificates")).unwrap();
         assert_eq!(remaining.count(), 0);

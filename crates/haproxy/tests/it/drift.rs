@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use crate::harness::{Home, apply, is_running, kill, render_spec, revision, sandboxed, wait_until};
 use crate::web::{served_by, spawn_app};
 
+/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
 fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -37,7 +38,7 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
         let first = apply(&mut proxy, &spec(app_port), 1).await;
         let unchanged = apply(&mut proxy, &spec(app_port), 1).await;
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
-        let changes = [
+        let commands_and_drift_reports = [
             (
                 "set maxconn frontend web 5",
                 "maxconn of frontend web was changed from 100 to 5",
@@ -62,9 +63,12 @@ fn changed_limits_and_checks_are_repaired_and_reported() {
         ];
         let runtime_socket = socket(&home, 1);
         let mut expected_drift = Vec::new();
-        for (manual_command, expected) in changes {
+        for (manual_command, expected) in commands_and_drift_reports {
             let command: Vec<_> = manual_command.split(' ').collect();
-            match runtime_socket.execute(&Command::new(&command).unwrap()).await {
+            match runtime_socket
+                .execute(&Command::new(&command).unwrap())
+                .await
+            {
                 Ok(()) => expected_drift.push(expected),
                 // Some versions, including 3.4.7, reject `check-addr`.
                 Err(error) => assert!(manual_command.contains("check-addr"), "{error}"),
@@ -115,13 +119,14 @@ fn admin_states_survive_restarts_and_are_not_drift() {
             states.get(backend, server).unwrap().admin()
         };
         let first = apply(&mut proxy, &spec(app_port), 1).await;
-        let render_with_states = |proxy: &Proxy, state_of_b: AdminState, client_timeout_secs: u16| {
-            let text = spec(app_port).replace("30s", &format!("{client_timeout_secs}s"));
-            let mut desired = render_spec(proxy, &text);
-            assert!(desired.set_admin("app", "a", AdminState::Drain));
-            assert!(desired.set_admin("other", "b", state_of_b));
-            desired
-        };
+        let render_with_states =
+            |proxy: &Proxy, state_of_b: AdminState, client_timeout_secs: u16| {
+                let text = spec(app_port).replace("30s", &format!("{client_timeout_secs}s"));
+                let mut desired = render_spec(proxy, &text);
+                assert!(desired.set_admin("app", "a", AdminState::Drain));
+                assert!(desired.set_admin("other", "b", state_of_b));
+                desired
+            };
         let desired = render_with_states(&proxy, AdminState::Maint, 30);
         let applied = proxy.apply(&desired, revision(2)).await.unwrap();
         let outcome = (applied.change, applied.pid);
@@ -132,8 +137,7 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         let unchanged = proxy.apply(&desired, revision(2)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
 
-        // A reload preserves both states. A manual start preserves only `maint`, because the file cannot express
-        // `drain`.
+        // A reload preserves both states. A manual start keeps only `maint`: haproxy.cfg cannot express `drain`.
         let desired = render_with_states(&proxy, AdminState::Maint, 31);
         let applied = proxy.apply(&desired, revision(3)).await.unwrap();
         assert_eq!(applied.change, ApplyMethod::Reload);
@@ -145,10 +149,10 @@ fn admin_states_survive_restarts_and_are_not_drift() {
         start
             .args(["-D", "-f"])
             .arg(home.path().join("haproxy.cfg"));
-        start.arg("-p").arg(home.path().join("by-hand.pid"));
+        start.arg("-p").arg(home.path().join("manual.pid"));
         assert!(start.status().unwrap().success());
         assert_eq!(admin_state(2, "other", "b").await, AdminState::Maint);
-        let manual_pid = std::fs::read_to_string(home.path().join("by-hand.pid")).unwrap();
+        let manual_pid = std::fs::read_to_string(home.path().join("manual.pid")).unwrap();
         let manual_pid: u32 = manual_pid.trim().parse().unwrap();
         kill(manual_pid, Signal::KILL);
         wait_until("the manually started HAProxy exits", async || {

@@ -14,6 +14,8 @@ use crate::web::{Traffic, served_by, spawn_app};
 
 const VICTIM_DIR_VAR: &str = "HAFLEET_TEST_VICTIM";
 
+const UNUSED_PORT: u16 = 9;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
@@ -72,7 +74,8 @@ fn drop_syn_loses_no_connections() {
             applied.handover.as_ref().unwrap().starts_with("drop-syn: "),
             "{applied:?}"
         );
-        assert!(!applied.handover.unwrap().contains("but"));
+        let reports_problem = applied.handover.unwrap().contains("but");
+        assert!(!reports_problem);
         traffic.wait_for_responses(100).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(
@@ -80,7 +83,8 @@ fn drop_syn_loses_no_connections() {
             "",
             "the rules are removed after the reload"
         );
-        assert!(!home.path().join("drop-syn").exists());
+        let rules_marker = home.path().join("drop-syn");
+        assert!(!rules_marker.exists());
         proxy.stop(Duration::from_secs(2)).await;
     });
 }
@@ -90,6 +94,7 @@ fn drop_syn_loses_no_connections() {
 fn settle_time_longer_than_window_is_rejected() {
     sandboxed_as_root(async || {
         let home = Home::new();
+        // The settle time (`Settings::settle`) must end before the armed rules expire after 2 s.
         let error = Proxy::open(with_drop_syn(home.settings(), Duration::from_secs(2)))
             .await
             .unwrap_err();
@@ -157,8 +162,8 @@ fn victim_agent() {
         let mut proxy = Proxy::open(with_drop_syn(settings, Duration::from_millis(1500)))
             .await
             .unwrap();
-        apply(&mut proxy, &spec(9, 100), 1).await;
-        apply(&mut proxy, &spec(9, 101), 2).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 100), 1).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 101), 2).await;
         std::future::pending::<()>().await;
     });
 }

@@ -4,9 +4,8 @@
 //! requests. It ignores:
 //!
 //! - server IDs and order, which reflect the order of insertion;
-//! - the initial weight (`srv_iweight`), which commands do not change and which is replaced when state is carried over
-//!   a reload;
-//! - the `slim` of backends, which scales limits that have a `minconn` and which HAProxy computes only at startup;
+//! - the initial weight (`srv_iweight`), which commands do not change and which a reload overwrites;
+//! - the session limit (`slim`) of backends, which scales `minconn` limits and which HAProxy computes only at startup;
 //! - counters and times.
 //!
 //! A disabled health check equals an absent one. Checked servers are compared after their checks have settled. The
@@ -27,7 +26,7 @@ use proptest::test_runner::TestRunner;
 use crate::harness::{Home, render_spec, revision, sandboxed, wait_until};
 use crate::web::served_by;
 
-/// As many cases as run in a few seconds.
+/// The number of generated cases, chosen so that the test takes a few seconds.
 const CASES: u64 = 16;
 
 const BACKENDS: [&str; 3] = ["b0", "b1", "b2"];
@@ -38,9 +37,9 @@ const LIVE_SERVER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST),
 /// The ways in which the generated configurations may differ.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Variation {
-    /// Only in what Runtime API commands can change.
+    /// They differ only in what Runtime API commands can change.
     Runtime,
-    /// Also in which backends exist.
+    /// They also differ in which backends exist.
     Backends,
     Unrestricted,
 }
@@ -62,7 +61,7 @@ fn any_server(variation: Variation) -> impl Strategy<Value = String> {
 }
 
 fn any_backend(variation: Variation) -> impl Strategy<Value = String> {
-    let kinds = match variation {
+    let balancing_options = match variation {
         Variation::Runtime => vec!["balance: roundrobin"],
         Variation::Backends => vec![
             "balance: roundrobin",
@@ -75,7 +74,7 @@ fn any_backend(variation: Variation) -> impl Strategy<Value = String> {
             "balance: roundrobin, cookie: {name: S}",
         ],
     };
-    let kind = prop::sample::select(kinds);
+    let balancing = prop::sample::select(balancing_options);
     let check = "health_check: {type: tcp, interval: 20ms, fall: 2}, ";
     let checks = match variation {
         Variation::Backends => vec![check],
@@ -83,12 +82,12 @@ fn any_backend(variation: Variation) -> impl Strategy<Value = String> {
     };
     let check = prop::sample::select(checks);
     let servers = prop::collection::btree_map("[a-d]", any_server(variation), 0..4);
-    (kind, check, servers).prop_map(|(kind, check, servers)| {
+    (balancing, check, servers).prop_map(|(balancing, check, servers)| {
         let servers: Vec<_> = servers
             .iter()
-            .map(|(name, rest)| format!("{{name: {name}, {rest}}}"))
+            .map(|(name, fields)| format!("{{name: {name}, {fields}}}"))
             .collect();
-        format!("{kind}, {check}servers: [{}]", servers.join(", "))
+        format!("{balancing}, {check}servers: [{}]", servers.join(", "))
     })
 }
 
@@ -117,38 +116,38 @@ fn any_route() -> impl Strategy<Value = String> {
 fn any_spec(variation: Variation) -> impl Strategy<Value = String> {
     let backends = prop::collection::vec(any_backend(variation), 3);
     let routes = prop::collection::vec(any_route(), 1..5);
-    let services = match variation {
+    let extra_count = match variation {
         Variation::Backends => 2..4_usize,
         Variation::Runtime | Variation::Unrestricted => 0..1,
     };
-    let services = prop::collection::btree_map("c[0-4]", any_backend(variation), services);
-    (backends, routes, services).prop_map(move |(backends, mut routes, services)| {
-        let names = services.keys();
+    let extra_backends = prop::collection::btree_map("c[0-4]", any_backend(variation), extra_count);
+    (backends, routes, extra_backends).prop_map(move |(backends, mut routes, extra_backends)| {
+        let names = extra_backends.keys();
         routes.extend(names.map(|name| format!("{{host: {name}.com, backend: {name}}}")));
         let mut text = format!(
             "version: 1\nglobal: {{maxconn: 1000}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: b0, routes: [{}]}}\nbackends:\n",
             routes.join(", ")
         );
-        for (name, rest) in BACKENDS.iter().zip(backends) {
-            let rest = match variation {
+        for (name, fields) in BACKENDS.iter().zip(backends) {
+            let fields = match variation {
                 Variation::Backends => "servers: []".to_owned(),
-                Variation::Runtime | Variation::Unrestricted => rest,
+                Variation::Runtime | Variation::Unrestricted => fields,
             };
             let return_rule = format!("http-request return status 200 content-type text/plain string {name}");
-            text.push_str(&format!("- {{name: {name}, raw: ['{return_rule}'], {rest}}}\n"));
+            text.push_str(&format!("- {{name: {name}, raw: ['{return_rule}'], {fields}}}\n"));
         }
         if variation == Variation::Backends {
             // These provide the backend templates from which other backends can be created.
             text.push_str("- {name: k0}\n- {name: k1, cookie: {name: S}}\n");
         }
-        for (name, rest) in services {
-            text.push_str(&format!("- {{name: {name}, {rest}}}\n"));
+        for (name, fields) in extra_backends {
+            text.push_str(&format!("- {{name: {name}, {fields}}}\n"));
         }
         text
     })
 }
 
-/// Generates admin states for servers, which need not exist.
+/// Generates (backend, server, admin state) overrides. The servers need not exist.
 fn any_admin() -> impl Strategy<Value = Vec<(&'static str, String, AdminState)>> {
     let state = prop::sample::select(vec![AdminState::Maint, AdminState::Drain]);
     let backend = prop::sample::select(BACKENDS.to_vec());
@@ -177,19 +176,19 @@ impl DesiredState {
     }
 }
 
-/// Collects the state that must be equal.
+/// Collects the state that the test compares, from the newest HAProxy process in `home`.
 async fn snapshot(home: &Home) -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
     let sockets = std::fs::read_dir(home.path().join("run"))
         .unwrap()
         .flatten();
-    let path = sockets.map(|entry| entry.path()).max_by_key(|path| {
+    let newest_socket = sockets.map(|entry| entry.path()).max_by_key(|path| {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
         name.trim_start_matches("haproxy-")
             .parse::<u64>()
             .unwrap_or(0)
     });
-    let socket = RuntimeSocket::new(path.unwrap());
+    let socket = RuntimeSocket::new(newest_socket.unwrap());
     wait_until("the health checks settle", async || {
         checks_have_settled(&socket).await
     })
@@ -269,10 +268,10 @@ fn runtime_changes_equal_fresh_start() {
                 _ => Variation::Runtime,
             };
             let mut generate = || DesiredState::generate(&mut runner, variation);
-            let (before, between, after) = (generate(), generate(), generate());
-            before.apply(&mut proxy, 3 * case + 1).await;
-            between.apply(&mut proxy, 3 * case + 2).await;
-            let applied = after.apply(&mut proxy, 3 * case + 3).await;
+            let (first, second, last) = (generate(), generate(), generate());
+            first.apply(&mut proxy, 3 * case + 1).await;
+            second.apply(&mut proxy, 3 * case + 2).await;
+            let applied = last.apply(&mut proxy, 3 * case + 3).await;
             let is_runtime_change = applied.change == ApplyMethod::Runtime;
             runtime_changes += u32::from(is_runtime_change);
             backend_changes += u32::from(is_runtime_change && variation == Variation::Backends);
@@ -280,11 +279,11 @@ fn runtime_changes_equal_fresh_start() {
             stop(proxy).await;
             let fresh_home = Home::new();
             let mut fresh = fresh_home.open().await;
-            after.apply(&mut fresh, 1).await;
+            last.apply(&mut fresh, 1).await;
             assert_eq!(
                 after_changes,
                 snapshot(&fresh_home).await,
-                "{before:#?}\n{between:#?}\n{after:#?}"
+                "{first:#?}\n{second:#?}\n{last:#?}"
             );
             stop(fresh).await;
             proxy = home.open().await;

@@ -59,6 +59,7 @@ impl HttpServers {
             );
         }
         if !text.contains("frontend") {
+            // HAProxy does not start without a listener.
             text += "frontend none\n bind 127.0.0.1:1\n";
         }
         let file = home.path().join("servers.cfg");
@@ -265,13 +266,13 @@ fn every_example_applies_and_serves_requests() {
             }
             home.write_certificate("any.pem", "any");
             let _servers = HttpServers::start(&home, &spec);
-            // Start the servers before the first health check. Those of `postgres` share a port with HAProxy and start
-            // later.
+            // Start the servers before the first health check. Those of `postgres` share HAProxy's port, so they wait.
             if name != "postgres" {
                 start_tcp_servers(&spec);
             }
             apply(&mut proxy, example.spec, sequence).await;
             start_tcp_servers(&spec);
+
             let certs = home.path().join("certs").display().to_string();
             let mut observed = Vec::new();
             for (arguments, expected) in test_requests(name) {
@@ -292,6 +293,8 @@ fn every_example_applies_and_serves_requests() {
                 );
                 observed.push(ObservedRequest::from_curl(&arguments, response));
             }
+
+            // Each case is a client address, a port, and a fragment of the data that the client must receive.
             let tcp_cases: &[(&str, u16, &str)] = match name {
                 "postgres" => &[("10.1.1.1", 5432, "select"), ("10.1.1.1", 5433, "select")],
                 "mail" => &[
@@ -309,14 +312,16 @@ fn every_example_applies_and_serves_requests() {
                 .await;
             }
             if name == "postgres" {
-                assert_eq!(tcp_exchange("203.0.113.5", 5432, b"select").await, None);
-                observed.push(ObservedRequest::from_tcp("203.0.113.5", 5432, None));
+                let denied_client = "203.0.113.5";
+                assert_eq!(tcp_exchange(denied_client, 5432, b"select").await, None);
+                observed.push(ObservedRequest::from_tcp(denied_client, 5432, None));
             }
             observed.extend(tcp_cases.iter().map(|(from, port, _)| {
                 let mut frontends = spec.frontends.iter();
                 let frontend = frontends.find(|frontend| frontend.binds[0].port == *port);
                 ObservedRequest::from_tcp(from, *port, frontend.unwrap().default_backend.clone())
             }));
+
             // A dry run of the same requests must predict the results that were observed.
             let tests: Vec<_> = observed
                 .iter()

@@ -13,6 +13,8 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
+const CLIENTS: usize = 4;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
@@ -39,7 +41,7 @@ fn port_conflict_omits_only_that_bind() {
         let home = Home::new();
         let (mut proxy, app, _) = start_serving(home.settings()).await;
         let port_holder = TcpListener::bind("0.0.0.0:8081").unwrap();
-        let traffic = Traffic::start(web(), 4);
+        let traffic = Traffic::start(web(), CLIENTS);
         traffic.wait_for_responses(50).await;
 
         let desired = render_spec(&proxy, &spec(app, ", {port: 8081, address: node}"));
@@ -95,7 +97,11 @@ fn failed_bind_reports_haproxy_message() {
         let home = Home::new();
         let (mut proxy, app, first) = start_serving(home.settings()).await;
         let before = home.config();
-        let error = apply_err(&mut proxy, &spec(app, ", {port: 8085, address: 192.0.2.77}")).await;
+        let error = apply_err(
+            &mut proxy,
+            &spec(app, ", {port: 8085, address: 192.0.2.77}"),
+        )
+        .await;
         let message = error.to_string();
         assert!(
             message.contains("frontends[0].binds[1]") && message.contains("192.0.2.77:8085"),
@@ -116,12 +122,12 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
         settings.verify_timeout = Duration::from_millis(200);
         let (mut proxy, app, first) = start_serving(settings).await;
         let before = home.config();
-        let traffic = Traffic::start(web(), 4);
+        let traffic = Traffic::start(web(), CLIENTS);
         traffic.wait_for_responses(50).await;
         // A Lua task that blocks the only thread hangs HAProxy only after it has passed validation and started.
         let script = home.path().join("busy.lua");
-        let busy = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
-        let lua = format!("core.register_task(function() {busy} end)");
+        let endless_match = "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40))";
+        let lua = format!("core.register_task(function() {endless_match} end)");
         std::fs::write(&script, lua).unwrap();
         let load = format!("lua-load {}", script.display());
         let global = format!("global: {{threads: 1, raw: ['{load}']}}\n");
@@ -131,7 +137,7 @@ fn hung_new_process_is_killed_and_old_one_keeps_serving() {
         traffic.wait_for_responses(50).await;
         // Connections that the new process accepted before it hung are lost, at most one per client.
         let lost = traffic.stop().await;
-        assert!(lost.len() <= 4, "{lost:?}");
+        assert!(lost.len() <= CLIENTS, "{lost:?}");
         wait_for_old_processes(&mut proxy).await;
         assert_eq!(proxy.observe().await.pid, Some(first.pid));
     });
@@ -142,7 +148,7 @@ fn cancelled_apply_is_repaired_by_the_next() {
     sandboxed(async || {
         let home = Home::new();
         let (mut proxy, app, _) = start_serving(home.settings()).await;
-        let traffic = Traffic::start(web(), 4);
+        let traffic = Traffic::start(web(), CLIENTS);
         for step in 1..12_u16 {
             let desired = render_spec(&proxy, &spec(app, &format!(", {{port: {}}}", 9000 + step)));
             let cancel_after = Duration::from_millis(10 * u64::from(step));
@@ -244,14 +250,13 @@ fn full_disk_does_not_affect_traffic() {
         let (mut proxy, app, first) = start_serving(settings_in(&dir)).await;
         let config = dir.join("haproxy.cfg");
         let before = std::fs::read_to_string(&config).unwrap();
-        let traffic = Traffic::start(web(), 4);
-        // Fill the disk to the last byte.
-        let filled = std::process::Command::new("sh")
+        let traffic = Traffic::start(web(), CLIENTS);
+        let disk_filled = std::process::Command::new("sh")
             .args(["-c", "cat /dev/zero > full; true"])
             .current_dir(&dir)
             .stderr(std::process::Stdio::null())
             .status();
-        assert!(filled.unwrap().success());
+        assert!(disk_filled.unwrap().success());
         let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         let is_expected_error = matches!(error, ApplyError::Files(_) | ApplyError::Tool(_));
@@ -304,8 +309,8 @@ fn replaced_binary_is_used_or_rejected() {
             std::fs::set_permissions(&next, std::fs::Permissions::from_mode(0o755)).unwrap();
             std::fs::rename(&next, &program).unwrap();
         };
-        let real = "exec haproxy \"$@\"";
-        install_script(real);
+        let passthrough = "exec haproxy \"$@\"";
+        install_script(passthrough);
         let mut settings = home.settings();
         settings.binary = Some(program.clone());
         let (mut proxy, app, first) = start_serving(settings).await;
@@ -313,7 +318,8 @@ fn replaced_binary_is_used_or_rejected() {
         let config = home.path().join("haproxy.cfg");
         let desired = render_spec(&proxy, &spec(app, ", {port: 8081}"));
 
-        install_script("echo 'HA-Proxy version 1.8.0 2017/11/26'");
+        let too_old = "echo 'HA-Proxy version 1.8.0 2017/11/26'";
+        install_script(too_old);
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
         assert!(matches!(error, ApplyError::Binary(_)), "{error}");
         assert_unchanged(&mut proxy, &config, &before, first.pid).await;

@@ -20,14 +20,16 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
+const HOSTS_MAP_LINE: &str = "http-request return status 200 content-type text/plain lf-string %[req.hdr(host),map(hosts.map,none)] if { path /map }";
+
 /// Frontend lines that refer to each kind of file, with and without quotes.
-const LINES: [&str; 10] = [
+const FRONTEND_LINES: [&str; 10] = [
     "errorfile 503 503.http",
     "http-request deny deny_status 403 if { path -m beg -f 'paths.lst' }",
     "http-request set-map(seen.map) /kept yes if { path /set }",
     "http-request return status 200 content-type text/plain file \"page.txt\" if { path /page }",
     "http-request return status 200 content-type text/plain lf-string %[lua.say] if { path /lua }",
-    "http-request return status 200 content-type text/plain lf-string %[req.hdr(host),map(hosts.map,none)] if { path /map }",
+    HOSTS_MAP_LINE,
     "http-request return status 200 content-type text/plain lf-string \"%[req.hdr(host),map_end('ends.map',none)]\" if { path /end }",
     "http-request return status 200 content-type text/plain string seen if { path,map_str(seen.map) -m found }",
     "acl is_known req.hdr(host) -i -M -f hosts.map",
@@ -36,7 +38,7 @@ const LINES: [&str; 10] = [
 
 fn files() -> Value {
     json!({
-        "hosts.map": "# who\na.example  one; or \\two\n\nb.example three\n",
+        "hosts.map": "# a comment\na.example  one; or \\two\n\nb.example three\n",
         "ends.map": ".b.net first\n.net second\n",
         "seen.map": "/seen yes\n",
         "paths.lst": "/secret path\n/hidden\n",
@@ -47,13 +49,13 @@ fn files() -> Value {
     })
 }
 
-/// Builds a structured spec with `files` and with [`LINES`] in its frontend.
+/// Builds a structured spec with `files` and with [`FRONTEND_LINES`] in its frontend.
 fn structured_spec(files: &Value) -> String {
     let spec = json!({
         "version": 1,
         "files": files,
         "global": {"raw": ["lua-load say.lua"], "hard_stop_after": "1h"},
-        "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": LINES}],
+        "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": FRONTEND_LINES}],
         "backends": [{"name": "app"}],
     });
     spec.to_string()
@@ -64,12 +66,12 @@ fn verbatim_spec(field: &str, files: &Value) -> String {
     let text = format!(
         "global\n  lua-load say.lua\n  hard-stop-after 1h\ndefaults\n  mode http\n  timeout client 9s\n  timeout server 9s\n  \
          timeout connect 9s\nfrontend web\n  bind :8080\n  default_backend app\n  {}\nbackend app\n",
-        LINES.join("\n  ")
+        FRONTEND_LINES.join("\n  ")
     );
     json!({"version": 1, "files": files, field: text}).to_string()
 }
 
-/// Sends requests that exercise each of the [`files`], and returns the responses.
+/// Sends requests that exercise each of the [`files`]. Returns the responses in the order of [`EXPECTED_RESPONSES`].
 async fn collect_responses() -> Vec<String> {
     let requests = [
         ("a.example", "/map"),
@@ -114,14 +116,18 @@ fn spec_files_resolve_in_fields_haproxy_cfg_and_templates() {
             verbatim_spec("template", &files()),
         ] {
             let home = Home::new();
-            let dir = home.path().join("a b (c)");
-            let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
+            let dir_with_special_chars = home.path().join("a b (c)");
+            let mut proxy = Proxy::open(settings_in(&dir_with_special_chars))
+                .await
+                .unwrap();
             proxy.check(&render_spec(&proxy, &spec)).await.unwrap();
             apply(&mut proxy, &spec, 1).await;
             assert_eq!(collect_responses().await, EXPECTED_RESPONSES, "{spec}");
             // A restarted agent finds the files unchanged.
             drop(proxy);
-            let mut proxy = Proxy::open(settings_in(&dir)).await.unwrap();
+            let mut proxy = Proxy::open(settings_in(&dir_with_special_chars))
+                .await
+                .unwrap();
             assert_eq!(
                 apply(&mut proxy, &spec, 1).await.change,
                 ApplyMethod::Nothing
@@ -139,10 +145,10 @@ fn file_fields_accept_spec_files() {
         let app = spawn_app("x").await;
         let spec = json!({
             "version": 1,
-            "files": {"ca.pem": ca, "mine.lst": "127.0.0.1\n", "others.lst": "192.0.2.0/24\n", "certificates.txt": format!("{}/certs/a.pem\n", home.path().display())},
+            "files": {"ca.pem": ca, "local.lst": "127.0.0.1\n", "remote.lst": "192.0.2.0/24\n", "certificates.txt": format!("{}/certs/a.pem\n", home.path().display())},
             "frontends": [
                 {"name": "web", "binds": [{"port": 8080}], "default_backend": "app",
-                 "access": [{"deny_file": "mine.lst", "path_prefix": "/a"}, {"allow_file": "others.lst", "path_prefix": "/b"}]},
+                 "access": [{"deny_file": "local.lst", "path_prefix": "/a"}, {"allow_file": "remote.lst", "path_prefix": "/b"}]},
                 {"name": "tls", "binds": [{"port": 8443, "tls": {"certificates": ["a.pem"], "client_ca": "ca.pem", "client_verify": "required"}}], "default_backend": "app"},
                 {"name": "list", "binds": [{"port": 9}], "raw": ["bind :8444 ssl crt-list certificates.txt"], "default_backend": "app"},
             ],
@@ -168,8 +174,8 @@ async fn request_on(stream: &mut TcpStream, host: &str, path: &str) -> String {
         assert!(length > 0, "the connection was closed: {response:?}");
         response.push_str(std::str::from_utf8(&chunk[..length]).unwrap());
         let complete = response.split_once("\r\n\r\n").filter(|(head, body)| {
-            let length = format!("content-length: {}", body.len());
-            head.to_ascii_lowercase().lines().any(|line| line == length)
+            let header = format!("content-length: {}", body.len());
+            head.to_ascii_lowercase().lines().any(|line| line == header)
         });
         if let Some((_, body)) = complete {
             return body.to_owned();
@@ -200,6 +206,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             request_on(&mut connection, "c.example", "/map").await,
             "none"
         );
+        // This makes HAProxy add `/kept` to `seen.map`. That entry must survive updates of the file.
         request_on(&mut connection, "x", "/set").await;
         // Each case is a file, its new content, a request path and the expected response. The cases add, change and
         // remove entries, and insert entries before others.
@@ -239,6 +246,7 @@ fn file_changes_lose_no_requests_and_maps_need_no_reload() {
             keep_alive.wait_for_responses(5).await;
         }
         drop(connection);
+
         let reload_cases = [
             ("page.txt", "another", "/page", "another"),
             ("words.lua", "return {hello = 'bye'}", "/lua", "bye"),
@@ -275,6 +283,7 @@ fn errors_in_spec_files_report_file_and_line() {
             }
         };
         let line = "http-request deny if { src -f a.lst }";
+        // Each case is a file, its invalid content, the frontend's first line, and the start of the expected message.
         let cases = [
             ("a.lst", "192.0.2.1\n\nnowhere\n", line, "line 3: 'nowhere'"),
             (
@@ -334,7 +343,7 @@ fn one_entry_in_large_map_changes_at_runtime() {
         }
         let spec = |hosts: &str| {
             json!({"version": 1, "files": {"hosts.map": hosts},
-            "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": [LINES[5]]}], "backends": [{"name": "app"}]}).to_string()
+            "frontends": [{"name": "web", "binds": [{"port": 8080}], "default_backend": "app", "raw": [HOSTS_MAP_LINE]}], "backends": [{"name": "app"}]}).to_string()
         };
         let first = apply(&mut proxy, &spec(&text), 1).await;
         let variants = [
@@ -346,17 +355,12 @@ fn one_entry_in_large_map_changes_at_runtime() {
                 1,
             ),
         ];
-        for (sequence, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate()
-        {
+        for (index, (text, expected)) in variants.iter().zip(["one", "two", "three"]).enumerate() {
             let desired = spec(text);
             let desired = render_spec(&proxy, &desired);
             let start = Instant::now();
             let plan = proxy.plan_fast(&desired).await.unwrap();
-            let applied = proxy.execute(
-                plan,
-                &desired,
-                crate::harness::revision(sequence as u64 + 2),
-            );
+            let applied = proxy.execute(plan, &desired, crate::harness::revision(index as u64 + 2));
             let applied = applied.await.unwrap();
             eprintln!("{expected}: {:?} {:?}", start.elapsed(), proxy.take_steps());
             assert_eq!(

@@ -16,14 +16,14 @@ pub(crate) fn are_installed(programs: &[&str]) -> bool {
 
 /// Returns hafleet's rules from every firewall on the machine.
 pub(crate) fn hafleet_rules() -> String {
-    let lists: [(&str, &[&str]); 5] = [
+    let list_commands: [(&str, &[&str]); 5] = [
         ("iptables-legacy", &["-S"]),
         ("ip6tables-legacy", &["-S"]),
         ("iptables-nft", &["-S"]),
         ("ip6tables-nft", &["-S"]),
         ("nft", &["list", "ruleset"]),
     ];
-    let listings = lists.iter().filter_map(|(program, arguments)| {
+    let listings = list_commands.iter().filter_map(|(program, arguments)| {
         let output = Command::new(program).args(*arguments).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())
     });

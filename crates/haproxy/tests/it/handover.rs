@@ -16,14 +16,17 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
-fn v4() -> SocketAddr {
+const UNUSED_PORT: u16 = 9;
+
+fn web_ipv4() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn v6() -> SocketAddr {
+fn web_ipv6() -> SocketAddr {
     "[::1]:8082".parse().unwrap()
 }
 
+/// Builds a spec with the raw `global_line`, which may be empty. Changing the timeout forces a reload.
 fn spec(app_port: u16, client_timeout_secs: u64, global_line: &str) -> String {
     format!(
         "version: 1\nglobal: {{raw: [{global_line}]}}\nfrontends:\n- {{name: web, binds: [{{port: 8080}}, {{port: 8081, address: 127.0.0.1}}, \
@@ -55,12 +58,17 @@ async fn start_serving(settings: Settings, global_line: &str) -> (Proxy, u16, Ap
 async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
     let dir = settings.config_dir.clone();
     let (mut proxy, app_port, _) = start_serving(settings, global_line).await;
-    let (ipv4, ipv6) = (Traffic::start(v4(), 6), Traffic::start(v6(), 2));
+    let (ipv4, ipv6) = (Traffic::start(web_ipv4(), 6), Traffic::start(web_ipv6(), 2));
     let mut handover = String::new();
     for sequence in 2..7 {
         ipv4.wait_for_responses(60).await;
         ipv6.wait_for_responses(20).await;
-        let applied = apply(&mut proxy, &spec(app_port, 100 + sequence, global_line), sequence).await;
+        let applied = apply(
+            &mut proxy,
+            &spec(app_port, 100 + sequence, global_line),
+            sequence,
+        )
+        .await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         handover = applied.handover.unwrap();
         // A handover's description reports any problem after "; but ".
@@ -74,7 +82,8 @@ async fn reload_under_traffic(settings: Settings, global_line: &str) -> String {
         "",
         "the rules are removed after the reload"
     );
-    assert!(!dir.join("drop-syn").exists());
+    let rules_marker = dir.join("drop-syn");
+    assert!(!rules_marker.exists());
     wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
     handover
@@ -154,8 +163,8 @@ fn noreuseport_allows_hold_syn_but_not_migrate() {
         let home = Home::new();
         let settings = with_handover(home.settings(), Migrate, FirewallChoice::Auto);
         let mut proxy = Proxy::open(settings).await.unwrap();
-        apply(&mut proxy, &spec(9, 100, "noreuseport"), 1).await;
-        let error = apply_err(&mut proxy, &spec(9, 101, "noreuseport")).await;
+        apply(&mut proxy, &spec(UNUSED_PORT, 100, "noreuseport"), 1).await;
+        let error = apply_err(&mut proxy, &spec(UNUSED_PORT, 101, "noreuseport")).await;
         assert!(
             error.is_permanent() && error.to_string().contains("noreuseport"),
             "{error}"
@@ -172,13 +181,13 @@ fn noreuseport_failed_start_restores_last_configuration() {
         let settings = with_handover(home.settings(), HoldSyn, FirewallChoice::Auto);
         let (mut proxy, app_port, first) = start_serving(settings, "noreuseport").await;
         let before = home.config();
-        let traffic = Traffic::start(v4(), 4);
+        let traffic = Traffic::start(web_ipv4(), 4);
         traffic.wait_for_responses(50).await;
-        let text = spec(app_port, 101, "noreuseport").replace(
+        let unbindable = spec(app_port, 101, "noreuseport").replace(
             "port: 8081, address: 127.0.0.1",
             "port: 8081, address: 192.0.2.77",
         );
-        let error = apply_err(&mut proxy, &text).await;
+        let error = apply_err(&mut proxy, &unbindable).await;
         assert!(matches!(error, ApplyError::Start(_)), "{error}");
         traffic.wait_for_responses(50).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
@@ -205,7 +214,7 @@ fn keep_alive_clients_lose_no_requests() {
             let home = Home::new();
             let settings = with_handover(home.settings(), choice, FirewallChoice::Auto);
             let (mut proxy, app_port, _) = start_serving(settings, "").await;
-            let clients = Traffic::start_keep_alive(v4(), 20);
+            let clients = Traffic::start_keep_alive(web_ipv4(), 20);
             for sequence in 2..8 {
                 clients.wait_for_responses(100).await;
                 apply(&mut proxy, &spec(app_port, 100 + sequence, ""), sequence).await;
@@ -229,7 +238,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
         let (mut proxy, app_port, first) = start_serving(settings, "").await;
         let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         match proxy.apply(&desired, revision(2)).await {
-            Ok(_) => eprintln!("this kernel's nft has queues"),
+            Ok(_) => eprintln!("this kernel supports nftables queues, so the handover succeeded"),
             Err(error) => {
                 assert!(matches!(error, ApplyError::Handover(_)), "{error}");
                 assert!(is_running(first.pid) && !error.is_permanent());
@@ -238,7 +247,7 @@ fn firewall_without_queue_support_fails_harmlessly() {
                 assert!(is_kernel_error && !message.contains("syntax"), "{message}");
             }
         }
-        assert_eq!(served_by(v4(), "x", "/").await, "a");
+        assert_eq!(served_by(web_ipv4(), "x", "/").await, "a");
         assert_eq!(hafleet_rules(), "");
         proxy.stop(Duration::from_secs(2)).await;
     });
@@ -274,7 +283,7 @@ fn held_xtables_lock_fails_harmlessly() {
             !probe.status().unwrap().success()
         };
         wait_until("the lock is held", is_held).await;
-        let traffic = Traffic::start(v4(), 4);
+        let traffic = Traffic::start(web_ipv4(), 4);
         let desired = render_spec(&proxy, &spec(app_port, 101, ""));
         let start = Instant::now();
         let error = proxy.apply(&desired, revision(2)).await.unwrap_err();
@@ -297,7 +306,7 @@ fn held_xtables_lock_fails_harmlessly() {
     });
 }
 
-const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_POWERLESS";
+const UNPRIVILEGED_DIR_VAR: &str = "HAFLEET_TEST_UNPRIVILEGED";
 
 #[test]
 #[ignore = "needs root"]
@@ -340,7 +349,7 @@ fn unprivileged_agent() {
                 "{message}"
             );
             assert!(is_running(first.pid));
-            assert_eq!(served_by(v4(), "x", "/").await, "a");
+            assert_eq!(served_by(web_ipv4(), "x", "/").await, "a");
             let status = proxy.observe().await;
             assert!(
                 status.handover.contains("CAP_NET_ADMIN"),

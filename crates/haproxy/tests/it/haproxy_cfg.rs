@@ -36,7 +36,7 @@ fn verbatim_servers_change_at_runtime() {
         let text = spec(&server("one", a, "check"), "maxconn 100");
         let first = apply(&mut proxy, &text, 1).await;
         assert_eq!(served_by(web(), "x", "/").await, "a");
-        let changes = [
+        let servers_and_expected_responder = [
             (server("one", b, "check"), "b"),
             (
                 server("one", b, "check disabled") + &server("two", a, "check"),
@@ -45,7 +45,7 @@ fn verbatim_servers_change_at_runtime() {
             (server("three", b, "check weight 5"), "b"),
             (server("three", b, "check weight 9"), "b"),
         ];
-        for (sequence, (servers, expected)) in (2..).zip(changes) {
+        for (sequence, (servers, expected)) in (2..).zip(servers_and_expected_responder) {
             let text = spec(&servers, "maxconn 100");
             let applied = apply(&mut proxy, &text, sequence).await;
             let outcome = (applied.change, applied.pid);
@@ -85,13 +85,16 @@ fn changed_referenced_file_is_reloaded_unless_invalid() {
             apply(&mut proxy, &text, 1).await.change,
             ApplyMethod::Nothing
         );
-        write_backdated(&script, "site = = 2\n");
+
+        let invalid_lua = "site = = 2\n";
+        write_backdated(&script, invalid_lua);
         for _ in 0..2 {
             let applied = apply(&mut proxy, &text, 1).await;
             assert_eq!(applied.change, ApplyMethod::Nothing, "{applied:?}");
             let reason = &applied.plan.reason;
             assert!(reason.contains("rejected the changes to"), "{reason}");
         }
+
         write_backdated(&script, "site = 3\n");
         let applied = apply(&mut proxy, &text, 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");

@@ -29,12 +29,12 @@ pub(crate) fn sandboxed<F: AsyncFnOnce()>(test: F) {
         "--kill-child",
         "--mount-proc",
     ];
-    let unprivileged = ["--user", "--map-root-user"];
+    let user_namespace = ["--user", "--map-root-user"];
     let is_root = rustix::process::geteuid().is_root();
     let flags = || {
         namespaces
             .iter()
-            .chain(unprivileged.iter().filter(|_| !is_root))
+            .chain(user_namespace.iter().filter(|_| !is_root))
     };
     let probe = Command::new("unshare").args(flags()).arg("true").output();
     assert!(

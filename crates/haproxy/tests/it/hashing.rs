@@ -8,7 +8,7 @@ use hafleet_model::report::ApplyMethod;
 use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::web::{served_by, spawn_app};
 
-const KEYS: u16 = 100;
+const KEY_COUNT: u16 = 100;
 
 fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
     let servers = servers.iter().map(|(name, address)| {
@@ -23,10 +23,11 @@ fn spec(port: u16, maxconn: u16, servers: &[(&str, SocketAddr)]) -> String {
     )
 }
 
+/// Requests each value of the hashed URL parameter `key`, and returns the server that responded to it.
 async fn servers_by_key(port: u16) -> BTreeMap<u16, String> {
     let web = SocketAddr::from(([127, 0, 0, 1], port));
     let mut servers = BTreeMap::new();
-    for key in 0..KEYS {
+    for key in 0..KEY_COUNT {
         servers.insert(key, served_by(web, "x", &format!("/?key={key}")).await);
     }
     servers
@@ -42,8 +43,12 @@ fn consistent_hash_ignores_server_order_and_reloads() {
         let (_home, mut proxy) = Home::with_proxy().await;
         apply(&mut proxy, &spec(8080, 100, &[b, c, d]), 1).await;
         let initial_mapping = servers_by_key(8080).await;
-        let counts =
-            ["b", "c", "d"].map(|name| initial_mapping.values().filter(|server| *server == name).count());
+        let counts = ["b", "c", "d"].map(|name| {
+            initial_mapping
+                .values()
+                .filter(|server| *server == name)
+                .count()
+        });
         assert!(counts.iter().all(|count| *count > 10), "{counts:?}");
 
         let changed = apply(&mut proxy, &spec(8080, 100, &[a, b, c]), 2).await;
@@ -56,6 +61,7 @@ fn consistent_hash_ignores_server_order_and_reloads() {
             async || servers_by_key(8080).await == expected,
         )
         .await;
+        // Only keys of the removed server `d`, and keys that now belong to the new server `a`, may have moved.
         let moved = initial_mapping
             .iter()
             .filter(|(key, server)| expected[key] != **server);

@@ -13,6 +13,7 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
+/// Returns the runtime socket of the `generation`th HAProxy process started in `home`.
 pub(crate) fn socket(home: &Home, generation: u64) -> RuntimeSocket {
     RuntimeSocket::new(home.path().join(format!("run/haproxy-{generation}.sock")))
 }
@@ -99,7 +100,8 @@ fn slow_start_continues_across_reload_unless_server_moved() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let new_port = spawn_app("other").await.port();
-        let [(one_socket, one_port), (two_socket, two_port)] = [reserve_port(), reserve_port()];
+        let [(one_socket, one_port), (two_socket, two_port)] =
+            [bind_without_listening(), bind_without_listening()];
         let spec = |client_timeout_secs: u16, two_port: u16| {
             format!(
                 "version: 1\nfrontends: [{{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n\
@@ -112,7 +114,10 @@ fn slow_start_continues_across_reload_unless_server_moved() {
         for server in ["one", "two"] {
             wait_for_status(&first_process, server, "DOWN").await;
         }
-        let _listeners = [one_socket.listen(64).unwrap(), two_socket.listen(64).unwrap()];
+        let _listeners = [
+            one_socket.listen(64).unwrap(),
+            two_socket.listen(64).unwrap(),
+        ];
         for server in ["one", "two"] {
             wait_for_status(&first_process, server, "UP").await;
         }
@@ -121,6 +126,8 @@ fn slow_start_continues_across_reload_unless_server_moved() {
             effective_weight(&first_process, "one").await >= 30
         })
         .await;
+
+        // The new timeout forces a reload, in which server `two` moves to another port.
         let applied = apply(&mut proxy, &spec(11, new_port), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let second_process = socket(&home, 2);
@@ -160,8 +167,7 @@ fn slow_start_continues_across_reload_unless_server_moved() {
     });
 }
 
-/// Reserves a port without listening on it.
-fn reserve_port() -> (tokio::net::TcpSocket, u16) {
+fn bind_without_listening() -> (tokio::net::TcpSocket, u16) {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -193,8 +199,8 @@ fn tls_server_added_at_runtime_is_checked_over_tls() {
         };
         let first = apply(&mut proxy, &spec(&server("one")), 1).await;
         let both = format!("{}, {}", server("one"), server("two"));
-        let grown = apply(&mut proxy, &spec(&both), 2).await;
-        assert_eq!((grown.change, grown.pid), (ApplyMethod::Runtime, first.pid));
+        let added = apply(&mut proxy, &spec(&both), 2).await;
+        assert_eq!((added.change, added.pid), (ApplyMethod::Runtime, first.pid));
         let socket = socket(&home, 1);
         for name in ["one", "two"] {
             let mut check_status = None;

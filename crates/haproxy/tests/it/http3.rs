@@ -16,8 +16,8 @@ fn supports_http3() -> bool {
     let mut numbers = version
         .split('.')
         .map_while(|number| number.parse::<u16>().ok());
-    let is_recent = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
-    let is_supported = is_recent && output.contains("+QUIC");
+    let is_at_least_3_3 = (numbers.next(), numbers.next()) >= (Some(3), Some(3));
+    let is_supported = is_at_least_3_3 && output.contains("+QUIC");
     if !is_supported {
         eprintln!("skipped: HAProxy {version} has no HTTP/3 client");
     }

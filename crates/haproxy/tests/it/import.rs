@@ -130,6 +130,6 @@ fn imported_spec_behaves_like_original_configuration() {
             expected
         );
         let differences: Vec<_> = before.symmetric_difference(&after).collect();
-        assert_eq!(differences, [""; 0]);
+        assert_eq!(differences, Vec::<&String>::new());
     });
 }

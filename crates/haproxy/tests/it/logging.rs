@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use crate::harness::{Home, apply, sandboxed_as_root, wait_for_old_processes};
 use crate::web::{served_by, spawn_app};
 
+/// Waits until `line` is logged, and returns its timestamp.
 async fn wait_for_line(log: &mut mpsc::Receiver<LogEvent>, line: &str) -> String {
     let received = async {
         loop {
@@ -49,8 +50,8 @@ fn agent_receives_logs_from_chroot() {
         let inspector = proxy.inspector();
         let follow = |since: String| {
             let inspector = inspector.clone();
-            let (lines, log) = mpsc::channel(10);
-            let follower = async move { inspector.follow_logs(since, lines).await };
+            let (sender, log) = mpsc::channel(10);
+            let follower = async move { inspector.follow_logs(since, sender).await };
             (tokio::spawn(follower), log)
         };
         let (follower, mut log) = follow(String::new());
@@ -73,8 +74,8 @@ fn agent_receives_logs_from_chroot() {
 
         // A follower that resumes receives the lines logged in the meantime, without duplicates.
         follower.abort();
-        served_by(web, "x", "/alone").await;
+        served_by(web, "x", "/missed").await;
         let (_follower, mut log) = follow(last_timestamp);
-        assert_eq!(log.recv().await.unwrap().line, "/alone");
+        assert_eq!(log.recv().await.unwrap().line, "/missed");
     });
 }

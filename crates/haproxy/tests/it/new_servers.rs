@@ -29,26 +29,35 @@ fn spec(client_timeout_secs: u16, servers: &[(&str, u16)]) -> String {
     )
 }
 
-/// Returns the `status` and `check_status` columns of a server.
-async fn state(socket: &RuntimeSocket, server: &str) -> (String, String) {
+struct ServerStats {
+    status: String,
+    check_status: String,
+}
+
+async fn server_stats(socket: &RuntimeSocket, server: &str) -> ServerStats {
     let stats = socket.stat().await.unwrap();
     let row = stats.server("app", server).unwrap();
     let check_status = row.field("check_status").unwrap_or_default();
-    (row.status().to_owned(), check_status.to_owned())
+    ServerStats {
+        status: row.status().to_owned(),
+        check_status: check_status.to_owned(),
+    }
 }
 
 async fn wait_until_up(proxy: &mut Proxy, socket: &RuntimeSocket, server: &str) {
     wait_until(&format!("{server} is up"), async || {
         proxy.observe().await;
-        let (status, check_status) = state(socket, server).await;
+        let ServerStats {
+            status,
+            check_status,
+        } = server_stats(socket, server).await;
         // HAProxy 3.4 reports `UP -8/3` for a server that has had few checks.
         status.starts_with("UP") && check_status == "L4OK"
     })
     .await;
 }
 
-/// Reserves a port without listening on it.
-fn reserve_port() -> (TcpSocket, u16) {
+fn bind_without_listening() -> (TcpSocket, u16) {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -72,25 +81,34 @@ fn a_new_server_waits_for_its_first_check_while_others_serve() {
         let ready_port = spawn_app("ready").await.port();
         let two = [("old", old_port), ("ready", ready_port)];
         let added = apply(&mut proxy, &spec(10, &two), 2).await;
-        // Older HAProxy versions need a reload to add the server, which starts a new generation.
+        // Older HAProxy versions need a reload to add the server, which starts a second process.
         let generation = 1 + u64::from(added.change == ApplyMethod::Reload);
-        assert_eq!(state(&socket(&home, generation), "ready").await.0, "DOWN");
+        assert_eq!(
+            server_stats(&socket(&home, generation), "ready")
+                .await
+                .status,
+            "DOWN"
+        );
         wait_until_up(&mut proxy, &socket(&home, generation), "ready").await;
 
         // Changing the timeout forces a reload.
-        let (reserved, late_port) = reserve_port();
-        let three = [("late", late_port), ("old", old_port), ("ready", ready_port)];
+        let (reserved, late_port) = bind_without_listening();
+        let three = [
+            ("late", late_port),
+            ("old", old_port),
+            ("ready", ready_port),
+        ];
         let reloaded = apply(&mut proxy, &spec(11, &three), 3).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
         let running = socket(&home, generation + 1);
-        assert_eq!(state(&running, "late").await.0, "DOWN");
-        assert_eq!(state(&running, "old").await.0, "UP");
-        assert_eq!(state(&running, "ready").await.0, "UP");
+        assert_eq!(server_stats(&running, "late").await.status, "DOWN");
+        assert_eq!(server_stats(&running, "old").await.status, "UP");
+        assert_eq!(server_stats(&running, "ready").await.status, "UP");
         for _ in 0..10 {
             assert_ne!(served_by(web(), "x", "/").await, "late");
         }
         wait_until("the first check of the late server fails", async || {
-            state(&running, "late").await.1 == "L4CON"
+            server_stats(&running, "late").await.check_status == "L4CON"
         })
         .await;
         let _listener = listen(reserved);
