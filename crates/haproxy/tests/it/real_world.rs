@@ -14,8 +14,8 @@ use crate::web::{served_by, spawn_app};
 
 const DEFAULTS: &str = "defaults\n    mode http\n    timeout connect 5s\n    timeout client 5s\n    timeout server 5s\n";
 
-fn haproxy_cfg_spec(text: &str) -> String {
-    json!({"version": 1, "haproxy_cfg": format!("{DEFAULTS}{text}")}).to_string()
+fn haproxy_cfg_spec(sections: &str) -> String {
+    json!({"version": 1, "haproxy_cfg": format!("{DEFAULTS}{sections}")}).to_string()
 }
 
 fn localhost(port: u16) -> SocketAddr {
@@ -29,29 +29,29 @@ fn disabled_nonlocal_and_conditional_binds_are_accepted() {
         let respond_with = |name: &str| {
             format!("    http-request return status 200 content-type text/plain string {name}\n")
         };
-        let text = [
-            format!("listen here\n    bind :8081\n{}", respond_with("here")),
+        let sections = [
+            format!("listen plain\n    bind :8081\n{}", respond_with("plain")),
             format!(
                 "listen off\n    bind :8082\n    disabled\n{}",
                 respond_with("off")
             ),
             format!(
-                "listen floating\n    bind 192.0.2.99:8083 transparent\n{}",
-                respond_with("floating")
+                "listen nonlocal\n    bind 192.0.2.99:8083 transparent\n{}",
+                respond_with("nonlocal")
             ),
             format!(
-                "listen wire\n    bind *:8084 interface lo\n{}",
-                respond_with("wire")
+                "listen device\n    bind *:8084 interface lo\n{}",
+                respond_with("device")
             ),
             format!(
-                "listen condition\n    bind :8085\n.if feature(NONE)\n    bind :8086\n.endif\n{}",
-                respond_with("condition")
+                "listen conditional\n    bind :8085\n.if feature(NONE)\n    bind :8086\n.endif\n{}",
+                respond_with("conditional")
             ),
         ];
-        let applied = apply(&mut proxy, &haproxy_cfg_spec(&text.concat()), 1).await;
+        let applied = apply(&mut proxy, &haproxy_cfg_spec(&sections.concat()), 1).await;
         assert_eq!(applied.change, ApplyMethod::Start);
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
-        for (port, name) in [(8081, "here"), (8084, "wire"), (8085, "condition")] {
+        for (port, name) in [(8081, "plain"), (8084, "device"), (8085, "conditional")] {
             assert_eq!(served_by(localhost(port), "x", "/").await, name);
         }
     });
@@ -82,13 +82,19 @@ fn agent_never_connects_to_frontends_and_client_address_is_preserved() {
             }
         }
         assert_eq!(served_by(localhost(8080), "x", "/").await, "127.0.0.1");
-        assert_eq!(connections.load(Ordering::Relaxed), 0);
+        assert_eq!(
+            connections.load(Ordering::Relaxed),
+            0,
+            "the agent must not connect through the mysql frontend"
+        );
+
         let client = tokio::net::TcpStream::connect(localhost(3306))
             .await
             .unwrap();
-        crate::harness::wait_until("a client's connection arrives", async || {
-            connections.load(Ordering::Relaxed) == 1
-        })
+        crate::harness::wait_until(
+            "a real client's connection reaches the database",
+            async || connections.load(Ordering::Relaxed) == 1,
+        )
         .await;
         drop(client);
     });
@@ -126,7 +132,9 @@ fn hostname_is_resolved_at_each_reload() {
         apply(&mut proxy, &spec(100), 1).await;
         // Nothing listens on the first address.
         assert_ne!(served_by(localhost(8080), "x", "/").await, "one");
+
         write_hosts("127.0.0.1");
+        // Changing `maxconn` forces a reload.
         let applied = apply(&mut proxy, &spec(101), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert_eq!(served_by(localhost(8080), "x", "/").await, "one");
@@ -137,7 +145,7 @@ fn hostname_is_resolved_at_each_reload() {
 fn master_worker_keyword_is_omitted_with_warning() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        let text = "listen here\n    bind :8081\n    http-request return status 200 content-type text/plain string here\nglobal\n    master-worker\n    daemon\n";
+        let text = "listen plain\n    bind :8081\n    http-request return status 200 content-type text/plain string plain\nglobal\n    master-worker\n    daemon\n";
         let desired = render_spec(&proxy, &haproxy_cfg_spec(text));
         let warnings = proxy.inspector().check(&desired).await.unwrap();
         let messages: Vec<_> = warnings
@@ -151,6 +159,6 @@ fn master_worker_keyword_is_omitted_with_warning() {
             "{messages:?}"
         );
         apply(&mut proxy, &haproxy_cfg_spec(text), 1).await;
-        assert_eq!(served_by(localhost(8081), "x", "/").await, "here");
+        assert_eq!(served_by(localhost(8081), "x", "/").await, "plain");
     });
 }

@@ -12,20 +12,11 @@ fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(frontend_fields: &str, servers: &[(&str, SocketAddr, u16)]) -> String {
-    let servers: Vec<_> = servers
-        .iter()
-        .map(|(name, address, weight)| {
-            format!(
-                "{{name: {name}, address: '{}', port: {}, weight: {weight}}}",
-                address.ip(),
-                address.port()
-            )
-        })
-        .collect();
+fn spec(frontend_fields: &str, server: SocketAddr, weight: u16) -> String {
+    let (address, port) = (server.ip(), server.port());
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\nbackends:\n- name: app\n  servers: [{}]\n",
-        servers.join(", ")
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: app{frontend_fields}}}\nbackends:\n- name: app\n  \
+         servers: [{{name: one, address: '{address}', port: {port}, weight: {weight}}}]\n"
     )
 }
 
@@ -36,20 +27,24 @@ fn least_disruptive_change_is_chosen() {
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Idle);
         let (a, b) = (spawn_app("a").await, spawn_app("b").await);
 
-        let first = apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
+        let first = apply(&mut proxy, &spec("", a, 100), 1).await;
         assert_eq!(first.change, ApplyMethod::Start);
         assert_eq!(served_by(web(), "x", "/").await, "a");
 
-        let unchanged = apply(&mut proxy, &spec("", &[("one", a, 100)]), 2).await;
+        let unchanged = apply(&mut proxy, &spec("", a, 100), 2).await;
         assert_eq!(
             (unchanged.change, unchanged.pid),
             (ApplyMethod::Nothing, first.pid)
         );
         assert_eq!(proxy.applied_revision(), Some(revision(2)));
 
-        let moved = apply(&mut proxy, &spec("", &[("one", b, 50)]), 3).await;
+        let moved = apply(&mut proxy, &spec("", b, 50), 3).await;
         assert_eq!((moved.change, moved.pid), (ApplyMethod::Runtime, first.pid));
-        assert_eq!(moved.plan.steps.len(), 2);
+        assert_eq!(
+            moved.plan.steps.len(),
+            2,
+            "one step each for the address and the weight"
+        );
         assert_eq!(served_by(web(), "x", "/").await, "b");
         let line = format!("server one 127.0.0.1:{} weight 50", b.port());
         assert!(
@@ -58,7 +53,7 @@ fn least_disruptive_change_is_chosen() {
         );
 
         let timeouts = ", timeouts: {client: 77s}";
-        let reloaded = apply(&mut proxy, &spec(timeouts, &[("one", a, 50)]), 4).await;
+        let reloaded = apply(&mut proxy, &spec(timeouts, a, 50), 4).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
         assert_ne!(reloaded.pid, first.pid);
         assert!(reloaded.handover.unwrap().starts_with("pass-fds"));
@@ -81,13 +76,14 @@ fn manual_changes_are_reverted() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         let a = spawn_app("a").await;
-        let text = spec("", &[("one", a, 100)]);
+        let text = spec("", a, 100);
         apply(&mut proxy, &text, 1).await;
         let socket = hafleet_haproxy::RuntimeSocket::new(home.path().join("run/haproxy-1.sock"));
         let manual_command =
             hafleet_haproxy::runtime::Command::new(&["set", "server", "app/one", "weight", "7"]);
         socket.execute(&manual_command.unwrap()).await.unwrap();
         std::fs::write(home.path().join("haproxy.cfg"), "edited\n").unwrap();
+
         let applied = apply(&mut proxy, &text, 2).await;
         assert_eq!(
             applied.plan.steps[0].to_string(),
@@ -112,38 +108,50 @@ fn manual_changes_are_reverted() {
     });
 }
 
-/// Reloads five times, and returns the failed requests and the number of successful ones.
-async fn reload_under_traffic(choice: HandoverChoice) -> (Vec<String>, u64) {
+struct TrafficOutcome {
+    failures: Vec<String>,
+    successes: u64,
+}
+
+/// Reloads five times, with the handover method `choice`, while clients send requests.
+async fn reload_under_traffic(choice: HandoverChoice) -> TrafficOutcome {
     let home = Home::new();
     let mut settings = home.settings();
     settings.handover = choice;
     let mut proxy = Proxy::open(settings).await.unwrap();
     let a = spawn_app("a").await;
-    apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
+    apply(&mut proxy, &spec("", a, 100), 1).await;
     let traffic = Traffic::start(web(), 8);
     for sequence in 2..7 {
         traffic.wait_for_responses(100).await;
         let text = spec(
             &format!(", timeouts: {{client: {}s}}", 1000 + sequence),
-            &[("one", a, 100)],
+            a,
+            100,
         );
         let applied = apply(&mut proxy, &text, sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
     }
     traffic.wait_for_responses(100).await;
-    let responses = traffic.responses();
+    let successes = traffic.responses();
     let failures = traffic.stop().await;
     proxy.stop(std::time::Duration::from_secs(2)).await;
-    (failures, responses)
+    TrafficOutcome {
+        failures,
+        successes,
+    }
 }
 
 #[test]
 fn reloads_under_traffic_lose_no_requests() {
     sandboxed(async || {
-        let (failures, responses) = reload_under_traffic(HandoverChoice::Auto).await;
+        let TrafficOutcome {
+            failures,
+            successes,
+        } = reload_under_traffic(HandoverChoice::Auto).await;
         assert!(
             failures.is_empty(),
-            "{} of {responses}: {:?}",
+            "{} of {successes}: {:?}",
             failures.len(),
             failures.first()
         );
@@ -153,10 +161,13 @@ fn reloads_under_traffic_lose_no_requests() {
 #[test]
 fn handover_none_loses_few_requests() {
     sandboxed(async || {
-        let (failures, responses) = reload_under_traffic(HandoverChoice::None).await;
-        // With a negligible RTT, only connections in the accept queue can be lost.
+        let TrafficOutcome {
+            failures,
+            successes,
+        } = reload_under_traffic(HandoverChoice::None).await;
+        // Only connections in the accept queue can be lost, because the RTT is negligible. Allow 5%.
         assert!(
-            u64::try_from(failures.len()).unwrap() < responses / 20,
+            u64::try_from(failures.len()).unwrap() < successes / 20,
             "{failures:?}"
         );
     });
@@ -167,18 +178,16 @@ fn inspector_works_during_reload() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let a = spawn_app("a").await;
-        apply(&mut proxy, &spec("", &[("one", a, 100)]), 1).await;
+        apply(&mut proxy, &spec("", a, 100), 1).await;
         let inspector = proxy.inspector();
-        let desired = render_spec(
-            &proxy,
-            &spec(", timeouts: {client: 7s}", &[("one", a, 100)]),
-        );
-        let candidate = render_spec(&proxy, &spec("", &[("one", a, 3)]));
-        let (applied, plan) = tokio::join!(proxy.apply(&desired, revision(2)), async {
-            inspector.check(&candidate).await.unwrap();
-            inspector.plan(&candidate).await.unwrap()
+        let needs_reload = render_spec(&proxy, &spec(", timeouts: {client: 7s}", a, 100));
+        let reweighted = render_spec(&proxy, &spec("", a, 3));
+        let (applied, plan) = tokio::join!(proxy.apply(&needs_reload, revision(2)), async {
+            inspector.check(&reweighted).await.unwrap();
+            inspector.plan(&reweighted).await.unwrap()
         });
         assert_eq!(applied.unwrap().change, ApplyMethod::Reload);
+        // The plan depends on whether the inspector ran before or after the reload.
         assert!(matches!(
             plan.change,
             ApplyMethod::Runtime | ApplyMethod::Reload

@@ -7,8 +7,14 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::web::{Response, curl};
 
 const WEB: &str = "http://127.0.0.1:8080";
+/// A frontend field that lets tests choose the client address with `X-Forwarded-For`.
+const TRUST_LOCALHOST: &str = "forwarded: {trusted: [127.0.0.1]}\n  ";
+/// The SHA-512 crypt hash of `s3cret word`.
+const PASSWORD_HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
+const CURL_NEXT_REQUEST: &str = "-:";
 
-/// Builds a spec whose backend echoes request headers, with `fields` added to the frontend.
+/// Builds a spec with `fields` added to the frontend. The backend echoes request headers in the format
+/// `<X-Forwarded-For> <-Proto> <-Host> <-Port>|<Forwarded>|<X-Set>`.
 fn spec(fields: &str) -> String {
     format!(
         r#"version: 1
@@ -31,8 +37,7 @@ fn header<'a>(response: &'a Response, name: &str) -> &'a str {
     response.headers.get(name).map_or("", String::as_str)
 }
 
-/// Returns the status for a client at `address`, as reported by a trusted proxy.
-fn status(address: &str, curl_options: &[&str], path: &str) -> u16 {
+fn status_for_client(address: &str, curl_options: &[&str], path: &str) -> u16 {
     let forwarded_for = format!("X-Forwarded-For: {address}");
     let url = format!("{WEB}{path}");
     let arguments = [&["-H", &forwarded_for], curl_options, &[&url]].concat();
@@ -61,36 +66,45 @@ fn forwarded_headers_are_accepted_only_from_trusted_proxies() {
             "6.6.6.6, 192.0.2.9, 10.1.1.1 https  |for=6.6.6.6|",
             "headers are unchanged without `forwarded`"
         );
+
         apply(&mut proxy, &spec("forwarded: {}"), 2).await;
         assert_eq!(echoed(WEB), "127.0.0.1 http shop.example 8080||");
         let over_tls = echoed("https://127.0.0.1:8443");
         assert_eq!(over_tls, "127.0.0.1 https shop.example 8443||");
+
         apply(&mut proxy, &spec("forwarded: {trusted: [10.0.0.0/8]}"), 3).await;
-        assert_eq!(echoed(WEB), "127.0.0.1 http shop.example 8080||");
-        let trusting = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
-        let applied = apply(&mut proxy, &spec(trusting), 4).await;
+        assert_eq!(
+            echoed(WEB),
+            "127.0.0.1 http shop.example 8080||",
+            "localhost is not a trusted proxy"
+        );
+
+        let with_localhost_trusted = "forwarded: {trusted: [10.0.0.0/8, 127.0.0.1]}";
+        let applied = apply(&mut proxy, &spec(with_localhost_trusted), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
-        assert_eq!(echoed(WEB), "192.0.2.9 https shop.example 443||");
+        assert_eq!(
+            echoed(WEB),
+            "192.0.2.9 https shop.example 443||",
+            "the client is the last untrusted address in X-Forwarded-For"
+        );
+
         // A proxy sends the requests of different clients over one connection.
-        let second = format!("{WEB}/2");
+        let second_url = format!("{WEB}/2");
         let two_requests = [
             &forged[..],
             &[
                 WEB,
-                // `-:` is curl's `--next`, which starts a second request.
-                "-:",
+                CURL_NEXT_REQUEST,
                 "-s",
                 "-H",
                 "X-Forwarded-For: 192.0.2.10",
-                &second,
+                &second_url,
             ],
         ];
         let both = curl(&two_requests.concat()).body;
         assert!(both.contains("192.0.2.10 http 127.0.0.1:8080"), "{both}");
     });
 }
-
-const TRUST_LOCALHOST: &str = "forwarded: {trusted: [127.0.0.1]}\n  ";
 
 #[test]
 fn access_is_controlled_by_cidr_and_password() {
@@ -120,9 +134,15 @@ fn access_is_controlled_by_cidr_and_password() {
             ("203.0.113.1", "/staff", 401),
             ("10.9.9.9", "/staff", 200),
         ] {
-            assert_eq!(status(client, &[], path), expected, "{client} {path}");
+            assert_eq!(
+                status_for_client(client, &[], path),
+                expected,
+                "{client} {path}"
+            );
         }
-        let status_with = |password| status("203.0.113.1", &["-u", password], "/staff/x");
+
+        let status_with =
+            |credentials| status_for_client("203.0.113.1", &["-u", credentials], "/staff/x");
         assert_eq!(
             (status_with("ada:s3cret word"), status_with("ada:other")),
             (200, 401)
@@ -133,14 +153,12 @@ fn access_is_controlled_by_cidr_and_password() {
             &format!("{WEB}/staff"),
         ]);
         assert!(header(&response, "www-authenticate").contains("Staff's"));
+
         let applied = apply(&mut proxy, &access("192.0.2.0/24"), 2).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
-        assert_eq!(status("192.0.2.200", &[], "/"), 403);
+        assert_eq!(status_for_client("192.0.2.200", &[], "/"), 403);
     });
 }
-
-/// The SHA-512 crypt hash of `s3cret word`.
-const PASSWORD_HASH: &str = "$6$saltsalt$A8r6jSkJP7BHLY23HRRfR.EhZ3aw17xdAOlPURxPmbT7v6cX9TZmFz664wGl7n5afmCpoMx5bAHeJNR7bkjf51";
 
 #[test]
 fn rate_limits_return_429() {
@@ -158,20 +176,45 @@ fn rate_limits_return_429() {
         let statuses =
             |client: &str, curl_options: &[&str], path: &str, count: usize| -> Vec<u16> {
                 (0..count)
-                    .map(|_| status(client, curl_options, path))
+                    .map(|_| status_for_client(client, curl_options, path))
                     .collect()
             };
         assert_eq!(
             statuses("192.0.2.1", &[], "/", 5),
             [200, 200, 200, 429, 429]
         );
-        assert_eq!(statuses("192.0.2.2", &[], "/", 1), [200], "another client");
-        assert_eq!(statuses("10.0.0.1", &[], "/", 5), [200; 5], "exempt");
-        assert_eq!(statuses("192.0.2.3", &[], "/assets/x", 5), [200; 5]);
+        assert_eq!(
+            statuses("192.0.2.2", &[], "/", 1),
+            [200],
+            "each client has its own limit"
+        );
+        assert_eq!(
+            statuses("10.0.0.1", &[], "/", 5),
+            [200; 5],
+            "exempt network"
+        );
+        assert_eq!(
+            statuses("192.0.2.3", &[], "/assets/x", 5),
+            [200; 5],
+            "exempt path"
+        );
         let key = ["-H", "X-Key: a, b"];
-        assert_eq!(statuses("10.0.0.1", &key, "/api", 2), [200, 429]);
-        assert_eq!(statuses("10.0.0.1", &["-H", "X-Key: b"], "/api", 1), [200]);
-        assert_eq!(statuses("10.0.0.1", &[], "/search?q=1", 3), [200, 200, 429]);
+        assert_eq!(
+            statuses("10.0.0.1", &key, "/api", 2),
+            [200, 429],
+            "limit by header"
+        );
+        assert_eq!(
+            statuses("10.0.0.1", &["-H", "X-Key: b"], "/api", 1),
+            [200],
+            "each header value has its own limit"
+        );
+        assert_eq!(
+            statuses("10.0.0.1", &[], "/search?q=1", 3),
+            [200, 200, 429],
+            "limit by path"
+        );
+
         let applied = apply(&mut proxy, &limits(100), 2).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         assert_eq!(statuses("192.0.2.1", &[], "/", 1), [200]);
@@ -189,9 +232,12 @@ fn header_rules_apply_and_values_are_literal() {
   compression: {}
   routes: [{path_prefix: /page, backend: page}]
   cors: {origins: ["https://app.example", "http://localhost:3000"], credentials: true, expose: [X-Total]}"#;
-        let origin = "- {name: origin, binds: [{port: 9000}], raw: [http-request return status 200 content-type text/html string text]}\n";
-        let page = "- {name: page, servers: [{name: a, address: 127.0.0.1, port: 9000}]}\n";
-        let text = spec(fields).replace("backends:\n", &format!("{origin}backends:\n{page}"));
+        let origin_frontend = "- {name: origin, binds: [{port: 9000}], raw: [http-request return status 200 content-type text/html string text]}\n";
+        let page_backend = "- {name: page, servers: [{name: a, address: 127.0.0.1, port: 9000}]}\n";
+        let text = spec(fields).replace(
+            "backends:\n",
+            &format!("{origin_frontend}backends:\n{page_backend}"),
+        );
         apply(&mut proxy, &text, 1).await;
         let response = curl(&["-H", "Accept-Encoding: gzip", WEB]);
         assert!(
@@ -201,31 +247,43 @@ fn header_rules_apply_and_values_are_literal() {
         assert_eq!(header(&response, "x-frame-options"), "DENY");
         assert_eq!(header(&response, "x-more2"), "-f /x");
         assert_eq!(header(&response, "content-type"), "");
-        assert_eq!(header(&response, "strict-transport-security"), "");
-        assert_eq!(header(&response, "access-control-allow-origin"), "");
+        assert_eq!(
+            header(&response, "strict-transport-security"),
+            "",
+            "HSTS requires TLS"
+        );
+        assert_eq!(
+            header(&response, "access-control-allow-origin"),
+            "",
+            "the request had no Origin header"
+        );
+
         // HAProxy does not compress its own responses, so this one comes from a server.
         let served = curl(&["-H", "Accept-Encoding: gzip", &format!("{WEB}/page")]);
         assert_eq!(header(&served, "content-encoding"), "gzip");
+
         let over_tls = curl(&["https://127.0.0.1:8443"]);
         let expected = "max-age=31536000; includeSubDomains";
         assert_eq!(header(&over_tls, "strict-transport-security"), expected);
+
         let origin = "Origin: https://app.example";
         let cors_response = curl(&["-H", origin, WEB]);
-        let allowed =
+        let allowed_origin =
             |response: &Response| header(response, "access-control-allow-origin").to_owned();
-        assert_eq!(allowed(&cors_response), "https://app.example");
+        assert_eq!(allowed_origin(&cors_response), "https://app.example");
         assert_eq!(
             header(&cors_response, "access-control-allow-credentials"),
             "true"
         );
         assert_eq!(header(&cors_response, "vary"), "Origin");
+
         let preflight_arguments = ["-X", "OPTIONS", "-H", "Access-Control-Request-Method: PUT"];
         let headers = ["-H", "Access-Control-Request-Headers: x-a, x-b"];
         let preflight =
             |origin| curl(&[&preflight_arguments[..], &headers, &["-H", origin, WEB]].concat());
         let response = preflight(origin);
         assert_eq!(
-            (response.status, allowed(&response).as_str()),
+            (response.status, allowed_origin(&response).as_str()),
             (204, "https://app.example")
         );
         assert_eq!(
@@ -233,8 +291,11 @@ fn header_rules_apply_and_values_are_literal() {
             "x-a, x-b"
         );
         assert!(header(&response, "access-control-allow-methods").contains("PUT"));
-        let other = preflight("Origin: https://evil.example");
-        assert_eq!((other.status, allowed(&other).as_str()), (200, ""));
+        let disallowed = preflight("Origin: https://evil.example");
+        assert_eq!(
+            (disallowed.status, allowed_origin(&disallowed).as_str()),
+            (200, "")
+        );
     });
 }
 
@@ -253,7 +314,7 @@ fn redirects_have_expected_location_and_are_not_open() {
              - {{scheme: https, except_paths: [/.well-known/acme-challenge, /start], except_hosts: [plain.example]}}"
         );
         apply(&mut proxy, &spec(&fields), 1).await;
-        let redirect_for = |host: &str, path: &str, scheme: &str| {
+        let location_or_status = |host: &str, path: &str, scheme: &str| {
             let host = format!("Host: {host}");
             let scheme = format!("X-Forwarded-Proto: {scheme}");
             let url = format!("{WEB}{path}");
@@ -263,7 +324,7 @@ fn redirects_have_expected_location_and_are_not_open() {
                 location => location.to_owned(),
             }
         };
-        for (host, path, scheme, location) in [
+        for (host, path, scheme, expected) in [
             (
                 "example.com",
                 "/a?b",
@@ -300,8 +361,8 @@ fn redirects_have_expected_location_and_are_not_open() {
             ("plain.example", "/a", "http", "200"),
         ] {
             assert_eq!(
-                redirect_for(host, path, scheme),
-                location,
+                location_or_status(host, path, scheme),
+                expected,
                 "{host}{path} over {scheme}"
             );
         }
@@ -346,6 +407,7 @@ fn requests_are_logged_as_json_or_clf() {
         );
         let path = entry["path"].as_str().unwrap();
         assert!(path.starts_with("/a%22?q=\"x\\yy") && path.len() > 1500);
+
         let clf = format!("log: {{target: '{target}', format: clf}}");
         apply(&mut proxy, &spec(&clf), 2).await;
         curl(&[WEB]);

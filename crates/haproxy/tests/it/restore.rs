@@ -30,12 +30,12 @@ fn spec(app: SocketAddr, extra_binds: &str) -> String {
     )
 }
 
-/// Simulates a reboot: kills HAProxy, and removes `lost` if it is a directory.
-pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost: &Path) {
+/// Simulates a reboot: drops `proxy`, kills HAProxy, and removes `lost_dir` if that path is a directory.
+pub(crate) async fn simulate_reboot(proxy: Proxy, pid: u32, lost_dir: &Path) {
     drop(proxy);
     kill(pid, Signal::KILL);
     wait_until("HAProxy exits", async || !is_running(pid)).await;
-    let _ = std::fs::remove_dir_all(lost);
+    let _ = std::fs::remove_dir_all(lost_dir);
 }
 
 async fn admin_state(home: &Home, generation: u64, server: &str) -> AdminState {
@@ -68,24 +68,24 @@ fn last_configuration_is_restored_and_recorded() {
         simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
 
         let mut proxy = home.open().await;
-        let restart = proxy.restore_last().await.unwrap().unwrap();
-        assert!(restart.duration < Duration::from_secs(1), "{restart:?}");
-        assert_eq!(restart.revision, Some(revision(7)));
-        assert!(restart.omitted.is_empty());
-        assert_eq!(home.config(), original, "nothing had to be written");
+        let restored = proxy.restore_last().await.unwrap().unwrap();
+        assert!(restored.duration < Duration::from_secs(1), "{restored:?}");
+        assert_eq!(restored.revision, Some(revision(7)));
+        assert!(restored.omitted.is_empty());
+        assert_eq!(home.config(), original, "the file is unchanged");
         // The restore does not put servers back into service.
         assert_eq!(admin_state(&home, 1, "one").await, AdminState::Maint);
         assert_eq!(admin_state(&home, 1, "two").await, AdminState::Drain);
         let unchanged = proxy.apply(&desired, revision(7)).await.unwrap();
         assert_eq!(
             (unchanged.change, unchanged.pid),
-            (ApplyMethod::Nothing, restart.pid)
+            (ApplyMethod::Nothing, restored.pid)
         );
         drop(proxy);
         let mut proxy = home.open().await;
         assert_eq!(
             proxy.observe().await.pid,
-            Some(restart.pid),
+            Some(restored.pid),
             "the restored process was recorded"
         );
         proxy.stop(Duration::from_secs(2)).await;
@@ -97,6 +97,27 @@ fn last_configuration_is_restored_and_recorded() {
     });
 }
 
+fn write_new_certificate(home: &Home, path: &Path) -> Vec<u8> {
+    let mut openssl = Command::new("openssl");
+    openssl.args([
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+    ]);
+    openssl
+        .args(["-nodes", "-subj", "/CN=site", "-keyout"])
+        .arg(path);
+    let output = openssl.arg("-out").arg(home.path().join("cert")).output();
+    assert!(output.unwrap().status.success());
+    let key = std::fs::read(path).unwrap();
+    let pem = [std::fs::read(home.path().join("cert")).unwrap(), key].concat();
+    std::fs::write(path, &pem).unwrap();
+    pem
+}
+
 #[test]
 fn unavailable_binds_are_omitted_until_available() {
     sandboxed(async || {
@@ -104,23 +125,7 @@ fn unavailable_binds_are_omitted_until_available() {
         let app = spawn_app("a").await;
         let certificate = home.path().join("certs/site.pem");
         let mut proxy = home.open().await;
-        let mut openssl = Command::new("openssl");
-        openssl.args([
-            "req",
-            "-x509",
-            "-newkey",
-            "ec",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-        ]);
-        openssl
-            .args(["-nodes", "-subj", "/CN=site", "-keyout"])
-            .arg(&certificate);
-        let output = openssl.arg("-out").arg(home.path().join("cert")).output();
-        assert!(output.unwrap().status.success());
-        let key = std::fs::read(&certificate).unwrap();
-        let pem = [std::fs::read(home.path().join("cert")).unwrap(), key].concat();
-        std::fs::write(&certificate, &pem).unwrap();
+        let pem = write_new_certificate(&home, &certificate);
         let full_spec = spec(
             app,
             ", {port: 8081}, {port: 8443, tls: {certificates: [site.pem]}}",
@@ -132,8 +137,8 @@ fn unavailable_binds_are_omitted_until_available() {
         let port_holder = TcpListener::bind(localhost(8081)).await.unwrap();
 
         let mut proxy = home.open().await;
-        let restart = proxy.restore_last().await.unwrap().unwrap();
-        let omitted = restart.omitted.join("\n");
+        let restored = proxy.restore_last().await.unwrap().unwrap();
+        let omitted = restored.omitted.join("\n");
         assert!(omitted.contains("port 8081 is taken by"), "{omitted}");
         assert!(omitted.contains("site.pem"), "{omitted}");
         assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
@@ -146,7 +151,12 @@ fn unavailable_binds_are_omitted_until_available() {
         // A restarted agent knows about the omitted parts and restores them automatically.
         drop(proxy);
         let mut proxy = home.open().await;
-        assert_eq!(proxy.restore_omitted().await.unwrap(), None, "not yet");
+        assert_eq!(
+            proxy.restore_omitted().await.unwrap(),
+            None,
+            "the port and the certificate are still unavailable"
+        );
+
         drop(port_holder);
         std::fs::write(&certificate, &pem).unwrap();
         wait_until("the omitted binds are restored", async || {
@@ -180,10 +190,11 @@ fn apply_restores_omitted_binds() {
         let desired = render_spec(&proxy, &full_spec);
         let unchanged = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(unchanged.change, ApplyMethod::Nothing, "{unchanged:?}");
+
         // Later changes still omit the bind, and also omit new binds that are unavailable.
         let holder_8082 = TcpListener::bind(localhost(8082)).await.unwrap();
-        let more = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
-        let reloaded = apply(&mut proxy, &more, 2).await;
+        let more_binds = spec(app, ", {port: 8081}, {port: 8082}, {port: 8083}");
+        let reloaded = apply(&mut proxy, &more_binds, 2).await;
         assert_eq!(reloaded.change, ApplyMethod::Reload);
         let omitted = proxy.inspector().omitted().join("\n");
         for port in [8081, 8082] {
@@ -193,6 +204,7 @@ fn apply_restores_omitted_binds() {
         for port in [8080, 8083] {
             assert_eq!(served_by(localhost(port), "x", "/").await, "a");
         }
+
         drop(holder_8082);
         drop(holder_8081);
         let applied = proxy.apply(&desired, revision(1)).await.unwrap();
@@ -214,20 +226,27 @@ fn restore_works_with_full_disk_or_corrupt_state() {
         let mut proxy = Proxy::open(settings.clone()).await.unwrap();
         let first = apply(&mut proxy, &spec(app, ""), 1).await;
         simulate_reboot(proxy, first.pid, &home.path().join("run")).await;
-        let mut dd = Command::new("dd");
-        dd.arg("if=/dev/zero")
+        let mut fill_disk = Command::new("dd");
+        fill_disk
+            .arg("if=/dev/zero")
             .arg(format!("of={}/filler", disk.display()));
-        assert!(!dd.output().unwrap().status.success());
+        assert!(
+            !fill_disk.output().unwrap().status.success(),
+            "dd stops when the disk is full"
+        );
         let mut proxy = Proxy::open(settings.clone()).await.unwrap();
-        let restart = proxy.restore_last().await.unwrap().unwrap();
+        let restored = proxy.restore_last().await.unwrap().unwrap();
         assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
         std::fs::remove_file(disk.join("filler")).unwrap();
 
-        simulate_reboot(proxy, restart.pid, &home.path().join("run")).await;
+        simulate_reboot(proxy, restored.pid, &home.path().join("run")).await;
         std::fs::write(disk.join("applied.json"), "{").unwrap();
         let mut proxy = Proxy::open(settings).await.unwrap();
-        let restart = proxy.restore_last().await.unwrap().unwrap();
-        assert_eq!(restart.revision, None);
+        let restored = proxy.restore_last().await.unwrap().unwrap();
+        assert_eq!(
+            restored.revision, None,
+            "the revision was in the corrupt file"
+        );
         assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
         let applied = apply(&mut proxy, &spec(app, ""), 1).await;
         assert_eq!(applied.change, ApplyMethod::Reload, "{applied:?}");
@@ -271,7 +290,7 @@ fn haproxy_is_adopted_after_data_directory_moves() {
         assert_eq!(served_by(localhost(8080), "b.example.com", "/").await, "a");
 
         // An agent with another directory gets an error that names the port's owner.
-        let other_dir = home.path().join("stranger");
+        let other_dir = home.path().join("other");
         std::fs::create_dir(&other_dir).unwrap();
         let mut other = Proxy::open(settings_in(&other_dir)).await.unwrap();
         let desired = render_spec(&other, &spec);
@@ -300,7 +319,12 @@ fn copied_directory_does_not_steal_haproxy_from_running_agent() {
             .status();
         assert!(copied.unwrap().success());
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
-        assert_eq!(copy.observe().await.pid, None);
+        assert_eq!(
+            copy.observe().await.pid,
+            None,
+            "the original agent still manages the process"
+        );
+
         drop(copy);
         drop(proxy);
         let mut copy = Proxy::open(settings_in(&copy_dir)).await.unwrap();
@@ -344,7 +368,10 @@ fn haproxy_drops_root_without_losing_features() {
             assert_eq!(applied.change, ApplyMethod::Reload);
             let handover = applied.handover.unwrap();
             assert!(handover.starts_with("pass-fds"), "{handover}");
-            assert!(!handover.contains("; but"), "{handover}");
+            assert!(
+                !handover.contains("; but"),
+                "the handover had a problem: {handover}"
+            );
             assert_eq!(served_by(localhost(80), "x", "/").await, "a");
         }
         let admin_socket = RuntimeSocket::new(home.path().join("admin.sock"));
@@ -352,8 +379,8 @@ fn haproxy_drops_root_without_losing_features() {
         wait_for_old_processes(&mut proxy).await;
 
         // HAProxy stays root if the spec asks for it, or if it loads Lua, which may write files.
-        let root = low_port_spec(1).replace("global: {", "global: {user: root, ");
-        apply(&mut proxy, &root, 200).await;
+        let root_spec = low_port_spec(1).replace("global: {", "global: {user: root, ");
+        apply(&mut proxy, &root_spec, 200).await;
         let user = proxy.inspector().process_user().unwrap();
         assert_eq!(user.uid, 0);
         assert!(
@@ -361,25 +388,26 @@ fn haproxy_drops_root_without_losing_features() {
                 .unwrap()
                 .contains("configuration specifies root")
         );
-        let written = home.path().join("written");
+
+        let lua_output = home.path().join("written");
         let lua = home.path().join("x.lua");
         let text = format!(
-            "core.register_action('note', {{'http-req'}}, function(txn)\n\
+            "core.register_action('touch', {{'http-req'}}, function(txn)\n\
              local file = io.open('{}', 'w'); file:write('x'); file:close() end)\n",
-            written.display()
+            lua_output.display()
         );
         std::fs::write(&lua, text).unwrap();
-        let scripted = spec(app, "").replace(
+        let lua_spec = spec(app, "").replace(
             "default_backend: app}",
-            "default_backend: app, raw: ['http-request lua.note']}",
+            "default_backend: app, raw: ['http-request lua.touch']}",
         );
-        let scripted = format!(
-            "{scripted}global: {{raw: ['lua-load {}']}}\n",
+        let lua_spec = format!(
+            "{lua_spec}global: {{raw: ['lua-load {}']}}\n",
             lua.display()
         );
-        apply(&mut proxy, &scripted, 201).await;
+        apply(&mut proxy, &lua_spec, 201).await;
         assert_eq!(served_by(localhost(8080), "x", "/").await, "a");
-        assert!(written.exists(), "the Lua script can still write files");
+        assert!(lua_output.exists(), "the Lua script can still write files");
         let user = proxy.inspector().process_user().unwrap();
         assert!(user.root_reason.unwrap().contains("lua-load"));
         proxy.stop(Duration::from_secs(2)).await;

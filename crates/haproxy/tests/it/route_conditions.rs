@@ -9,6 +9,7 @@ use crate::web::{curl, http_get};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
+/// Returns the YAML for backends that respond with their name and the path that they receive.
 fn backends(names: &[&str]) -> String {
     let backend = |name: &&str| {
         format!(
@@ -21,8 +22,8 @@ fn backends(names: &[&str]) -> String {
 fn spec(routes: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  forwarded: {{trusted: [127.0.0.1]}}\n  \
-         default_backend: rest\n  routes:\n{routes}\nbackends:\n{}",
-        backends(&["beta", "api", "write", "office", "green", "rest"])
+         default_backend: fallback\n  routes:\n{routes}\nbackends:\n{}",
+        backends(&["beta", "api", "write", "office", "green", "fallback"])
     )
 }
 
@@ -40,14 +41,14 @@ fn first_matching_route_wins_for_any_condition() {
   - {networks: [10.0.0.0/8], backend: office}
   - {host: api.example, backend: api}";
         apply(&mut proxy, &spec(routes), 1).await;
-        for (arguments, path, expected) in [
+        for (curl_options, path, expected_body) in [
             (&["-H", "X-Beta: it's #1"][..], "/a", "beta /a"),
             (&["-H", "X-Beta: it's #1"], "/status", "api /status"),
-            (&["-H", "X-Beta: other"], "/a", "rest /a"),
+            (&["-H", "X-Beta: other"], "/a", "fallback /a"),
             (&["-H", "X-Any: 1"], "/any/x", "beta /x"),
-            (&[], "/any/x", "rest /any/x"),
+            (&[], "/any/x", "fallback /any/x"),
             (&[], "/a?v=2%20b", "beta /a"),
-            (&[], "/a?v=2", "rest /a"),
+            (&[], "/a?v=2", "fallback /a"),
             (&["-H", "Host: api.example", "-X", "PUT"], "/v1", "api /v1"),
             (&["-H", "Host: api.example", "-X", "PUT"], "/a", "write /a"),
             (&["-H", "Host: api.example"], "/a", "api /a"),
@@ -56,11 +57,11 @@ fn first_matching_route_wins_for_any_condition() {
                 "/a",
                 "office /a",
             ),
-            (&["-H", "X-Forwarded-For: 11.2.3.4"], "/a", "rest /a"),
+            (&["-H", "X-Forwarded-For: 11.2.3.4"], "/a", "fallback /a"),
         ] {
             let url = format!("{WEB}{path}");
-            let actual = curl(&[arguments, &[&url]].concat()).body;
-            assert_eq!(actual, expected, "{arguments:?} {path}");
+            let actual = curl(&[curl_options, &[&url]].concat()).body;
+            assert_eq!(actual, expected_body, "{curl_options:?} {path}");
         }
     });
 }
@@ -69,37 +70,41 @@ fn first_matching_route_wins_for_any_condition() {
 fn route_percentage_changes_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
-        let routes = |share: u8, by: &str| {
+        let routes = |percent: u8, share_by: &str| {
             spec(&format!(
-                "  - {{share: {share}, share_by: {by}, backend: green}}"
+                "  - {{share: {percent}, share_by: {share_by}, backend: green}}"
             ))
         };
         let web: SocketAddr = "127.0.0.1:8080".parse().unwrap();
-        let request_as = async |client: u8| {
-            let header = format!("X-Forwarded-For: 192.0.2.{client}\r\n");
+        let request_from_client = async |last_octet: u8| {
+            let header = format!("X-Forwarded-For: 192.0.2.{last_octet}\r\n");
             http_get(web, "x", "/", &header).await.unwrap().body
         };
         let count_green = async || {
             let mut count = 0;
             for client in 0..100 {
-                count += usize::from(request_as(client).await == "green /");
+                count += usize::from(request_from_client(client).await == "green /");
             }
             count
         };
         let first = apply(&mut proxy, &routes(0, "request"), 1).await;
         assert_eq!(count_green().await, 0);
-        for (sequence, share, expected) in [(2, 50, 20..80), (3, 100, 100..101)] {
-            let applied = apply(&mut proxy, &routes(share, "request"), sequence).await;
+        for (sequence, percent, expected_count) in [(2, 50, 20..80), (3, 100, 100..101)] {
+            let applied = apply(&mut proxy, &routes(percent, "request"), sequence).await;
             let outcome = (applied.change, applied.pid);
             assert_eq!(outcome, (ApplyMethod::Runtime, first.pid), "{applied:?}");
             let actual = count_green().await;
-            assert!(expected.contains(&actual), "{actual} of 100 at {share} %");
+            assert!(
+                expected_count.contains(&actual),
+                "{actual} of 100 at {percent}%"
+            );
         }
+
         apply(&mut proxy, &routes(50, "address"), 4).await;
-        let first_response = request_as(1).await;
+        let first_response = request_from_client(1).await;
         for _ in 0..10 {
             assert_eq!(
-                request_as(1).await,
+                request_from_client(1).await,
                 first_response,
                 "a client always gets the same backend"
             );
@@ -123,16 +128,17 @@ frontends:
   routes:
   - {sni: one.example, backend: one}
   - {sni: '*.two.example', backend: two}
-  default_backend: rest
+  default_backend: fallback
 - {name: site1, binds: [{port: 9001, tls: {certificates: [site.pem]}}], raw: [http-request return status 201]}
 - {name: site2, binds: [{port: 9002, tls: {certificates: [site.pem]}}], raw: [http-request return status 202]}
 - {name: site3, binds: [{port: 9003, tls: {certificates: [site.pem]}}], raw: [http-request return status 203]}
 backends:
 - {name: one, mode: tcp, servers: [{name: a, address: 127.0.0.1, port: 9001}]}
 - {name: two, mode: tcp, servers: [{name: a, address: 127.0.0.1, port: 9002}]}
-- {name: rest, mode: tcp, servers: [{name: a, address: 127.0.0.1, port: 9003}]}
+- {name: fallback, mode: tcp, servers: [{name: a, address: 127.0.0.1, port: 9003}]}
 ";
         apply(&mut proxy, spec, 1).await;
+        // The status identifies the site that the connection reached: 201 is site1, and so on.
         for (name, status) in [
             ("one.example", 201),
             ("ONE.example", 201),
@@ -147,8 +153,9 @@ backends:
                 "{name}"
             );
         }
-        let mut denied = std::process::Command::new("curl");
-        denied.args([
+
+        let mut denied_client = std::process::Command::new("curl");
+        denied_client.args([
             "-sk",
             "-m",
             "3",
@@ -156,6 +163,6 @@ backends:
             "127.0.0.9",
             "https://127.0.0.1:8443",
         ]);
-        assert!(!denied.status().unwrap().success());
+        assert!(!denied_client.status().unwrap().success());
     });
 }

@@ -1,4 +1,5 @@
-//! Helpers that verify that a dry run predicts what a real HAProxy with servers does with a request.
+//! Helpers that compare a dry run with a real HAProxy. A dry run sends test requests through a sandboxed HAProxy and
+//! returns a *trace* of how each request was routed.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,12 +17,12 @@ fn hafleet_binary() -> PathBuf {
     let from_env = std::env::var_os("HAFLEET_BIN").map(PathBuf::from);
     let test_binary = std::env::current_exe().unwrap();
     let in_target_dir = || test_binary.ancestors().nth(2).unwrap().join("hafleet");
-    let program = from_env.unwrap_or_else(in_target_dir);
+    let binary_path = from_env.unwrap_or_else(in_target_dir);
     assert!(
-        program.is_file(),
-        "{program:?} is missing: build hafleet first"
+        binary_path.is_file(),
+        "{binary_path:?} is missing: build hafleet first"
     );
-    program
+    binary_path
 }
 
 pub(crate) async fn trace_requests(
@@ -54,21 +55,21 @@ pub(crate) async fn trace_requests(
     traces.into_iter().map(Result::unwrap).collect()
 }
 
-/// A request and its result in a real HAProxy.
+/// A request that was sent to a real HAProxy, as a routing test for the dry run, and the result that it had.
 pub(crate) struct ObservedRequest {
     pub(crate) test: RouteTest,
     result: ObservedResult,
 }
 
 enum ObservedResult {
-    /// The status, the redirect location and the body.
+    /// An HTTP response as `<status> <redirect location><body>`.
     Response(String),
     /// The backend that was reached, or `None` if the connection was closed.
     Connection(Option<String>),
 }
 
 impl ObservedRequest {
-    /// Records the `response` that `curl` received with `arguments`.
+    /// Translates curl's space-separated `arguments` into a routing test, and pairs that test with curl's `response`.
     pub(crate) fn from_curl(arguments: &str, response: String) -> Self {
         let mut test = RouteTest {
             from: Some("127.0.0.1".parse().unwrap()),
@@ -85,9 +86,11 @@ impl ObservedRequest {
                 }
                 "-u" => {
                     assert_eq!(tokens.next(), Some("ada:change-me"));
-                    let value = "Basic YWRhOmNoYW5nZS1tZQ==".to_owned();
-                    test.headers.insert("Authorization".into(), value);
+                    let base64_credentials = "Basic YWRhOmNoYW5nZS1tZQ==".to_owned();
+                    test.headers
+                        .insert("Authorization".into(), base64_credentials);
                 }
+                // A routing test has no equivalent of these two options.
                 "--cert" => drop(tokens.next()),
                 "--http2" => {}
                 url => test.url = url.to_owned(),

@@ -10,13 +10,12 @@ use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::health::socket;
 use crate::web::{http_get, served_by, spawn_app};
 
-const WEB: &str = "127.0.0.1:8080";
-
 fn web() -> SocketAddr {
-    WEB.parse().unwrap()
+    "127.0.0.1:8080".parse().unwrap()
 }
 
-async fn backends(names: &[&'static str]) -> String {
+/// Starts one server per name, and returns a `backends` section with a backend of that name for each server.
+async fn spawn_backends(names: &[&'static str]) -> String {
     let mut text = "backends:\n".to_owned();
     for name in names {
         let port = spawn_app(name).await.port();
@@ -35,10 +34,10 @@ fn first_matching_route_wins() {
             "version: 1\nfrontends:\n- name: web\n  binds: [{{port: 8080}}]\n  routes:\n\
              \x20 - {{host: Shop.example.com, path_prefix: /api/, backend: both}}\n\
              \x20 - {{host: shop.example.com, backend: host}}\n\
-             \x20 - {{host: '*.example.org', backend: wild}}\n\
+             \x20 - {{host: '*.example.org', backend: wildcard}}\n\
              \x20 - {{path_prefix: /api, backend: path}}\n\
-             \x20 - {{host: '[::1]', backend: host}}\n  default_backend: rest\n{}",
-            backends(&["both", "host", "wild", "path", "rest"]).await
+             \x20 - {{host: '[::1]', backend: host}}\n  default_backend: fallback\n{}",
+            spawn_backends(&["both", "host", "wildcard", "path", "fallback"]).await
         );
         let applied = apply(&mut proxy, &spec, 1).await;
         assert_eq!(applied.change, ApplyMethod::Start);
@@ -49,29 +48,29 @@ fn first_matching_route_wins() {
             ("shop.example.com", "/apix", "host"),
             ("shop.example.com.", "/", "host"),
             ("shop.example.com.:8080", "/x/api", "host"),
-            ("a.example.org", "/", "wild"),
-            ("a.b.EXAMPLE.org", "/api", "wild"),
-            ("example.org", "/", "rest"),
-            ("badexample.org", "/", "rest"),
+            ("a.example.org", "/", "wildcard"),
+            ("a.b.EXAMPLE.org", "/api", "wildcard"),
+            ("example.org", "/", "fallback"),
+            ("badexample.org", "/", "fallback"),
             ("x", "/api", "path"),
             ("x", "/api?a", "path"),
             ("x", "/api/v1", "path"),
-            ("x", "/apix", "rest"),
-            ("x", "/API", "rest"),
-            ("x", "/", "rest"),
+            ("x", "/apix", "fallback"),
+            ("x", "/API", "fallback"),
+            ("x", "/", "fallback"),
             ("[::1]:8080", "/", "host"),
         ];
-        for (host, path, expected) in cases {
+        for (host, path, expected_backend) in cases {
             assert_eq!(
                 served_by(web(), host, path).await,
-                expected,
+                expected_backend,
                 "{host} {path}"
             );
         }
         let v6: SocketAddr = "[::1]:8080".parse().unwrap();
         assert_eq!(
             served_by(v6, "x", "/").await,
-            "rest",
+            "fallback",
             "a wildcard bind accepts IPv4 and IPv6"
         );
         assert_eq!(proxy.observe().await.health, DataPlaneHealth::Up);
@@ -87,8 +86,8 @@ fn redirects_have_configured_status_and_location() {
              \x20 - {{host: old.com, prefix: 'https://new.com/a%20b%[path]', code: 301}}\n\
              \x20 - {{path_prefix: /gone, location: 'https://x.com/$HOME'}}\n\
              \x20 - {{path_prefix: /secure, scheme: https, code: 308}}\n\
-             \x20 - {{path_prefix: /plain, scheme: http}}\n  default_backend: rest\n{}",
-            backends(&["rest"]).await
+             \x20 - {{path_prefix: /plain, scheme: http}}\n  default_backend: fallback\n{}",
+            spawn_backends(&["fallback"]).await
         );
         apply(&mut proxy, &spec, 1).await;
         let cases = [
@@ -103,8 +102,8 @@ fn redirects_have_configured_status_and_location() {
         }
         assert_eq!(
             served_by(web(), "x", "/plain").await,
-            "rest",
-            "the request already uses HTTP"
+            "fallback",
+            "a request that already uses HTTP is not redirected"
         );
     });
 }
@@ -142,7 +141,8 @@ fn tls_uses_node_certificate() {
         let (home, mut proxy) = Home::with_proxy().await;
         let certificate = home.write_certificate("shop.pem", "shop.example.com");
         std::fs::write(home.path().join("certs/ca.pem"), certificate).unwrap();
-        // The inner frontend serves TLS; the outer one is its client and verifies it.
+        // Frontend `inner` serves TLS. Frontends `outer` and `wrong` forward to it and verify its certificate, `outer`
+        // with the correct server name and `wrong` with another name.
         let spec = format!(
             "version: 1\nfrontends:\n\
              - {{name: inner, binds: [{{port: 8443, address: node, tls: {{certificates: [shop.pem], min_version: TLSv1.3}}}}], \
@@ -151,7 +151,7 @@ fn tls_uses_node_certificate() {
              - {{name: wrong, binds: [{{port: 8081}}], default_backend: other}}\n{}\
              - {{name: tls, health_check: {{type: http, path: /, interval: 500ms}}, servers: [{{name: i, address: 127.0.0.1, port: 8443, tls: {{ca: ca.pem, server_name: shop.example.com}}}}]}}\n\
              - {{name: other, servers: [{{name: i, address: 127.0.0.1, port: 8443, tls: {{ca: ca.pem, server_name: other.example.com}}}}]}}\n",
-            backends(&["app"]).await
+            spawn_backends(&["app"]).await
         );
         apply(&mut proxy, &spec, 1).await;
         let socket = socket(&home, 1);
@@ -165,7 +165,7 @@ fn tls_uses_node_certificate() {
         assert_eq!(
             served_by(web(), "x", "/plain").await,
             "302",
-            "the request arrived over TLS"
+            "the inner frontend redirects a TLS request to HTTP"
         );
         assert_eq!(
             served_by("127.0.0.1:8081".parse().unwrap(), "x", "/").await,

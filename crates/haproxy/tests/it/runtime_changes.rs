@@ -12,6 +12,9 @@ use rustix::process::Signal;
 use crate::harness::{Home, apply, is_running, kill, render_spec, sandboxed, wait_until};
 use crate::web::{Traffic, http_get, served_by, spawn_app, spawn_slow_app};
 
+/// The backend size from which the renderer writes each server's ID into the file.
+const EXPLICIT_IDS_THRESHOLD: u16 = 500;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
@@ -47,38 +50,37 @@ async fn run_command(socket: &RuntimeSocket, command: &str) {
 fn explicit_server_ids_match_those_haproxy_assigns() {
     sandboxed(async || {
         let mut ids_by_run = Vec::new();
-        // IDs are written explicitly in backends with at least 500 servers.
-        for count in [499, 500] {
+        for count in [EXPLICIT_IDS_THRESHOLD - 1, EXPLICIT_IDS_THRESHOLD] {
             let (home, mut proxy) = Home::with_proxy().await;
             let servers = (1..=count).map(|n| server(&format!("s{n}"), ([192, 0, 2, 1], n).into()));
             let servers = servers.collect::<Vec<_>>().join(", ");
             apply(&mut proxy, &spec("", &servers), 1).await;
-            assert_eq!(home.config().contains(" id 7 weight "), count == 500);
+            let has_explicit_ids = home.config().contains(" id 7 weight ");
+            assert_eq!(has_explicit_ids, count == EXPLICIT_IDS_THRESHOLD);
             let command = Command::new(&["show", "servers", "state", "app"]).unwrap();
             let response = socket(&home, 1).query(&command).await.unwrap();
             let rows = response
                 .lines()
                 .map(|line| line.split(' ').collect::<Vec<_>>());
-            // Columns 3 and 2 are the server's name and ID.
-            let ids =
-                rows.filter_map(|row| Some((row.get(3)?.to_string(), row.get(2)?.to_string())));
+            let ids = rows.filter_map(|row| {
+                let (id, name) = (row.get(2)?, row.get(3)?);
+                Some((name.to_string(), id.to_string()))
+            });
             ids_by_run.push(
                 ids.filter(|(name, _)| name != "s500")
                     .collect::<BTreeMap<_, _>>(),
             );
             proxy.stop(Duration::ZERO).await;
         }
-        assert!(ids_by_run[0].len() >= 499);
-        // `s500` sorts before `s51` and shifts the later IDs.
+        let (assigned_ids, explicit_ids) = (&ids_by_run[0], &ids_by_run[1]);
+        assert!(assigned_ids.len() >= 499);
+        // Servers are numbered in name order. The extra server `s500` shifts the IDs after `s50`, so skip those IDs.
         let ids_before_s50 = |ids: &BTreeMap<String, String>| -> Vec<_> {
             let ids = ids.iter().take_while(|(name, _)| *name < &"s50".to_owned());
             ids.map(|(name, id)| (name.clone(), id.clone())).collect()
         };
-        assert!(ids_before_s50(&ids_by_run[0]).len() > 400);
-        assert_eq!(
-            ids_before_s50(&ids_by_run[0]),
-            ids_before_s50(&ids_by_run[1])
-        );
+        assert!(ids_before_s50(assigned_ids).len() > 400);
+        assert_eq!(ids_before_s50(assigned_ids), ids_before_s50(explicit_ids));
     });
 }
 
@@ -91,17 +93,18 @@ fn servers_are_added_and_removed_at_runtime() {
         let traffic = Traffic::start(web(), 4);
         traffic.wait_for_responses(20).await;
 
-        let both = format!("{}, {}", server("a", a), server("b", b));
-        let grown = apply(&mut proxy, &spec("", &both), 2).await;
+        let both_servers = format!("{}, {}", server("a", a), server("b", b));
+        let added = apply(&mut proxy, &spec("", &both_servers), 2).await;
         assert_eq!(
-            (grown.change, grown.pid),
+            (added.change, added.pid),
             (ApplyMethod::Runtime, first.pid),
-            "{grown:?}"
+            "{added:?}"
         );
         let socket = socket(&home, 1);
-        wait_until("b serves", async || {
+        wait_until("server b has received a request", async || {
             let stat = socket.stat().await.unwrap();
-            stat.server("app", "b").unwrap().number("stot") > Some(0)
+            let total_sessions = stat.server("app", "b").unwrap().number("stot");
+            total_sessions > Some(0)
         })
         .await;
         assert!(
@@ -118,7 +121,8 @@ fn servers_are_added_and_removed_at_runtime() {
         traffic.wait_for_responses(20).await;
         assert_eq!(traffic.stop().await, Vec::<String>::new());
         assert_eq!(served_by(web(), "x", "/").await, "b");
-        // HAProxy closes idle connections a few seconds after their last use (`pool-purge-delay`).
+
+        // Deleting server a must wait a few seconds, until HAProxy closes its idle connections (`pool-purge-delay`).
         let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
         let desired = spec("", &server("b", b));
         while apply(&mut proxy, &desired, 3).await.change != ApplyMethod::Nothing {
@@ -148,7 +152,8 @@ fn server_is_deleted_after_its_requests_finish() {
         let socket = socket(&home, 1);
         wait_until("all requests are in flight", async || {
             let stat = socket.stat().await.unwrap();
-            stat.server("app", "slow").unwrap().number("scur") == Some(500)
+            let current_sessions = stat.server("app", "slow").unwrap().number("scur");
+            current_sessions == Some(500)
         })
         .await;
         let desired = spec("", &server("b", b));
@@ -231,6 +236,7 @@ fn routes_to_existing_backends_change_at_runtime() {
             let again = apply(&mut proxy, &spec(routes, &a), sequence).await;
             assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
         }
+
         // An HAProxy started manually from the file routes the same way.
         kill(first.pid, Signal::KILL);
         wait_until("HAProxy exits", async || !is_running(first.pid)).await;
@@ -297,16 +303,17 @@ fn health_survives_reload_unless_server_moved() {
         let (home, mut proxy) = Home::with_proxy().await;
         let address = spawn_app("up").await;
         let up = server("up", address);
-        let text = |client_timeout_secs: u16, down: u16| {
+        let closed_port = 1;
+        let spec_with = |client_timeout_secs: u16, down_port: u16| {
             format!(
                 "version: 1\nfrontends:\n- {{name: web, timeouts: {{client: {client_timeout_secs}s}}, binds: [{{port: 8080}}], default_backend: app}}\nbackends:\n\
-                 - name: app\n  health_check: {{type: tcp, interval: 100ms, fall: 2}}\n  servers: [{up}, {{name: down, address: 127.0.0.1, port: {down}}}]\n"
+                 - name: app\n  health_check: {{type: tcp, interval: 100ms, fall: 2}}\n  servers: [{up}, {{name: down, address: 127.0.0.1, port: {down_port}}}]\n"
             )
         };
-        apply(&mut proxy, &text(10, 1), 1).await;
-        let first = socket(&home, 1);
+        apply(&mut proxy, &spec_with(10, closed_port), 1).await;
+        let first_socket = socket(&home, 1);
         wait_until("one server is down and the other was checked", async || {
-            let stat = first.stat().await.unwrap();
+            let stat = first_socket.stat().await.unwrap();
             stat.server("app", "down").unwrap().status() == "DOWN"
                 && stat
                     .server("app", "up")
@@ -315,14 +322,15 @@ fn health_survives_reload_unless_server_moved() {
                     .is_some_and(|check| check.ends_with("L4OK"))
         })
         .await;
-        let applied = apply(&mut proxy, &text(11, 1), 2).await;
+
+        let applied = apply(&mut proxy, &spec_with(11, closed_port), 2).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         let stat = socket(&home, 2).stat().await.unwrap();
         assert_eq!(stat.server("app", "down").unwrap().status(), "DOWN");
-        let up_now = stat.server("app", "up").unwrap();
-        assert_eq!(up_now.status(), "UP");
+        let up_after_reload = stat.server("app", "up").unwrap();
+        assert_eq!(up_after_reload.status(), "UP");
         // An asterisk marks a check in progress.
-        let check = up_now.field("check_status").unwrap_or_default();
+        let check = up_after_reload.field("check_status").unwrap_or_default();
         assert_eq!(
             check.trim_start_matches("* "),
             "L4OK",
@@ -331,7 +339,8 @@ fn health_survives_reload_unless_server_moved() {
         for _ in 0..20 {
             assert_eq!(served_by(web(), "x", "/").await, "up");
         }
-        apply(&mut proxy, &text(12, address.port()), 3).await;
+
+        apply(&mut proxy, &spec_with(12, address.port()), 3).await;
         let stat = socket(&home, 3).stat().await.unwrap();
         assert_ne!(
             stat.server("app", "down").unwrap().status(),
@@ -342,7 +351,7 @@ fn health_survives_reload_unless_server_moved() {
         assert_eq!(
             state_file.lines().count(),
             2,
-            "a later start must not load stale state: {state_file}"
+            "the file must have only its header, so that a later start loads no stale state: {state_file}"
         );
     });
 }
@@ -353,13 +362,16 @@ fn adding_server_to_large_backend_is_fast() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
-        let all: Vec<_> = (0..1000)
+        let servers: Vec<_> = (0..1000)
             .map(|n| server(&format!("s{n:04}"), address))
             .collect();
-        apply(&mut proxy, &spec("", &all.join(", ")), 1).await;
+        apply(&mut proxy, &spec("", &servers.join(", ")), 1).await;
         let desired = render_spec(
             &proxy,
-            &spec("", &format!("{}, {}", all.join(", "), server("x", address))),
+            &spec(
+                "",
+                &format!("{}, {}", servers.join(", "), server("x", address)),
+            ),
         );
         let applied = proxy
             .apply(&desired, crate::harness::revision(2))
@@ -387,12 +399,12 @@ fn ten_thousand_servers_are_rendered_and_planned_quickly() {
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
         let mut text = "version: 1\nbackends:\n".to_owned();
         for backend in 0..10 {
-            let all: Vec<_> = (0..1000)
+            let servers: Vec<_> = (0..1000)
                 .map(|n| server(&format!("s{n:04}"), address))
                 .collect();
             text.push_str(&format!(
                 "- {{name: b{backend}, servers: [{}]}}\n",
-                all.join(", ")
+                servers.join(", ")
             ));
         }
         text.push_str("frontends: [{name: web, binds: [{port: 8080}], default_backend: b0}]\n");

@@ -9,59 +9,82 @@ use hafleet_model::report::ApplyMethod;
 use crate::harness::{Home, apply, sandboxed, wait_until};
 use crate::web::http_get;
 
-/// Pairs of server fields and health check fields. The check interval is also the check's timeout.
-const CASES: [(&str, &str); 15] = [
-    ("port: 9000, weight: 50", ""),
-    ("port: 9000, maxconn: {fleet: 6}", ""),
-    ("port: 9000, backup: true", ""),
-    ("port: 9000, maxconn: 5", "type: http, interval: 20ms"),
-    ("port: 9000", "type: tcp, interval: 20ms, rise: 4, fall: 5"),
-    (
-        "port: 9000",
-        "type: http, interval: 20ms, path: /up, host: a.example, expect_status: '204'",
-    ),
-    (
-        "port: 9000",
-        "type: http, interval: 20ms, port: 9000, slow_start: 1s",
-    ),
-    (
-        "port: 9443, tls: {verify: false}",
-        "type: http, interval: 250ms",
-    ),
-    (
-        "port: 9443, tls: {verify: false}",
-        "type: http, interval: 250ms, port: 9000",
-    ),
-    (
-        "port: 9443, tls: {verify: false}",
-        "type: tcp, interval: 250ms, tls: false",
-    ),
-    (
-        "port: 9000",
-        "type: http, interval: 250ms, port: 9443, tls: true",
-    ),
-    (
-        "port: 9443, tls: {verify: false, server_name: app.example.com}",
-        "type: http, interval: 250ms",
-    ),
+/// The YAML fields of a server and of its backend's health check. An empty `health_check` disables the check.
+#[derive(Debug, Clone, Copy)]
+struct Case {
+    server: &'static str,
+    health_check: &'static str,
+}
+
+/// The check interval is also the check's timeout, so cases with a TLS handshake use a longer interval.
+const CASES: [Case; 15] = [
+    Case {
+        server: "port: 9000, weight: 50",
+        health_check: "",
+    },
+    Case {
+        server: "port: 9000, maxconn: {fleet: 6}",
+        health_check: "",
+    },
+    Case {
+        server: "port: 9000, backup: true",
+        health_check: "",
+    },
+    Case {
+        server: "port: 9000, maxconn: 5",
+        health_check: "type: http, interval: 20ms",
+    },
+    Case {
+        server: "port: 9000",
+        health_check: "type: tcp, interval: 20ms, rise: 4, fall: 5",
+    },
+    Case {
+        server: "port: 9000",
+        health_check: "type: http, interval: 20ms, path: /up, host: a.example, expect_status: '204'",
+    },
+    Case {
+        server: "port: 9000",
+        health_check: "type: http, interval: 20ms, port: 9000, slow_start: 1s",
+    },
+    Case {
+        server: "port: 9443, tls: {verify: false}",
+        health_check: "type: http, interval: 250ms",
+    },
+    Case {
+        server: "port: 9443, tls: {verify: false}",
+        health_check: "type: http, interval: 250ms, port: 9000",
+    },
+    Case {
+        server: "port: 9443, tls: {verify: false}",
+        health_check: "type: tcp, interval: 250ms, tls: false",
+    },
+    Case {
+        server: "port: 9000",
+        health_check: "type: http, interval: 250ms, port: 9443, tls: true",
+    },
+    Case {
+        server: "port: 9443, tls: {verify: false, server_name: app.example.com}",
+        health_check: "type: http, interval: 250ms",
+    },
     // Clients request a hostname that the server's certificate does not cover.
-    (
-        "port: 9443, tls: {ca: app.pem}",
-        "type: http, interval: 250ms",
-    ),
-    (
-        "port: 9443, tls: {ca: app.pem, server_name: app.example.com}",
-        "type: http, interval: 250ms",
-    ),
-    (
-        "port: 9443, tls: {ca: app.pem, server_name: other.example.com}",
-        "type: http, interval: 250ms",
-    ),
+    Case {
+        server: "port: 9443, tls: {ca: app.pem}",
+        health_check: "type: http, interval: 250ms",
+    },
+    Case {
+        server: "port: 9443, tls: {ca: app.pem, server_name: app.example.com}",
+        health_check: "type: http, interval: 250ms",
+    },
+    Case {
+        server: "port: 9443, tls: {ca: app.pem, server_name: other.example.com}",
+        health_check: "type: http, interval: 250ms",
+    },
 ];
 
 /// Builds a spec with one server. Changing `maxconn` forces a reload.
-fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
-    let check = match check {
+fn spec(maxconn: u64, name: &str, case: Case) -> String {
+    let fields = case.server;
+    let check = match case.health_check {
         "" => String::new(),
         check => format!("health_check: {{{check}}}, "),
     };
@@ -76,7 +99,7 @@ fn spec(maxconn: u64, name: &str, (fields, check): (&str, &str)) -> String {
 }
 
 /// Collects the server's state, its check results, and the response to a request through it.
-async fn snapshot(
+async fn settled_snapshot(
     socket: &RuntimeSocket,
     name: &str,
     is_checked: bool,
@@ -86,8 +109,9 @@ async fn snapshot(
         let stats = socket.stat().await.unwrap();
         let stat = stats.server("app", name).unwrap();
         let check_status = stat.field("check_status").unwrap_or_default().to_owned();
-        let has_result = !is_checked
-            || !(check_status.is_empty() || check_status == "INI" || check_status.starts_with('*'));
+        let is_check_pending =
+            check_status.is_empty() || check_status == "INI" || check_status.starts_with('*');
+        let has_result = !is_checked || !is_check_pending;
         // It takes several checks to reach UP or DOWN.
         let is_settled = ["UP", "DOWN", "no check"].contains(&stat.status());
         let fields = [
@@ -131,40 +155,39 @@ fn server_fields_behave_the_same_from_file_and_runtime_api() {
         home.write_certificate("app.pem", "app.example.com");
         let mut sequence = 0;
         for case in CASES {
-            let is_checked = !case.1.is_empty();
+            let is_checked = !case.health_check.is_empty();
             // Each case uses new server names, so that no state is carried over.
-            let (file_server, runtime_server) = (format!("w{sequence}"), format!("a{sequence}"));
+            let (file_server, runtime_server) =
+                (format!("file{sequence}"), format!("runtime{sequence}"));
             sequence += 1;
-            let by_file = apply(
-                &mut proxy,
-                &spec(1000 + sequence, &file_server, case),
-                sequence,
-            )
-            .await;
-            assert_ne!(by_file.change, ApplyMethod::Runtime, "{case:?}");
+            let maxconn = 1000 + sequence;
+
+            let reloaded = apply(&mut proxy, &spec(maxconn, &file_server, case), sequence).await;
+            assert_ne!(reloaded.change, ApplyMethod::Runtime, "{case:?}");
             let socket =
                 RuntimeSocket::new(home.path().join(format!("run/haproxy-{sequence}.sock")));
-            let expected = snapshot(&socket, &file_server, is_checked).await;
+            let expected = settled_snapshot(&socket, &file_server, is_checked).await;
             // Only the case whose `server_name` does not match the certificate fails.
             let is_served = expected["response"].starts_with("200");
             assert_eq!(
                 is_served,
-                !case.0.contains("other."),
+                !case.server.contains("other."),
                 "{case:?}: {expected:?}"
             );
-            let by_socket = apply(
+
+            let added_at_runtime = apply(
                 &mut proxy,
-                &spec(1000 + sequence, &runtime_server, case),
+                &spec(maxconn, &runtime_server, case),
                 sequence + 100,
             )
             .await;
             assert_eq!(
-                by_socket.change,
+                added_at_runtime.change,
                 ApplyMethod::Runtime,
-                "{case:?}: {by_socket:?}"
+                "{case:?}: {added_at_runtime:?}"
             );
             assert_eq!(
-                snapshot(&socket, &runtime_server, is_checked).await,
+                settled_snapshot(&socket, &runtime_server, is_checked).await,
                 expected,
                 "{case:?}"
             );

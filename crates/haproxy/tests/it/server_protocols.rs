@@ -12,6 +12,7 @@ use crate::web::{curl, serve, spawn_app};
 
 const WEB: &str = "http://127.0.0.1:8080";
 
+/// Waits until `server` (`backend/name`) has `status`. `generation` starts at 1 and increases with each reload.
 async fn wait_for_status(home: &Home, generation: u64, server: &str, status: &str) {
     let socket = home.path().join(format!("run/haproxy-{generation}.sock"));
     let socket = RuntimeSocket::new(socket);
@@ -28,7 +29,7 @@ fn http2_servers_work_with_and_without_tls() {
     sandboxed(async || {
         let (home, mut proxy) = Home::with_proxy().await;
         home.write_certificate("site.pem", "site.example");
-        let spec = |more: &str| {
+        let spec = |extra_cleartext_server: &str, extra_tls_server: &str| {
             format!(
                 r#"version: 1
 frontends:
@@ -42,27 +43,27 @@ backends:
 - name: clear
   proto: h2
   health_check: {{type: http, interval: 50ms, expect_status: "200"}}
-  servers: [{{name: a, address: 127.0.0.1, port: 9000}}{more}]
+  servers: [{{name: a, address: 127.0.0.1, port: 9000}}{extra_cleartext_server}]
 - name: tls
   proto: h2
   health_check: {{type: http, interval: 200ms, expect_status: "200"}}
   servers:
   - {{name: a, address: 127.0.0.1, port: 9443, tls: {{verify: false}}}}
-  {}
-"#,
-                match more {
-                    "" => "",
-                    _ => "- {name: b, address: 127.0.0.1, port: 9443, tls: {verify: false}}",
-                }
+  {extra_tls_server}
+"#
             )
         };
-        apply(&mut proxy, &spec(""), 1).await;
+        apply(&mut proxy, &spec("", ""), 1).await;
         wait_for_status(&home, 1, "clear/a", "UP").await;
         wait_for_status(&home, 1, "tls/a", "UP").await;
         assert_eq!(curl(&[&format!("{WEB}/clear")]).body, "2.0 ");
         assert_eq!(curl(&[WEB]).body, "2.0 h2");
-        let more = spec(", {name: b, address: 127.0.0.1, port: 9000}");
-        let applied = apply(&mut proxy, &more, 2).await;
+
+        let with_second_servers = spec(
+            ", {name: b, address: 127.0.0.1, port: 9000}",
+            "- {name: b, address: 127.0.0.1, port: 9443, tls: {verify: false}}",
+        );
+        let applied = apply(&mut proxy, &with_second_servers, 2).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
         wait_for_status(&home, 1, "clear/b", "UP").await;
         wait_for_status(&home, 1, "tls/b", "UP").await;
@@ -92,7 +93,7 @@ fn unix_socket_server_error_page_and_unchecked_backup_work() {
             ))
             .is_err()
         );
-        let sorry = spawn_app("sorry").await;
+        let backup_app = spawn_app("backup").await;
         let spec = |servers: &str| {
             format!(
                 "version: 1\nglobal: {{user: root}}\nfrontends: [{{name: web, binds: [{{port: 8080}}], default_backend: app}}]\nbackends:\n- name: app\n  \
@@ -105,22 +106,24 @@ fn unix_socket_server_error_page_and_unchecked_backup_work() {
         apply(&mut proxy, &on_socket, 1).await;
         wait_for_status(&home, 1, "app/a", "UP").await;
         assert_eq!(curl(&[WEB]).body, "socket");
-        let dead = "  - {name: a, address: 127.0.0.1, port: 1}\n";
-        apply(&mut proxy, &spec(dead), 2).await;
+
+        let dead_server = "  - {name: a, address: 127.0.0.1, port: 1}\n";
+        apply(&mut proxy, &spec(dead_server), 2).await;
         wait_for_status(&home, 2, "app/a", "DOWN").await;
         let response = curl(&[WEB]);
         let page = "<h1>It's back soon</h1>\n100 % \"sure\" $HOME\n";
         assert_eq!((response.status, response.body.as_str()), (503, page));
         assert_eq!(response.headers["content-type"], "text/html; charset=utf-8");
-        let port = sorry.port();
-        let backup = format!(
-            "{dead}  - {{name: b, address: 127.0.0.1, port: {port}, backup: true, check: false}}\n"
+
+        let port = backup_app.port();
+        let with_backup = format!(
+            "{dead_server}  - {{name: b, address: 127.0.0.1, port: {port}, backup: true, check: false}}\n"
         );
-        apply(&mut proxy, &spec(&backup), 3).await;
+        apply(&mut proxy, &spec(&with_backup), 3).await;
         wait_for_status(&home, 2, "app/b", "no check").await;
         wait_for_status(&home, 2, "app/a", "DOWN").await;
-        assert_eq!(curl(&[WEB]).body, "sorry");
-        let again = apply(&mut proxy, &spec(&backup), 3).await;
+        assert_eq!(curl(&[WEB]).body, "backup");
+        let again = apply(&mut proxy, &spec(&with_backup), 3).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
         assert_eq!(proxy.drift(), Vec::<String>::new());
     });
@@ -215,31 +218,37 @@ backends:
         };
         let file = |name: &str| home.path().join("certs").join(name).display().to_string();
         let (ada, eve) = (file("ada.pem"), file("eve.pem"));
-        let tls = "https://127.0.0.1:8443";
-        let fails = |arguments: &[&str]| {
+        let tls_url = "https://127.0.0.1:8443";
+        let tls_request_fails = |arguments: &[&str]| {
             let mut command = std::process::Command::new("curl");
             let command = command.args(["-sk", "-m", "5"]).args(arguments);
-            !command.arg(tls).output().unwrap().status.success()
+            !command.arg(tls_url).output().unwrap().status.success()
         };
         apply(&mut proxy, &spec("optional"), 1).await;
         wait_for_status(&home, 1, "app/a", "UP").await;
         wait_for_status(&home, 1, "app/b", "UP").await;
         let forged = ["-H", "X-Client: CN=root"];
+        // Two requests reach both servers, and so test both versions of the PROXY protocol.
         for _ in 0..2 {
-            let clear = ["--interface", "127.0.0.7", WEB];
-            assert_eq!(curl(&[&forged[..], &clear].concat()).body, "127.0.0.7 ");
+            let cleartext_request = ["--interface", "127.0.0.7", WEB];
+            assert_eq!(
+                curl(&[&forged[..], &cleartext_request].concat()).body,
+                "127.0.0.7 "
+            );
         }
-        assert_eq!(curl(&[&forged[..], &[tls]].concat()).body, "127.0.0.1 ");
-        let authenticated = curl(&[&forged[..], &["--cert", &ada, tls]].concat());
+        assert_eq!(curl(&[&forged[..], &[tls_url]].concat()).body, "127.0.0.1 ");
+        let authenticated = curl(&[&forged[..], &["--cert", &ada, tls_url]].concat());
         assert_eq!(authenticated.body, "127.0.0.1 CN=rcgen self signed cert");
         assert!(
-            fails(&["--cert", &eve]),
+            tls_request_fails(&["--cert", &eve]),
             "the client certificate is untrusted"
         );
+
         apply(&mut proxy, &spec("required"), 2).await;
-        assert!(fails(&[]));
-        assert_eq!(curl(&["--cert", &ada, tls]).status, 200);
+        assert!(tls_request_fails(&[]));
+        assert_eq!(curl(&["--cert", &ada, tls_url]).status, 200);
+
         apply(&mut proxy, &spec("none"), 3).await;
-        assert_eq!(curl(&[tls]).status, 200);
+        assert_eq!(curl(&[tls_url]).status, 200);
     });
 }

@@ -1,4 +1,5 @@
-//! HAProxy under a service manager: a fake systemctl that drives a real master, an init script, and custom commands.
+//! HAProxy under a service manager: systemd, an init script or custom commands. For systemd, a fake systemctl drives a
+//! real HAProxy *master* process, which starts a new *worker* on each reload.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -15,14 +16,16 @@ use crate::harness::{
 };
 use crate::web::{Traffic, served_by, spawn_app};
 
+const UNUSED_PORT: u16 = 9;
+
 fn web() -> SocketAddr {
     "127.0.0.1:8080".parse().unwrap()
 }
 
-fn spec(app: u16, client_timeout_secs: u64, extra_binds: &str) -> String {
+fn spec(app_port: u16, client_timeout_secs: u64, extra_binds: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}{extra_binds}], timeouts: {{client: {client_timeout_secs}s}}, default_backend: app}}\nbackends:\n\
-         - name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app}}}]\n"
+         - name: app\n  servers: [{{name: one, address: 127.0.0.1, port: {app_port}}}]\n"
     )
 }
 
@@ -64,18 +67,18 @@ const START_NOTIFY: &str = "python3 - \"$1\" <<'END'\n\
     \x20   pass\n\
     END";
 
-/// Installs a fake systemctl that runs the shell script `start` to start the service. Returns false if it cannot shadow
-/// the real one in `PATH`.
+/// Installs a fake systemctl that starts the service with the shell script `start` and logs its arguments to `calls`.
+/// Its `reload` does nothing while the file `broken` exists. Returns false if it cannot shadow the real systemctl.
 fn install_fake_systemctl(dir: &Path, config: &Path, start: &str) -> bool {
     let install_dir = "/usr/local/sbin";
-    let is_first = std::env::var("PATH").is_ok_and(|path| {
+    let shadows_real_systemctl = std::env::var("PATH").is_ok_and(|path| {
         let position = path.split(':').position(|dir| dir == install_dir);
         let real = path
             .split(':')
             .position(|dir| Path::new(dir).join("systemctl").exists());
         position.is_some_and(|position| real.is_none_or(|real| position < real))
     });
-    if !is_first {
+    if !shadows_real_systemctl {
         eprintln!("skipped: {install_dir} is not in PATH before systemctl");
         return false;
     }
@@ -109,6 +112,13 @@ fn systemd_reloads_notifying_master() {
     sandboxed_as_root(async || assert_systemd_manages_master(START_NOTIFY).await);
 }
 
+fn is_config_not_loaded(error: &ApplyError) -> bool {
+    matches!(
+        error,
+        ApplyError::Service(ServiceError::ConfigNotLoaded { .. })
+    )
+}
+
 async fn assert_systemd_manages_master(start: &str) {
     let home = Home::new();
     let (dir, config) = create_service_dir(&home);
@@ -118,29 +128,29 @@ async fn assert_systemd_manages_master(start: &str) {
     let unit = "haproxy.service".to_owned();
     let mut settings = settings(&home, &config, ProcessMode::Systemd { unit });
     settings.master_socket = Some(dir.join("master.sock"));
-    // HAProxy tries for 2 s to bind.
+    // The timeout must exceed the 2 s for which HAProxy retries a failing bind.
     settings.verify_timeout = Duration::from_secs(5);
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
-    let a = spawn_app("a").await.port();
-    let first = apply(&mut proxy, &spec(a, 100, ""), 1).await;
+    let port = spawn_app("a").await.port();
+    let first = apply(&mut proxy, &spec(port, 100, ""), 1).await;
     assert_eq!(first.change, ApplyMethod::Start);
     assert_eq!(served_by(web(), "x", "/").await, "a");
     let master = std::fs::read_to_string(dir.join("master.pid")).unwrap();
     let master: u32 = master.trim().parse().unwrap();
-    assert_ne!(first.pid, master, "the worker serves");
+    assert_ne!(first.pid, master, "the PID is the worker's");
     let command_line = std::fs::read_to_string(format!("/proc/{master}/cmdline")).unwrap();
-    let is_notifying = command_line.split('\0').any(|word| word == "-Ws");
+    let is_notifying = command_line.split('\0').any(|arg| arg == "-Ws");
     assert_eq!(is_notifying, start == START_NOTIFY, "{command_line}");
 
     let traffic = Traffic::start(web(), 6);
-    let mut last = first.pid;
+    let mut worker = first.pid;
     for sequence in 2..5 {
         traffic.wait_for_responses(50).await;
-        let applied = apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
+        let applied = apply(&mut proxy, &spec(port, 100 + sequence, ""), sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
         assert!(applied.handover.unwrap().starts_with("migrate: "));
-        assert_ne!(applied.pid, last);
-        last = applied.pid;
+        assert_ne!(applied.pid, worker);
+        worker = applied.pid;
     }
     traffic.wait_for_responses(50).await;
     assert_eq!(traffic.stop().await, Vec::<String>::new());
@@ -155,20 +165,22 @@ async fn assert_systemd_manages_master(start: &str) {
     // A restarted agent finds the worker and changes nothing.
     drop(proxy);
     let mut proxy = Proxy::open(settings).await.unwrap();
-    assert_eq!(proxy.observe().await.pid, Some(last));
-    let unchanged = apply(&mut proxy, &spec(a, 104, ""), 4).await;
+    assert_eq!(proxy.observe().await.pid, Some(worker));
+    let unchanged = apply(&mut proxy, &spec(port, 104, ""), 4).await;
     assert_eq!(
         (unchanged.change, unchanged.pid),
-        (ApplyMethod::Nothing, last)
+        (ApplyMethod::Nothing, worker)
     );
 
     // A runtime change needs no reload.
-    let reweighted =
-        spec(a, 104, "").replace(&format!("port: {a}"), &format!("port: {a}, weight: 7"));
+    let reweighted = spec(port, 104, "").replace(
+        &format!("port: {port}"),
+        &format!("port: {port}, weight: 7"),
+    );
     let applied_at_runtime = apply(&mut proxy, &reweighted, 5).await;
     assert_eq!(
         (applied_at_runtime.change, applied_at_runtime.pid),
-        (ApplyMethod::Runtime, last)
+        (ApplyMethod::Runtime, worker)
     );
 
     // The agent also finds the new worker after a manual reload.
@@ -178,25 +190,21 @@ async fn assert_systemd_manages_master(start: &str) {
     assert!(manual_reload.unwrap().success());
     wait_until("the next worker is found", async || {
         let status = proxy.observe().await;
-        status.health == DataPlaneHealth::Up && status.pid != Some(last)
+        status.health == DataPlaneHealth::Up && status.pid != Some(worker)
     })
     .await;
 
-    // A bind failure in the master is visible only in `show proc`.
+    // A bind failure, which the master reports only in `show proc`, is detected and the file is restored.
     let before = std::fs::read_to_string(&config).unwrap();
     let failing = format!(
         "{}raw: |\n  frontend other\n    bind unix@/nowhere/at/all.sock\n    default_backend app\n",
-        spec(a, 105, "")
+        spec(port, 105, "")
     );
     let desired = render_spec(&proxy, &failing);
     let error = proxy.apply(&desired, revision(6)).await.unwrap_err();
     let message = error.to_string();
-    let is_expected_error = matches!(
-        error,
-        ApplyError::Service(ServiceError::ConfigNotLoaded { .. })
-    );
     assert!(
-        is_expected_error && message.contains("failed reloads"),
+        is_config_not_loaded(&error) && message.contains("failed reloads"),
         "{message}"
     );
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
@@ -207,13 +215,9 @@ async fn assert_systemd_manages_master(start: &str) {
 
     // A reload command that succeeds without effect is detected.
     std::fs::write(dir.join("broken"), "").unwrap();
-    let desired = render_spec(&proxy, &spec(a, 106, ""));
+    let desired = render_spec(&proxy, &spec(port, 106, ""));
     let error = proxy.apply(&desired, revision(7)).await.unwrap_err();
-    let is_expected_error = matches!(
-        error,
-        ApplyError::Service(ServiceError::ConfigNotLoaded { .. })
-    );
-    assert!(is_expected_error, "{error}");
+    assert!(is_config_not_loaded(&error), "{error}");
     assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
     std::fs::remove_file(dir.join("broken")).unwrap();
     assert_eq!(
@@ -233,8 +237,8 @@ fn write_init_script(dir: &Path, config: &Path) -> PathBuf {
     let path = dir.join("init script");
     let (dir, config) = (dir.display(), config.display());
     let text = format!(
-        "cd '{dir}'\ncase $1 in\nstart) exec haproxy -D -f '{config}' -p its.pid ;;\n\
-         reload) haproxy -c -q -f '{config}' && exec haproxy -D -f '{config}' -p its.pid -sf $(cat its.pid) ;;\n\
+        "cd '{dir}'\ncase $1 in\nstart) exec haproxy -D -f '{config}' -p service.pid ;;\n\
+         reload) haproxy -c -q -f '{config}' && exec haproxy -D -f '{config}' -p service.pid -sf $(cat service.pid) ;;\n\
          *) echo \"$1 is unknown\" >&2; exit 3 ;;\nesac\n"
     );
     write_script(&path, &text);
@@ -243,13 +247,13 @@ fn write_init_script(dir: &Path, config: &Path) -> PathBuf {
 
 async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     let mut proxy = Proxy::open(settings.clone()).await.unwrap();
-    let a = spawn_app("a").await.port();
-    let first = apply(&mut proxy, &spec(a, 100, ""), 1).await;
+    let port = spawn_app("a").await.port();
+    let first = apply(&mut proxy, &spec(port, 100, ""), 1).await;
     assert_eq!(first.change, ApplyMethod::Start);
     let traffic = Traffic::start(web(), 6);
     for sequence in 2..5 {
         traffic.wait_for_responses(50).await;
-        let applied = apply(&mut proxy, &spec(a, 100 + sequence, ""), sequence).await;
+        let applied = apply(&mut proxy, &spec(port, 100 + sequence, ""), sequence).await;
         assert_eq!(applied.change, ApplyMethod::Reload);
     }
     traffic.wait_for_responses(50).await;
@@ -264,7 +268,7 @@ async fn assert_starts_and_reloads(home: &Home, settings: Settings) {
     let before = proxy.applied_revision();
     let error = apply_err(
         &mut proxy,
-        &spec(a, 107, ", {port: 8085, address: 192.0.2.77}"),
+        &spec(port, 107, ", {port: 8085, address: 192.0.2.77}"),
     )
     .await;
     let message = error.to_string();
@@ -311,7 +315,7 @@ fn custom_commands_start_and_reload_without_shell() {
         };
         let mut proxy = Proxy::open(settings(&home, &config, mode)).await.unwrap();
         let before = std::fs::read_to_string(&config).unwrap();
-        let error = apply_err(&mut proxy, &spec(9, 200, "")).await;
+        let error = apply_err(&mut proxy, &spec(UNUSED_PORT, 200, "")).await;
         let message = error.to_string();
         assert!(message.contains("$(reboot) is unknown"), "{message}");
         assert_eq!(std::fs::read_to_string(&config).unwrap(), before);
@@ -325,17 +329,17 @@ fn foreign_haproxy_is_not_mistaken_for_the_service() {
         let home = Home::new();
         let (dir, config) = create_service_dir(&home);
         let script = write_init_script(&dir, &config);
-        let other = dir.join("other.cfg");
+        let foreign_config = dir.join("other.cfg");
         let text = "defaults\n timeout client 1s\n timeout connect 1s\n timeout server 1s\nfrontend f\n bind :8099\n";
-        std::fs::write(&other, text).unwrap();
+        std::fs::write(&foreign_config, text).unwrap();
         let mut start = Command::new("haproxy");
-        start.args(["-D", "-f"]).arg(&other);
+        start.args(["-D", "-f"]).arg(&foreign_config);
         assert!(start.status().unwrap().success());
         let settings = settings(&home, &config, ProcessMode::Sysvinit { script });
         let mut proxy = Proxy::open(settings).await.unwrap();
         let status = proxy.observe().await;
         assert_eq!((status.health, status.pid), (DataPlaneHealth::Idle, None));
-        let desired = render_spec(&proxy, &spec(9, 100, ", {port: 8099}"));
+        let desired = render_spec(&proxy, &spec(UNUSED_PORT, 100, ", {port: 8099}"));
         let first = proxy.apply(&desired, revision(1)).await.unwrap();
         assert_eq!(first.change, ApplyMethod::Start);
         let omitted = proxy.inspector().omitted().join("\n");

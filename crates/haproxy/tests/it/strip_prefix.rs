@@ -1,4 +1,4 @@
-//! Routes with `strip_prefix` in a real HAProxy.
+//! Routes with `strip_prefix`, which remove the matched path prefix before the request reaches the backend.
 
 use std::net::SocketAddr;
 
@@ -16,10 +16,10 @@ fn spec(routes: &str) -> String {
         format!("- name: {name}\n  raw: [\"{return_rule}\"]\n")
     };
     format!(
-        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: rest, routes: [{routes}]}}\n\
+        "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 8080}}], default_backend: fallback, routes: [{routes}]}}\n\
          backends:\n{}{}",
         backend("api"),
-        backend("rest")
+        backend("fallback")
     )
 }
 
@@ -47,15 +47,15 @@ fn only_the_matching_route_strips_its_prefix() {
             ("a.com", "/api/api/x/?q", "api /api/x/?q"),
             ("a.com", "/api//x", "api //x"),
             ("a.com", "/api/v2/x", "api /v2/x"),
-            ("a.com", "/apix", "rest /apix"),
+            ("a.com", "/apix", "fallback /apix"),
             ("b.com", "/api/x", "api /api/x"),
             ("x.com", "/api/v2", "api /"),
             ("x.com", "/api/v2/%2f%C3%A4", "api /%2f%C3%A4"),
-            ("x.com", "/api/v3", "rest /api/v3"),
+            ("x.com", "/api/v3", "fallback /api/v3"),
             ("x.c.com", "/{x}.*/y", "api /y"),
-            ("x.c.com", "/axb/y", "rest /axb/y"),
+            ("x.c.com", "/axb/y", "fallback /axb/y"),
             ("d.com", "/x", "api /x"),
-            ("x.com", "/", "rest /"),
+            ("x.com", "/", "fallback /"),
         ] {
             let actual = echoed(host, path).await;
             assert_eq!(actual, expected, "{host} {path}");
@@ -63,15 +63,16 @@ fn only_the_matching_route_strips_its_prefix() {
     });
 }
 
+/// A backend has one rule per prefix length. `/one` and `/two` are as long as `/api`, so they need no new rule.
 #[test]
 fn strip_routes_of_existing_prefix_length_change_at_runtime() {
     sandboxed(async || {
         let (_home, mut proxy) = Home::with_proxy().await;
         let first = apply(&mut proxy, &spec(ROUTES), 1).await;
-        let more = format!(
+        let extended_routes = format!(
             "{ROUTES}, {{path_prefix: /one, backend: api, strip_prefix: true}}, {{path_prefix: /two, backend: api}}"
         );
-        let applied = apply(&mut proxy, &spec(&more), 2).await;
+        let applied = apply(&mut proxy, &spec(&extended_routes), 2).await;
         assert_eq!(
             (applied.change, applied.pid),
             (ApplyMethod::Runtime, first.pid),
@@ -79,21 +80,23 @@ fn strip_routes_of_existing_prefix_length_change_at_runtime() {
         );
         assert_eq!(echoed("x.com", "/one/x").await, "api /x");
         assert_eq!(echoed("x.com", "/two/x").await, "api /two/x");
-        let other = more.replace(
+
+        let with_two_stripped = extended_routes.replace(
             "path_prefix: /two, backend: api",
             "path_prefix: /two, backend: api, strip_prefix: true",
         );
-        let applied = apply(&mut proxy, &spec(&other), 3).await;
+        let applied = apply(&mut proxy, &spec(&with_two_stripped), 3).await;
         assert_eq!(
             (applied.change, applied.pid),
             (ApplyMethod::Runtime, first.pid),
             "{applied:?}"
         );
         assert_eq!(echoed("x.com", "/two/x").await, "api /x");
-        let again = apply(&mut proxy, &spec(&other), 3).await;
+        let again = apply(&mut proxy, &spec(&with_two_stripped), 3).await;
         assert_eq!(again.change, ApplyMethod::Nothing, "{again:?}");
+
         let applied = apply(&mut proxy, &spec(ROUTES), 4).await;
         assert_eq!(applied.change, ApplyMethod::Runtime, "{applied:?}");
-        assert_eq!(echoed("x.com", "/one/x").await, "rest /one/x");
+        assert_eq!(echoed("x.com", "/one/x").await, "fallback /one/x");
     });
 }

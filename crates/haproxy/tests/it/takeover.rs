@@ -33,7 +33,7 @@ fn spec(client_timeout_secs: u16) -> String {
     )
 }
 
-/// Applies the spec as the data plane does, inspecting the servers first.
+/// Records manually set server states and then applies the spec, as the data plane does. A new timeout forces a reload.
 async fn reconcile(proxy: &mut Proxy, client_timeout_secs: u16, sequence: u64) -> ApplyMethod {
     proxy.sync_manual_states().await;
     let desired = render_spec(proxy, &spec(client_timeout_secs));
@@ -54,10 +54,11 @@ fn manual_state_set_without_agent_persists_until_cleared() {
         run_command(&socket(1), "set server app/three state maint").await;
         assert_eq!(reconcile(&mut proxy, 100, 1).await, ApplyMethod::Runtime);
         assert_eq!(admin_state(&socket(1), "three").await, AdminState::Ready);
+
+        // A change that is made while no agent runs survives reloads and agent restarts.
         drop(proxy);
         run_command(&socket(1), "set server app/one state maint").await;
         run_command(&socket(1), "set server app/two state drain").await;
-
         let mut proxy = home.open().await;
         reconcile(&mut proxy, 100, 1).await;
         assert_eq!(admin_state(&socket(1), "one").await, AdminState::Maint);
@@ -80,12 +81,12 @@ fn manual_state_set_without_agent_persists_until_cleared() {
     });
 }
 
-/// Sets up an existing service with its own configuration, and returns the agent's settings for it.
-fn existing_service(home: &Home) -> Settings {
+/// Writes the configuration and init script of a service that predates hafleet. Returns the agent's settings for it.
+fn create_existing_service(home: &Home) -> Settings {
     let dir = home.path().canonicalize().unwrap();
-    let config = dir.join("theirs.cfg");
+    let config = dir.join("service.cfg");
     let text = format!(
-        "global\n    stats socket {0}/theirs.sock mode 600 level admin\n    server-state-file {0}/theirs.state\n\
+        "global\n    stats socket {0}/service.sock mode 600 level admin\n    server-state-file {0}/service.state\n\
          defaults\n    mode http\n    timeout client 1s\n    timeout server 1s\n    timeout connect 1s\n\
          frontend web\n    bind :8080\n    default_backend app\nbackend app\n    server one 127.0.0.1:81\n    \
          server two 127.0.0.1:82\n    server three 127.0.0.1:83 disabled\n",
@@ -94,11 +95,11 @@ fn existing_service(home: &Home) -> Settings {
     std::fs::write(&config, text).unwrap();
     let script = dir.join("init");
     let text = format!(
-        "#!/bin/sh\ncd '{}'\ncase $1 in\nstart) exec haproxy -D -f theirs.cfg -p its.pid ;;\n\
-         reload) exec haproxy -D -f theirs.cfg -p its.pid -sf $(cat its.pid) ;;\nesac\n",
+        "#!/bin/sh\ncd '{}'\ncase $1 in\nstart) exec haproxy -D -f service.cfg -p service.pid ;;\n\
+         reload) exec haproxy -D -f service.cfg -p service.pid -sf $(cat service.pid) ;;\nesac\n",
         dir.display()
     );
-    let text = text.replace("-f theirs.cfg", &format!("-f {}", config.display()));
+    let text = text.replace("-f service.cfg", &format!("-f {}", config.display()));
     std::fs::write(&script, text).unwrap();
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(&script, executable).unwrap();
@@ -114,16 +115,16 @@ fn adopted_service_keeps_servers_out_of_service() {
     sandboxed_as_root(async || {
         for keeps_running in [true, false] {
             let home = Home::new();
-            let settings = existing_service(&home);
-            let service_socket = RuntimeSocket::new(home.path().join("theirs.sock"));
+            let settings = create_existing_service(&home);
+            let service_socket = RuntimeSocket::new(home.path().join("service.sock"));
             let init = || Command::new(home.path().join("init"));
             assert!(init().arg("start").status().unwrap().success());
             run_command(&service_socket, "set server app/one state maint").await;
             if !keeps_running {
                 // Save the server state before stopping, as some systemd units do.
                 let save_and_kill = "echo 'show servers state' | python3 -c \"import socket,sys; s=socket.socket(socket.AF_UNIX); \
-                             s.connect('theirs.sock'); s.sendall(sys.stdin.buffer.read()); \
-                             open('theirs.state','wb').write(s.makefile('rb').read())\" && kill -9 $(cat its.pid)";
+                             s.connect('service.sock'); s.sendall(sys.stdin.buffer.read()); \
+                             open('service.state','wb').write(s.makefile('rb').read())\" && kill -9 $(cat service.pid)";
                 let mut save = Command::new("sh");
                 save.current_dir(home.path()).args(["-c", save_and_kill]);
                 assert!(save.status().unwrap().success());
@@ -143,7 +144,7 @@ fn adopted_service_keeps_servers_out_of_service() {
                 assert_eq!(
                     admin_state(&agent_socket, server).await,
                     expected,
-                    "{server} {keeps_running}"
+                    "server {server}, keeps_running = {keeps_running}"
                 );
             }
             assert_eq!(reconcile(&mut proxy, 100, 1).await, ApplyMethod::Nothing);

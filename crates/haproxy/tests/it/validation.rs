@@ -40,13 +40,13 @@ fn every_spec_feature_passes_haproxy_check() {
             .iter()
             .map(|name| spec("", &format!(", balance: {name}")))
             .collect();
-        let frontends = [
+        let frontend_fields = [
             ", maxconn: 10, timeouts: {client: 1s, http_request: 2s, http_keep_alive: 3s}",
             ", raw: ['http-request deny if { path /x }', 'option forwardfor']",
             ", redirects: [{prefix: 'https://x/it''s', host: x, code: 307}, {location: /y, path_prefix: /x, code: 303}]",
         ];
-        specs.extend(frontends.iter().map(|part| spec(part, "")));
-        let backends = [
+        specs.extend(frontend_fields.iter().map(|fields| spec(fields, "")));
+        let backend_fields = [
             ", health_check: {type: http, path: '/it''s?a=$b%', method: OPTIONS, host: 'x%y', expect_status: '200,301-302', rise: 1, fall: 9, port: 1, interval: 500ms}",
             ", health_check: {type: tcp}, timeouts: {connect: 1s, server: 2s, queue: 3s, check: 4s, tunnel: 1h}",
             ", cookie: {name: S, secure: true, httponly: false, maxidle: 30m, maxlife: 8h}",
@@ -54,7 +54,7 @@ fn every_spec_feature_passes_haproxy_check() {
             ", servers: [{name: a, address: ::1, port: 1, tls: {}}], health_check: {type: http}",
             ", servers: [{name: a, address: ::1, port: 1, tls: {ca: a.pem, server_name: x.y}}]",
         ];
-        specs.extend(backends.iter().map(|part| spec("", part)));
+        specs.extend(backend_fields.iter().map(|fields| spec("", fields)));
         specs.push(spec("", "").replace(
             "{port: 8080}",
             "{port: 1, address: node}, {port: 2, address: 127.0.0.9}, {port: 3, address: ::1}, {port: 4, address: '::', accept_proxy: true}, \
@@ -65,6 +65,7 @@ fn every_spec_feature_passes_haproxy_check() {
             ", mode: tcp, health_check: {type: http}",
         ));
         specs.push("version: 1\nglobal: {maxconn: 9, threads: 1, user: root, group: root, hard_stop_after: 1h, close_spread_time: 10s}\ndefaults: {maxconn: 5}\n".into());
+
         for text in specs {
             let result = proxy.check(&render_spec(&proxy, &text)).await;
             if matches!(&result, Err(error) if error.to_string().contains("unable to load @system-ca"))
@@ -81,7 +82,7 @@ fn every_spec_feature_passes_haproxy_check() {
 }
 
 #[test]
-fn each_alert_maps_to_its_spec_path() {
+fn each_haproxy_error_maps_to_its_spec_path() {
     sandboxed(async || {
         let (home, proxy) = Home::with_proxy().await;
         let cases = [
@@ -124,30 +125,35 @@ fn each_alert_maps_to_its_spec_path() {
                 "none.pem",
             ),
         ];
-        for (text, path, expected) in cases {
+        for (text, path, message_fragment) in cases {
             let diagnostics = check_errors(&proxy, &text).await;
-            let at_path = diagnostics
+            let diagnostic_at_path = diagnostics
                 .iter()
                 .find(|diagnostic| diagnostic.path == path);
             assert!(
-                at_path.is_some_and(|diagnostic| diagnostic.message.contains(expected)),
-                "{path} {expected}: {diagnostics:#?}"
+                diagnostic_at_path
+                    .is_some_and(|diagnostic| diagnostic.message.contains(message_fragment)),
+                "{path} {message_fragment}: {diagnostics:#?}"
             );
-            let located = load(&text).unwrap().locate(at_path.unwrap().clone());
+            let located = load(&text)
+                .unwrap()
+                .locate(diagnostic_at_path.unwrap().clone());
             assert!(located.line.is_some(), "{path} has a line in the spec");
         }
-        let leftovers = std::fs::read_dir(home.path()).unwrap().flatten();
-        assert!(leftovers.into_iter().all(|entry| {
-            !entry
+
+        let mut entries = std::fs::read_dir(home.path()).unwrap().flatten();
+        assert!(
+            entries.all(|entry| !entry
                 .file_name()
                 .to_string_lossy()
-                .starts_with("candidate-")
-        }));
+                .starts_with("candidate-")),
+            "a temporary file of the check was left behind"
+        );
     });
 }
 
 #[test]
-fn message_without_line_maps_to_named_proxy() {
+fn error_without_line_number_maps_to_the_section_it_names() {
     sandboxed(async || {
         let (_home, proxy) = Home::with_proxy().await;
         let diagnostics =
@@ -176,7 +182,7 @@ fn warnings_do_not_fail_the_check() {
 }
 
 #[test]
-fn line_references_use_the_authors_numbering() {
+fn line_numbers_refer_to_the_users_text_not_the_rendered_file() {
     sandboxed(async || {
         let (_home, proxy) = Home::with_proxy().await;
         let text = "version: 1\nhaproxy_cfg: |\n  backend app\n  backend app\n";

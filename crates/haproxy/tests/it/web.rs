@@ -31,13 +31,13 @@ pub(crate) async fn spawn_slow_app(name: &'static str, delay: Duration) -> Socke
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             tokio::spawn(async move {
-                let head = read_request(&mut stream).await;
+                let request = read_request(&mut stream).await;
                 tokio::time::sleep(delay).await;
                 let length = name.len();
                 let response = format!(
                     "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{name}"
                 );
-                if head.is_ok_and(|head| !head.is_empty()) {
+                if request.is_ok_and(|request| !request.is_empty()) {
                     let _ = stream.write_all(response.as_bytes()).await;
                 }
             });
@@ -120,8 +120,7 @@ pub(crate) fn curl(arguments: &[&str]) -> Response {
     parse_response(&text).unwrap_or_else(|| panic!("curl {arguments:?}: {output:?}"))
 }
 
-/// Requests `path` on `host` and returns the body, which is the server's name. Returns the status instead if it is not
-/// 200, or the I/O error.
+/// Returns the name of the server that responds to `path` on `host`, or else the non-200 status or the I/O error.
 pub(crate) async fn served_by(address: SocketAddr, host: &str, path: &str) -> String {
     match http_get(address, host, path, "").await {
         Ok(response) if response.status == 200 => response.body,
@@ -130,9 +129,11 @@ pub(crate) async fn served_by(address: SocketAddr, host: &str, path: &str) -> St
     }
 }
 
+type Failures = Vec<String>;
+
 /// Background clients that send requests until they are stopped.
 pub(crate) struct Traffic {
-    clients: JoinSet<Vec<String>>,
+    clients: JoinSet<Failures>,
     state: Arc<TrafficState>,
 }
 
@@ -143,9 +144,9 @@ struct TrafficState {
 }
 
 impl Traffic {
-    /// Starts `clients` clients that each send a request every few milliseconds on a new connection.
-    pub(crate) fn start(address: SocketAddr, clients: usize) -> Self {
-        Self::spawn_clients(clients, move |state: Arc<TrafficState>| async move {
+    /// Starts clients that each send a request every few milliseconds on a new connection.
+    pub(crate) fn start(address: SocketAddr, client_count: usize) -> Self {
+        Self::spawn_clients(client_count, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();
             let mut interval = tokio::time::interval(Duration::from_millis(5));
             interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -167,8 +168,8 @@ impl Traffic {
     /// Starts keep-alive clients, which reuse a connection until the server closes it.
     ///
     /// A close between two requests makes the client reconnect. A close during a request counts as a failure.
-    pub(crate) fn start_keep_alive(address: SocketAddr, clients: usize) -> Self {
-        Self::spawn_clients(clients, move |state: Arc<TrafficState>| async move {
+    pub(crate) fn start_keep_alive(address: SocketAddr, client_count: usize) -> Self {
+        Self::spawn_clients(client_count, move |state: Arc<TrafficState>| async move {
             let mut failures = Vec::new();
             while !state.is_stopped.load(Ordering::Relaxed) {
                 if let Err(error) = run_keep_alive_connection(address, &state).await {
@@ -179,12 +180,12 @@ impl Traffic {
         })
     }
 
-    fn spawn_clients<C: Future<Output = Vec<String>> + Send + 'static>(
-        clients: usize,
+    fn spawn_clients<C: Future<Output = Failures> + Send + 'static>(
+        client_count: usize,
         client: impl Fn(Arc<TrafficState>) -> C,
     ) -> Self {
         let state = Arc::new(TrafficState::default());
-        let clients = (0..clients).map(|_| client(Arc::clone(&state)));
+        let clients = (0..client_count).map(|_| client(Arc::clone(&state)));
         Self {
             clients: clients.collect(),
             state,
@@ -195,9 +196,9 @@ impl Traffic {
         self.state.responses.load(Ordering::Relaxed)
     }
 
-    /// Waits for `more` further successful responses.
-    pub(crate) async fn wait_for_responses(&self, more: u64) {
-        let goal = self.responses() + more;
+    /// Waits until `count` more requests have succeeded.
+    pub(crate) async fn wait_for_responses(&self, count: u64) {
+        let goal = self.responses() + count;
         crate::harness::wait_until("enough requests succeed", async || self.responses() >= goal)
             .await;
     }
@@ -209,7 +210,7 @@ impl Traffic {
     }
 }
 
-/// Sends requests on one connection until the server announces that it closes it.
+/// Sends requests on one connection until a response has `Connection: close`, or the traffic is stopped.
 async fn run_keep_alive_connection(address: SocketAddr, state: &TrafficState) -> io::Result<()> {
     let mut stream = TcpStream::connect(address).await?;
     while !state.is_stopped.load(Ordering::Relaxed) {
@@ -218,7 +219,7 @@ async fn run_keep_alive_connection(address: SocketAddr, state: &TrafficState) ->
             .await?;
         let mut bytes = Vec::new();
         // Read until the blank line and the test server's one-byte body have arrived.
-        while !bytes.iter().rev().skip(1).copied().take(4).eq(*b"\n\r\n\r") {
+        while !matches!(bytes.as_slice(), [.., b'\r', b'\n', b'\r', b'\n', _]) {
             if stream.read_buf(&mut bytes).await? == 0 {
                 break;
             }

@@ -1,4 +1,5 @@
-//! The handover window holds or drops IPv4 and IPv6 SYNs with each firewall, and every connection eventually succeeds.
+//! Tests of the *handover window*: the part of a reload in which firewall rules hold (queue) or drop new SYN packets.
+//! With each firewall, over IPv4 and IPv6, every connection must succeed after a delay.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,13 +18,15 @@ use crate::harness::{
 
 /// The approximate time that the window is open: well above the time to connect, and well below the SYN retransmission
 /// timeout of 1 s.
-const SETTLE: Duration = Duration::from_millis(400);
+const WINDOW_DURATION: Duration = Duration::from_millis(400);
 
 /// Only connections that start during the window take longer than this.
 const HELD_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Connections whose SYN was retransmitted take longer than this.
 const RETRANSMIT_THRESHOLD: Duration = Duration::from_millis(950);
+
+const MAX_DELAYED_BY_CHANCE: usize = 5;
 
 fn spec(client_timeout_secs: u16) -> String {
     format!(
@@ -56,9 +59,10 @@ async fn connect_times_during_reload(
     let mut settings = home.settings();
     settings.handover = choice;
     settings.firewall = firewall;
-    settings.settle = SETTLE;
+    settings.settle = WINDOW_DURATION;
     let mut proxy = Proxy::open(settings).await.unwrap();
     apply(&mut proxy, &spec(100), 1).await;
+
     let is_stopped = Arc::new(AtomicBool::new(false));
     let clients = ["127.0.0.1:8080", "[::1]:8080"].map(|address| {
         let address: SocketAddr = address.parse().unwrap();
@@ -76,10 +80,14 @@ async fn connect_times_during_reload(
     );
     wait_for_old_processes(&mut proxy).await;
     proxy.stop(Duration::from_secs(2)).await;
+
     match applied {
         Ok(applied) => {
             let message = applied.handover.unwrap();
-            assert!(!message.contains("; but "), "{message}");
+            assert!(
+                !message.contains("; but "),
+                "the handover had a problem: {message}"
+            );
             Some(durations)
         }
         Err(error @ ApplyError::Handover(HandoverError::Firewall(_))) => {
@@ -96,15 +104,19 @@ async fn assert_syns_held(firewall: FirewallChoice, programs: &[&str]) {
     if !are_installed(programs) {
         return;
     }
-    let Some(families) = connect_times_during_reload(HandoverChoice::HoldSyn, firewall).await
+    let Some(durations_by_family) =
+        connect_times_during_reload(HandoverChoice::HoldSyn, firewall).await
     else {
         return;
     };
-    for durations in families {
+    for durations in durations_by_family {
         let held = durations
             .iter()
             .filter(|duration| (HELD_THRESHOLD..RETRANSMIT_THRESHOLD).contains(*duration));
-        assert!(held.count() > 5, "too few SYNs were held: {durations:?}");
+        assert!(
+            held.count() > MAX_DELAYED_BY_CHANCE,
+            "too few SYNs were held: {durations:?}"
+        );
     }
 }
 
@@ -120,7 +132,7 @@ async fn assert_syns_retransmitted(firewall: FirewallChoice, programs: &[&str]) 
             .iter()
             .filter(|duration| **duration >= RETRANSMIT_THRESHOLD);
         assert!(
-            retransmitted.count() > 5,
+            retransmitted.count() > MAX_DELAYED_BY_CHANCE,
             "too few SYNs were dropped: {durations:?}"
         );
     }
