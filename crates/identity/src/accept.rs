@@ -34,7 +34,7 @@ use crate::verify::TlsRejection;
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time that a client has to start HTTP/2 after the TLS handshake.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The length of the HTTP/2 client preface and the header of its SETTINGS frame (RFC 9113 section 3.4).
+/// The length of the HTTP/2 client preface (24) plus the header of its SETTINGS frame (9), per RFC 9113 section 3.4.
 const PREFACE_LEN: usize = 24 + 9;
 /// The delay after `accept` fails, typically because file descriptors or memory are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -53,7 +53,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Creates a caller that did not present `certificate` itself, because a node acts on its behalf.
+    /// Creates a caller on whose behalf a node acts. The caller did not present `certificate` in a handshake.
     pub fn delegated(
         identity: Identity,
         certificate: CertificateDer<'static>,
@@ -193,7 +193,7 @@ impl<S> Stream for AcceptStream<S> {
     }
 }
 
-/// Waits for a connection within the limits. Resets those that exceed them, and retries after `accept` errors.
+/// Waits for a connection that the limits allow. Resets any other connection, and retries after `accept` errors.
 async fn next_admitted(
     listener: &TcpListener,
     admission: &Arc<Admission>,
@@ -208,7 +208,7 @@ async fn next_admitted(
             }
         };
         if let Ok(permit) = admission.admit(remote.ip()) {
-            // A failure only increases latency.
+            // Ignore errors: without `TCP_NODELAY`, the connection only has higher latency.
             let _ = stream.set_nodelay(true);
             return (stream, remote, permit);
         }
@@ -225,9 +225,11 @@ pub(crate) async fn accept_tls(
     result
         .map_err(|_| HandshakeError::TimedOut)?
         .map_err(|error| {
-            let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-            match inner {
-                Some(inner) => HandshakeError::Rejected(TlsRejection::from_tls_error(inner)),
+            let tls_error = error.get_ref().and_then(|inner| inner.downcast_ref());
+            match tls_error {
+                Some(tls_error) => {
+                    HandshakeError::Rejected(TlsRejection::from_tls_error(tls_error))
+                }
                 None => HandshakeError::Io(error),
             }
         })
@@ -278,17 +280,15 @@ impl Incoming {
         limits: ConnectionLimits,
     ) -> Result<Self, IncomingError> {
         let acceptor = TlsAcceptor::from(credentials.server_config()?);
-        let (live, rejections) = (credentials.live(), Arc::<RejectionLog>::default());
+        let (live_credentials, rejections) = (credentials.live(), Arc::<RejectionLog>::default());
         Self::start(listener, limits, move |stream, remote, permit| {
-            let (acceptor, live) = (acceptor.clone(), Arc::clone(&live));
+            let (acceptor, live_credentials) = (acceptor.clone(), Arc::clone(&live_credentials));
             let rejections = Arc::clone(&rejections);
             async move {
                 let handshake = accept_tls(&acceptor, stream).await.and_then(|stream| {
                     let caller = peer_caller(&stream, remote)?;
-                    Ok((
-                        stream,
-                        caller.ok_or(HandshakeError::Rejected(TlsRejection::Missing))?,
-                    ))
+                    let caller = caller.ok_or(HandshakeError::Rejected(TlsRejection::Missing))?;
+                    Ok((stream, caller))
                 });
                 if let Err(HandshakeError::Rejected(rejection)) = &handshake {
                     rejections.warn(remote.ip(), rejection);
@@ -296,10 +296,10 @@ impl Incoming {
                 let (stream, caller) = handshake?;
                 let permit = permit.authenticate(&caller.identity);
                 let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let guard = live.guard(chain);
-                // After the preface, HTTP/2 enforces its own timeouts.
+                let revocation_guard = live_credentials.guard(chain);
+                // Only the preface needs a deadline. After it, HTTP/2 enforces its own timeouts.
                 Ok(PeerStream::new(stream, caller)
-                    .with_guard(Some(guard))
+                    .with_guard(Some(revocation_guard))
                     .with_read_deadline(PREFACE_TIMEOUT, PREFACE_LEN)
                     .with_permit(permit.map_err(HandshakeError::OverLimit)?))
             }
@@ -335,7 +335,7 @@ impl RejectionLog {
 
     fn should_log(&self, key: (IpAddr, String), now: Instant) -> bool {
         let mut logged_at = self.logged_at.lock();
-        logged_at.retain(|_, at| now.duration_since(*at) < LOG_INTERVAL);
+        logged_at.retain(|_, time| now.duration_since(*time) < LOG_INTERVAL);
         if logged_at.contains_key(&key) || logged_at.len() >= MAX_TRACKED_REJECTIONS {
             return false;
         }

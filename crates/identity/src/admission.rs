@@ -93,7 +93,7 @@ pub(crate) struct Admission {
 struct State {
     handshakes: usize,
     unknown_handshakes: usize,
-    open: usize,
+    connections: usize,
     by_source: HashMap<SourceKey, SourceUsage>,
     by_identity: HashMap<Identity, usize>,
     /// The time at which a node or user last authenticated from each address.
@@ -104,7 +104,7 @@ struct State {
 #[derive(Debug, Default)]
 struct SourceUsage {
     handshakes: usize,
-    open: usize,
+    connections: usize,
 }
 
 impl fmt::Debug for Admission {
@@ -134,16 +134,16 @@ impl Admission {
         if let Err(reason) = admitted {
             self.record_rejection(remote, reason);
         }
-        admitted.map(|is_unknown| ConnectionPermit {
+        admitted.map(|stage| ConnectionPermit {
             admission: Arc::clone(self),
             source,
             remote,
-            stage: Stage::Handshake { is_unknown },
+            stage,
         })
     }
 
-    /// Counts a new handshake from `source`, and returns whether the source is unknown.
-    fn reserve(&self, source: SourceKey) -> Result<bool, ConnectionLimitError> {
+    /// Checks the limits and counts a new handshake from `source`. Returns the connection's initial stage.
+    fn reserve(&self, source: SourceKey) -> Result<Stage, ConnectionLimitError> {
         if !self.rates.allow(source, Instant::now()) {
             return Err(ConnectionLimitError::Rate);
         }
@@ -151,28 +151,30 @@ impl Admission {
         let limits = &self.limits;
         let is_unknown = !state.known_sources.contains_key(&source);
         let usage = state.by_source.get(&source);
-        let (handshakes, open) = usage.map_or((0, 0), |usage| (usage.handshakes, usage.open));
+        let (source_handshakes, source_connections) =
+            usage.map_or((0, 0), |usage| (usage.handshakes, usage.connections));
         let max_unknown = limits.handshakes.saturating_mul(3).div_ceil(4);
-        if state.open >= limits.connections {
+        if state.connections >= limits.connections {
             return Err(ConnectionLimitError::Connections);
         }
-        if open >= limits.connections_per_address {
+        if source_connections >= limits.connections_per_address {
             return Err(ConnectionLimitError::AddressConnections);
         }
-        if handshakes >= limits.handshakes_per_address {
+        if source_handshakes >= limits.handshakes_per_address {
             return Err(ConnectionLimitError::AddressHandshakes);
         }
-        let is_unknown_share_full = is_unknown && state.unknown_handshakes >= max_unknown;
-        if is_unknown_share_full || state.handshakes >= limits.handshakes {
+        let is_unknown_quota_full = is_unknown && state.unknown_handshakes >= max_unknown;
+        if is_unknown_quota_full || state.handshakes >= limits.handshakes {
             return Err(ConnectionLimitError::Handshakes);
         }
+
         state.handshakes += 1;
         state.unknown_handshakes += usize::from(is_unknown);
-        state.open += 1;
+        state.connections += 1;
         let usage = state.by_source.entry(source).or_default();
         usage.handshakes += 1;
-        usage.open += 1;
-        Ok(is_unknown)
+        usage.connections += 1;
+        Ok(Stage::Handshake { is_unknown })
     }
 
     pub(crate) fn rejected_count(&self) -> u64 {
@@ -188,7 +190,7 @@ impl Admission {
     }
 }
 
-/// A connection's share of the limits, released on drop.
+/// A token that counts one connection against the limits until it is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
@@ -229,9 +231,7 @@ impl ConnectionPermit {
         drop(state);
         Ok(self)
     }
-}
 
-impl ConnectionPermit {
     /// Ends the handshake, if any, without a client certificate. The connection counts against no identity.
     pub(crate) fn into_anonymous(mut self) -> Self {
         let admission = Arc::clone(&self.admission);
@@ -256,10 +256,10 @@ impl Drop for ConnectionPermit {
                 state.by_identity.remove(identity);
             }
         }
-        state.open = state.open.saturating_sub(1);
+        state.connections = state.connections.saturating_sub(1);
         if let Some(usage) = state.by_source.get_mut(&self.source) {
-            usage.open = usage.open.saturating_sub(1);
-            if usage.open == 0 {
+            usage.connections = usage.connections.saturating_sub(1);
+            if usage.connections == 0 {
                 state.by_source.remove(&self.source);
             }
         }
@@ -283,7 +283,10 @@ impl State {
     fn mark_known(&mut self, source: SourceKey) {
         self.known_sources.insert(source, Instant::now());
         if self.known_sources.len() > MAX_KNOWN_SOURCES {
-            let oldest = self.known_sources.iter().min_by_key(|(_, at)| **at);
+            let oldest = self
+                .known_sources
+                .iter()
+                .min_by_key(|(_, authenticated_at)| **authenticated_at);
             if let Some(oldest) = oldest.map(|(source, _)| *source) {
                 self.known_sources.remove(&oldest);
             }

@@ -50,10 +50,11 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     // Authenticating once makes address 1 known.
     let permit = admission.admit(address(1)).unwrap();
     drop(permit.authenticate(&node_identity("lb1")).unwrap());
+
     let mut permits = Vec::new();
-    for last in 10..30 {
-        permits.extend(admission.admit(address(last)));
-        permits.extend(admission.admit(address(last)));
+    for last_octet in 10..30 {
+        permits.extend(admission.admit(address(last_octet)));
+        permits.extend(admission.admit(address(last_octet)));
     }
     assert_eq!(
         permits.len(),
@@ -62,6 +63,7 @@ fn handshake_capacity_is_reserved_for_known_addresses() {
     );
     let error = admission.admit(address(99)).unwrap_err();
     assert_eq!(error, ConnectionLimitError::Handshakes);
+
     let first = admission.admit(address(1)).unwrap();
     let _second = admission.admit(address(1)).unwrap();
     let third = admission.admit(address(1)).unwrap_err();
@@ -81,9 +83,9 @@ fn connections_are_limited_per_address_per_identity_and_in_total() {
         connections_per_identity: 2,
         ..unlimited_rate()
     });
-    let open = |last, name: &str| {
-        let permit = admission.admit(address(last))?;
-        permit.authenticate(&node_identity(name))
+    let open = |last_octet, node_name: &str| {
+        let permit = admission.admit(address(last_octet))?;
+        permit.authenticate(&node_identity(node_name))
     };
     let mut permits = vec![open(1, "a").unwrap(), open(1, "a").unwrap()];
     let third = open(1, "a").unwrap_err();
@@ -94,11 +96,16 @@ fn connections_are_limited_per_address_per_identity_and_in_total() {
     permits.push(open(2, "b").unwrap());
     permits.push(open(3, "c").unwrap());
     assert_eq!(open(4, "d").unwrap_err(), ConnectionLimitError::Connections);
+
     permits.clear();
     assert!(open(4, "d").is_ok());
     let state = admission.state.lock();
-    let counts = (state.open, state.handshakes, state.unknown_handshakes);
-    assert_eq!(counts, (0, 0, 0));
+    let counts = (
+        state.connections,
+        state.handshakes,
+        state.unknown_handshakes,
+    );
+    assert_eq!(counts, (0, 0, 0), "dropped permits release everything");
     assert!(state.by_source.is_empty() && state.by_identity.is_empty());
 }
 
@@ -112,6 +119,6 @@ fn ipv6_subnet_counts_as_one_address() {
     let _permit = admission.admit(address("2001:db8::1")).unwrap();
     assert!(admission.admit(address("2001:db8::2")).is_err());
     assert!(admission.admit(address("2001:db8:0:1::1")).is_ok());
-    let _mapped = admission.admit(address("::ffff:192.0.2.7")).unwrap();
+    let _ipv4_mapped = admission.admit(address("::ffff:192.0.2.7")).unwrap();
     assert!(admission.admit(address("192.0.2.7")).is_err());
 }

@@ -18,6 +18,9 @@ use crate::principal::{Identity, IdentityError};
 use crate::revocation::Holder;
 use crate::root_ca::CLOCK_SKEW;
 
+const MAX_SERIAL_DIGITS: usize = 40;
+const MAX_QUOTED_CHARS: usize = 80;
+
 /// A certificate serial number without leading zeros, displayed in hexadecimal. Zero is stored as one byte.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Serial(Vec<u8>);
@@ -25,8 +28,8 @@ pub struct Serial(Vec<u8>);
 impl Serial {
     /// Creates a serial number from big-endian bytes.
     pub fn new(bytes: &[u8]) -> Self {
-        let first = bytes.iter().position(|byte| *byte != 0);
-        let significant = first.and_then(|first| bytes.get(first..));
+        let first_nonzero = bytes.iter().position(|byte| *byte != 0);
+        let significant = first_nonzero.and_then(|index| bytes.get(index..));
         Self(significant.unwrap_or(&[0]).to_vec())
     }
 
@@ -47,10 +50,10 @@ impl std::str::FromStr for Serial {
     /// Parses hexadecimal digits, optionally separated by colons.
     fn from_str(text: &str) -> Result<Self, CertificateError> {
         let invalid = || CertificateError::BadSerial {
-            found: text.chars().take(80).collect(),
+            found: text.chars().take(MAX_QUOTED_CHARS).collect(),
         };
         let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b':').collect();
-        if digits.is_empty() || digits.len() > 40 {
+        if digits.is_empty() || digits.len() > MAX_SERIAL_DIGITS {
             return Err(invalid());
         }
         let bytes = HEXLOWER_PERMISSIVE.decode(&digits);
@@ -60,7 +63,7 @@ impl std::str::FromStr for Serial {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateDetails {
-    /// The holder. `None` for a CA, which names its fleet only in its common name.
+    /// The node or user that holds the certificate. `None` for a CA, which has no identity URI.
     pub identity: Option<Identity>,
     /// The subject's distinguished name, such as `CN=hafleet shop`.
     pub subject: String,
@@ -73,15 +76,15 @@ pub struct CertificateDetails {
     pub serial: Serial,
     /// The issuer's distinguished name.
     pub issuer: String,
-    /// The start of the holder's chain of renewals. A certificate that an intermediate CA renewed inherits this time
-    /// from its predecessor, so renewal cannot evade a revocation cutoff. For any other certificate it equals
-    /// `not_before`.
+    /// The time since which the holder has had this certificate or the certificates that it renews. Revoking a holder
+    /// revokes all certificates held since before a *cutoff* time. A renewal by an intermediate CA inherits this value,
+    /// so that it cannot evade the cutoff. For any other certificate, the value equals `not_before`.
     pub held_since: Timestamp,
     /// Whether the holder's access expires at `not_after`. Such a certificate is never renewed.
     pub is_temporary: bool,
 }
 
-/// The properties of a certificate that a CRL can match.
+/// The properties of a certificate that are looked up in a certificate revocation list (CRL).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RevocationKey {
     pub serial: Serial,
@@ -101,7 +104,7 @@ impl CertificateDetails {
         from.unwrap_or(self.not_before)
     }
 
-    /// Returns the lifetime that was requested, which excludes the backdating.
+    /// Returns the requested lifetime: the validity period without the time by which it was backdated for clock skew.
     pub fn lifetime(&self) -> Duration {
         let validity = self.not_after.duration_since(self.not_before);
         let validity = Duration::try_from(validity).unwrap_or_default();
@@ -120,7 +123,6 @@ impl CertificateDetails {
     }
 }
 
-/// A malformed or unusable certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     #[error(
@@ -175,10 +177,10 @@ pub fn parse_der(der: &CertificateDer<'_>) -> Result<CertificateDetails, Certifi
         })
     };
     let not_before = time(certificate.validity().not_before.timestamp())?;
-    let held_since = Extension::PortableHeldSince
+    let held_since_der = Extension::PortableHeldSince
         .value(certificate.extensions())
         .or_else(|| Extension::HeldSince.value(certificate.extensions()));
-    let held_since = held_since.map(|der| yasna::parse_der(der, extension::read_time));
+    let held_since = held_since_der.map(|der| yasna::parse_der(der, extension::read_time));
     let held_since = held_since.transpose();
     let held_since = held_since.map_err(|error| CertificateError::NotX509 {
         reason: format!("invalid held-since extension: {error}"),
@@ -237,7 +239,7 @@ pub(crate) fn to_pem(label: &str, der: &[u8]) -> String {
     pem::encode_config(&Pem::new(label, der), config)
 }
 
-/// Returns whether the issuer name of `leaf` is the subject of one of `cas`. Does not verify the signature.
+/// Returns whether `leaf` names one of `cas` as its issuer. Unlike [`is_signed_by_any`], does not verify the signature.
 pub(crate) fn is_issued_by(leaf: &CertificateDer<'_>, cas: &[CertificateDer<'_>]) -> bool {
     let Ok(leaf) = parse(leaf) else {
         return false;

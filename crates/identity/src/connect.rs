@@ -34,8 +34,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between HTTP/2 pings on an idle connection.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(400);
-/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the
-/// interval plus this timeout. That alone does not mark a node as dead; the client reconnects immediately.
+/// The time to wait for a ping response before closing the connection. An unresponsive host is detected within the ping
+/// interval plus this timeout. A closed connection does not mark a node as dead; the client reconnects immediately.
 pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 #[derive(Debug, thiserror::Error)]
@@ -97,7 +97,6 @@ impl ConnectError {
     }
 }
 
-/// An established channel and the identity of its peer.
 #[derive(Debug, Clone)]
 pub struct Connection {
     /// Reconnects automatically after a failure.
@@ -139,7 +138,7 @@ type DialledStream = PeerStream<TlsStream<TcpStream>, Identity>;
 #[derive(Clone)]
 pub(crate) struct Dialer {
     config: Arc<ClientConfig>,
-    live: Option<Arc<LiveCredentials>>,
+    live_credentials: Option<Arc<LiveCredentials>>,
     target: Arc<str>,
 }
 
@@ -153,11 +152,11 @@ impl Dialer {
         Self::with_config(config, Some(credentials.live()), target)
     }
 
-    /// Creates a dialer with a custom TLS configuration. If `live` is set, connections close when the peer's
-    /// certificate is revoked.
+    /// Creates a dialer with a custom TLS configuration. If `live_credentials` is set, a connection closes when they
+    /// receive a revocation of the peer's certificate.
     pub(crate) fn with_config(
         config: Arc<ClientConfig>,
-        live: Option<Arc<LiveCredentials>>,
+        live_credentials: Option<Arc<LiveCredentials>>,
         target: &str,
     ) -> Result<Self, ConnectError> {
         let has_port = target
@@ -170,7 +169,7 @@ impl Dialer {
         }
         Ok(Self {
             config,
-            live,
+            live_credentials,
             target: target.into(),
         })
     }
@@ -188,7 +187,7 @@ impl Dialer {
         Ok(Connection { channel, peer })
     }
 
-    /// Returns the connector service for a channel. It yields `initial`, if set, as the first connection.
+    /// Returns the service that tonic calls for each new connection. The first call returns `initial`, if set.
     fn connector(
         self,
         mut initial: Option<DialledStream>,
@@ -246,17 +245,17 @@ impl Dialer {
         })?;
         let mut stream = handshake.map_err(|error| self.tls_error(error))?;
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-        let guard = self.live.as_ref().map(|live| live.guard(chain));
+        let revocation_guard = self.live_credentials.as_ref().map(|live| live.guard(chain));
         let certificate = chain.first();
         let holder =
             certificate.and_then(|certificate| certificate::parse_identity(certificate).ok());
-        let (peer, _) = holder.ok_or_else(|| ConnectError::RejectedLocally {
+        let (peer, _addresses) = holder.ok_or_else(|| ConnectError::RejectedLocally {
             target: self.target.to_string(),
             rejection: TlsRejection::Missing,
         })?;
         let first_bytes = self.read_first_bytes(&mut stream).await?;
         Ok(PeerStream::new(stream, peer)
-            .with_guard(guard)
+            .with_guard(revocation_guard)
             .with_buffered(first_bytes))
     }
 
@@ -269,27 +268,28 @@ impl Dialer {
                 target: target(),
                 source,
             })?;
-        let mut failure = io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
+        let mut last_error =
+            io::Error::new(io::ErrorKind::NotFound, "the host name has no addresses");
         for address in addresses {
             match TcpStream::connect(address).await {
                 Ok(stream) => {
-                    // A failure only increases latency.
+                    // Ignore errors: without `TCP_NODELAY`, the connection only has higher latency.
                     let _ = stream.set_nodelay(true);
                     return Ok((stream, address));
                 }
-                Err(error) => failure = error,
+                Err(error) => last_error = error,
             }
         }
-        Err(match failure.kind() {
+        Err(match last_error.kind() {
             io::ErrorKind::ConnectionRefused => ConnectError::Refused { target: target() },
             io::ErrorKind::TimedOut => ConnectError::TimedOut { target: target() },
             io::ErrorKind::NotFound => ConnectError::Unresolved {
                 target: target(),
-                source: failure,
+                source: last_error,
             },
             _ => ConnectError::Unreachable {
                 target: target(),
-                source: failure,
+                source: last_error,
             },
         })
     }

@@ -42,13 +42,14 @@ const FINGERPRINT_LEN: usize = 16;
 /// A certificate and private key, verified to match each other and to chain to a trusted root CA.
 ///
 /// Credentials can change while connections are open: [`Credentials::replace`] installs a renewed certificate or new
-/// root CAs, and [`Credentials::add_crl`] installs a CRL. Both affect every later handshake, including those of
-/// listeners and channels that were created earlier.
+/// root CAs, and [`Credentials::add_crl`] installs a certificate revocation list (CRL). Both affect every later
+/// handshake, including those of listeners and channels that were created earlier.
 pub struct Credentials {
     identity: Identity,
     files: IdentityFiles,
+    /// The current certificate, key, CAs and CRLs, shared with all listeners and connections.
     live: Arc<LiveCredentials>,
-    /// The fleet-wide intermediate CA, with its key.
+    /// The intermediate CA that certifies both nodes and users (see [`crate::intermediate_ca`]), with its key.
     intermediate_ca: Mutex<Option<Arc<IntermediateCa>>>,
 }
 
@@ -66,9 +67,7 @@ impl fmt::Debug for Credentials {
     "the new certificate belongs to {found}, not to {expected}; issue one for the correct identity"
 )]
 pub struct IdentityMismatchError {
-    /// The identity in the new certificate.
     pub found: Identity,
-    /// The identity in the current certificate.
     pub expected: Identity,
 }
 
@@ -85,15 +84,13 @@ impl Credentials {
                 source,
             })
         };
-        let pem = [
-            read(&files.ca)?,
-            read(&files.certificate)?,
-            read(&files.key)?,
-        ];
-        Self::from_pem([&pem[0], &pem[1], &pem[2]], files, SystemTime::now())
+        let ca = read(&files.ca)?;
+        let certificate = read(&files.certificate)?;
+        let key = read(&files.key)?;
+        Self::from_pem([&ca, &certificate, &key], files, SystemTime::now())
     }
 
-    /// Verifies the PEM-encoded CAs, certificate and key at time `now`. `files` is used only in error messages.
+    /// Verifies `pem`, which is `[root CAs, certificate, key]`, at time `now`. `files` is used only in error messages.
     ///
     /// # Errors
     /// See [`Credentials::load`].
@@ -145,8 +142,8 @@ impl Credentials {
         CaId::from_certificates(&[&material.root_cas, trust.trusted_intermediates()].concat())
     }
 
-    /// Parses and verifies a CRL without installing it. If a fleet-wide intermediate CA signed it, only its user
-    /// entries are kept.
+    /// Parses and verifies a CRL without installing it. A fleet-wide intermediate CA may revoke only users, so all
+    /// other entries in its CRLs are dropped.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -185,8 +182,8 @@ impl Credentials {
         leaf.is_some_and(|leaf| certificate::is_signed_by_any(leaf, &[intermediate.certificate()]))
     }
 
-    /// Installs a CRL and closes the connections of the peers that it revokes. Returns `false` if the CRL is neither
-    /// newer than its CA's installed CRLs nor adds an entry to them.
+    /// Installs a CRL and closes the connections of the peers that it revokes. Returns whether anything changed, that
+    /// is, whether the CRL is newer than the installed CRLs of the same CA or has an entry that they lack.
     ///
     /// # Errors
     /// Fails if the CRL is malformed or no trusted CA signed it.
@@ -204,7 +201,7 @@ impl Credentials {
         lists.cloned().collect()
     }
 
-    /// Replaces the set of removed nodes. Each node is treated as revoked, with the given time as its cutoff.
+    /// Replaces the set of removed nodes, and revokes the certificates that each has held since before the given time.
     pub fn set_removed_nodes(&self, removed: BTreeMap<NodeId, Timestamp>) {
         self.live.set_removed_nodes(removed);
     }
@@ -228,9 +225,9 @@ impl Credentials {
     fn verify_user_certificate_at(
         &self,
         certificate: &CertificateDer<'_>,
-        at: UnixTime,
+        time: UnixTime,
     ) -> Result<Identity, TlsRejection> {
-        let identity = self.live.verify_client(certificate, &[], at);
+        let identity = self.live.verify_client(certificate, &[], time);
         let identity = identity.map_err(|error| TlsRejection::from_tls_error(&error))?;
         match identity.principal {
             Principal::User { .. } => Ok(identity),
@@ -286,16 +283,19 @@ impl Credentials {
     pub fn root_ca_fingerprints(&self) -> Vec<String> {
         let material = self.live.material();
         // Finding the local certificate's CA requires signature checks, so skip it in the usual case of a single CA.
-        let has_several = material.root_cas.len() > 1;
-        let local_ca_digest = has_several.then(|| self.root_ca_digest()).flatten();
+        let has_several_cas = material.root_cas.len() > 1;
+        let local_ca_digest = has_several_cas.then(|| self.root_ca_digest()).flatten();
         let cas = material.root_cas.iter().zip(&material.roots.roots);
         let fingerprints = cas.map(|(certificate, root)| {
             let is_local_ca = Some(Digest::of(certificate.as_ref())) == local_ca_digest;
-            let key = Digest::of(&root.subject_public_key_info).to_string();
-            (!is_local_ca, key.chars().take(FINGERPRINT_LEN).collect())
+            let key_digest = Digest::of(&root.subject_public_key_info).to_string();
+            (
+                !is_local_ca,
+                key_digest.chars().take(FINGERPRINT_LEN).collect(),
+            )
         });
         let mut fingerprints: Vec<(bool, String)> = fingerprints.collect();
-        fingerprints.sort_by_key(|(is_other, _)| *is_other);
+        fingerprints.sort_by_key(|(is_other_ca, _)| *is_other_ca);
         fingerprints
             .into_iter()
             .map(|(_, fingerprint)| fingerprint)
@@ -342,7 +342,7 @@ impl Credentials {
         verified.map_err(|rejection| format!("{rejection}; {}", rejection.remedy()))
     }
 
-    /// Issues a substitute for an expired certificate that passes verification as of its `not_before` time.
+    /// Issues a short-lived substitute for `expired`, provided that it has expired and passes every other check.
     fn substitute_for_expired(
         &self,
         expired: &CertificateDer<'_>,
@@ -360,9 +360,9 @@ impl Credentials {
             ..IssueRequest::renewal_of(&details, SUBSTITUTE_VALIDITY).ok()?
         };
         // The private key is discarded: the substitute only identifies the user in requests that a node forwards.
-        let key = SigningRequest::generate().ok()?;
+        let signing_request = SigningRequest::generate().ok()?;
         let intermediate = intermediate.as_ref()?;
-        let chain = intermediate.sign_csr(key.csr(), &request, SystemTime::now());
+        let chain = intermediate.sign_csr(signing_request.csr(), &request, SystemTime::now());
         CertificateDer::from_pem_slice(chain.ok()?.as_bytes()).ok()
     }
 

@@ -2,14 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-/// The minimum interval between log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default)]
 pub struct EventCounter {
     count: u64,
-    /// The time of the last log message and the count at that time.
-    last_logged: Option<(Instant, u64)>,
+    last_logged_at: Option<Instant>,
+    count_when_logged: u64,
 }
 
 impl EventCounter {
@@ -17,12 +16,16 @@ impl EventCounter {
     /// message is due at the first event and then at most every 10 s.
     pub fn record(&mut self, now: Instant) -> Option<(u64, u64)> {
         self.count += 1;
-        let previous_count = match self.last_logged {
-            Some((at, _)) if now.duration_since(at) < LOG_INTERVAL => return None,
-            last_logged => last_logged.map_or(0, |(_, previous_count)| previous_count),
-        };
-        self.last_logged = Some((now, self.count));
-        Some((self.count, self.count - previous_count))
+        if self
+            .last_logged_at
+            .is_some_and(|logged_at| now.duration_since(logged_at) < LOG_INTERVAL)
+        {
+            return None;
+        }
+        let since_last = self.count - self.count_when_logged;
+        self.last_logged_at = Some(now);
+        self.count_when_logged = self.count;
+        Some((self.count, since_last))
     }
 
     pub fn count(&self) -> u64 {
@@ -37,9 +40,9 @@ mod tests {
     #[test]
     fn all_events_are_counted_but_logged_every_ten_seconds() {
         let (mut counter, start) = (EventCounter::default(), Instant::now());
-        let at = |tenths: u64| start + Duration::from_millis(100 * tenths);
-        let logged: Vec<_> = (0..250)
-            .filter_map(|tenths| counter.record(at(tenths)))
+        let event_times = (0..250).map(|index: u64| start + Duration::from_millis(100 * index));
+        let logged: Vec<_> = event_times
+            .filter_map(|time| counter.record(time))
             .collect();
         assert_eq!(logged, [(1, 1), (101, 100), (201, 100)]);
         assert_eq!(counter.count(), 250);

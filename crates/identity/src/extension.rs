@@ -1,4 +1,4 @@
-//! hafleet's private X.509 extensions for certificates and CRLs.
+//! hafleet's private X.509 extensions for certificates and certificate revocation lists (CRLs).
 //!
 //! The extensions are non-critical, so other software ignores them (RFC 5280 section 4.2). rcgen builds the standard
 //! structure; [`add`] then appends an extension and signs the result again.
@@ -14,7 +14,8 @@ use yasna::{
     ASN1Error, ASN1ErrorKind, ASN1Result, BERReader, DERWriter, Tag, construct_der, parse_der,
 };
 
-/// The OID arc 2.25.206506563176540519821459157805097358023, derived from a UUID (ITU-T X.667).
+/// The encoded object identifier (OID) prefix, or *arc*, of the extensions:
+/// 2.25.206506563176540519821459157805097358023, which is derived from a UUID (ITU-T X.667).
 const ARC: [u8; 20] = [
     0x69, 0x82, 0xb6, 0xdb, 0xdb, 0xe9, 0xb9, 0x8c, 0xfa, 0xae, 0xe7, 0x83, 0xd4, 0x85, 0xba, 0xb5,
     0x96, 0x84, 0xa5, 0x47,
@@ -79,14 +80,14 @@ pub enum AddExtensionError {
 
 /// Appends `extension` to a DER certificate or CRL that `key` signed, and signs it again.
 pub(crate) fn add(
-    signed: &[u8],
+    signed_der: &[u8],
     extension: Extension,
-    value: impl FnOnce(DERWriter<'_>),
+    write_value: impl FnOnce(DERWriter<'_>),
     key: &KeyPair,
 ) -> Result<Vec<u8>, AddExtensionError> {
     let tag = extension.extensions_tag();
     // The structure is (body, algorithm, signature), and the extensions are the body's last field.
-    let (mut fields, algorithm) = parse_der(signed, |reader| {
+    let (mut body_fields, algorithm) = parse_der(signed_der, |reader| {
         reader.read_sequence(|parts| {
             let fields = elements(&parts.next().read_der()?)?;
             let algorithm = parts.next().read_der()?;
@@ -95,11 +96,12 @@ pub(crate) fn add(
             Ok((fields, algorithm))
         })
     })?;
-    let extensions = fields.pop().unwrap_or_default();
+    let extensions = body_fields.pop().unwrap_or_default();
     let mut extensions = parse_der(&extensions, |reader| {
         reader.read_tagged(tag, |reader| elements(&reader.read_der()?))
     })?;
-    let value = construct_der(value);
+
+    let value = construct_der(write_value);
     extensions.push(construct_der(|writer| {
         writer.write_sequence(|writer| {
             writer
@@ -108,9 +110,10 @@ pub(crate) fn add(
             writer.next().write_bytes(&value);
         });
     }));
+
     let body = construct_der(|writer| {
         writer.write_sequence(|writer| {
-            for field in &fields {
+            for field in &body_fields {
                 writer.next().write_der(field);
             }
             writer.next().write_tagged(tag, |writer| {
@@ -122,23 +125,23 @@ pub(crate) fn add(
             });
         });
     });
+
     let signature = key.sign(&body)?;
+    let signature_bits = signature.len() * 8;
     Ok(construct_der(|writer| {
         writer.write_sequence(|writer| {
             writer.next().write_der(&body);
             writer.next().write_der(&algorithm);
-            writer
-                .next()
-                .write_bitvec_bytes(&signature, signature.len() * 8);
+            writer.next().write_bitvec_bytes(&signature, signature_bits);
         });
     }))
 }
 
 /// Writes a whole-second timestamp as a `GeneralizedTime`.
-pub(crate) fn write_time(at: Timestamp, writer: DERWriter<'_>) {
-    let since_epoch = SystemTime::from(at).duration_since(UNIX_EPOCH);
-    let at = rcgen::date_time_ymd(1970, 1, 1) + since_epoch.unwrap_or_default();
-    writer.write_generalized_time(&GeneralizedTime::from_datetime(at));
+pub(crate) fn write_time(time: Timestamp, writer: DERWriter<'_>) {
+    let since_epoch = SystemTime::from(time).duration_since(UNIX_EPOCH);
+    let datetime = rcgen::date_time_ymd(1970, 1, 1) + since_epoch.unwrap_or_default();
+    writer.write_generalized_time(&GeneralizedTime::from_datetime(datetime));
 }
 
 pub(crate) fn read_time(reader: BERReader<'_, '_>) -> ASN1Result<Timestamp> {

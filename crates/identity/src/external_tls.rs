@@ -68,14 +68,15 @@ impl ExternalTrust {
     /// Fails if `pem` is malformed or contains no CA.
     pub fn from_pem(pem: &str, origin: &str) -> Result<Self, ExternalTlsError> {
         let mut roots = RootCertStore::empty();
+        let invalid = |reason: String| ExternalTlsError::CaFile {
+            path: origin.into(),
+            reason,
+        };
         for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
-            let added = certificate.map_err(|error| error.to_string());
-            let added = added
-                .and_then(|certificate| roots.add(certificate).map_err(|error| error.to_string()));
-            added.map_err(|reason| ExternalTlsError::CaFile {
-                path: origin.into(),
-                reason,
-            })?;
+            let certificate = certificate.map_err(|error| invalid(error.to_string()))?;
+            roots
+                .add(certificate)
+                .map_err(|error| invalid(error.to_string()))?;
         }
         Self::from_roots(roots)
     }
@@ -93,8 +94,8 @@ impl ExternalTrust {
         ClientConfig::clone(&self.0)
     }
 
-    /// Trusts any server, as external health checks do. Use this only for probes that send no secret and only test
-    /// whether a server responds.
+    /// Skips certificate verification, as external health checks do. Use this only for probes that send no secret
+    /// and only test whether a server responds.
     ///
     /// # Errors
     /// Fails if rustls supports none of its default protocol versions.

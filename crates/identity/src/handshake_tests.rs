@@ -30,6 +30,7 @@ pub(crate) fn node(name: &str) -> Principal {
     Principal::Node(NodeId::new(name).unwrap())
 }
 
+/// Returns the admin user `ada`.
 pub(crate) fn ada() -> Principal {
     Principal::User {
         name: UserName::new("ada").unwrap(),
@@ -189,18 +190,18 @@ async fn client_from_another_ca_learns_why_it_is_rejected() {
     assert_eq!(accepted, 0);
 }
 
-/// Returns credentials of the fleet `stray` that the root CA of `shop` signed.
+/// Returns credentials of the fleet `other`, signed by the root CA of the fleet `shop`.
 fn other_fleet_credentials(shop: &RootCa, principal: Principal) -> Credentials {
     let key = rcgen::KeyPair::generate().unwrap();
     let identity = crate::Identity {
-        fleet: FleetName::new("stray").unwrap(),
+        fleet: FleetName::new("other").unwrap(),
         principal,
     };
     let directory = tempfile::tempdir().unwrap();
     shop.save(directory.path()).unwrap();
-    let signer = std::fs::read_to_string(directory.path().join("ca-key.pem")).unwrap();
-    let signer = rcgen::KeyPair::from_pem(&signer).unwrap();
-    let issuer = rcgen::Issuer::from_ca_cert_pem(shop.certificate_pem(), signer).unwrap();
+    let ca_key_pem = std::fs::read_to_string(directory.path().join("ca-key.pem")).unwrap();
+    let ca_key = rcgen::KeyPair::from_pem(&ca_key_pem).unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_pem(shop.certificate_pem(), ca_key).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names = vec![rcgen::SanType::URI(identity.to_uri().try_into().unwrap())];
     let certificate = params.signed_by(&key, &issuer).unwrap();
@@ -225,7 +226,7 @@ async fn other_fleet_with_same_ca_is_rejected_by_both_sides() {
     let (error, accepted) = connect_error(&local, &foreign, ExpectedPeer::AnyNode).await;
     assert!(
         error.to_string().contains("TLS handshake with")
-            && error.to_string().contains("another fleet, stray"),
+            && error.to_string().contains("another fleet, other"),
         "{error}"
     );
     assert_eq!(accepted, 0);
@@ -247,13 +248,13 @@ async fn server_side_rejection(client: &Credentials, server: &Credentials) -> (T
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect(name, stream).await.unwrap();
     let error = stream.read_u8().await.unwrap_err();
-    let inner = error
+    let tls_error = error
         .get_ref()
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
     (
-        TlsRejection::from_tls_error(inner),
+        TlsRejection::from_tls_error(tls_error),
         test_server.counts.accepted(),
     )
 }
@@ -288,19 +289,22 @@ async fn client_without_certificate_is_rejected() {
         .await
         .unwrap();
     let error = stream.read_u8().await.unwrap_err();
-    let inner = error
+    let tls_error = error
         .get_ref()
         .unwrap()
         .downcast_ref::<rustls::Error>()
         .unwrap();
-    assert_eq!(TlsRejection::from_tls_error(inner), TlsRejection::Missing);
+    assert_eq!(
+        TlsRejection::from_tls_error(tls_error),
+        TlsRejection::Missing
+    );
     assert_eq!(test_server.counts.accepted(), 0);
 }
 
 #[tokio::test]
 async fn user_cannot_act_as_server() {
     let shop = root_ca("shop");
-    let (error, _) = connect_error(
+    let (error, _accepted) = connect_error(
         &issue(&shop, node("lb2")),
         &issue(&shop, ada()),
         ExpectedPeer::AnyNode,
@@ -316,7 +320,7 @@ async fn user_cannot_act_as_server() {
 async fn node_cannot_impersonate_another_node() {
     let shop = root_ca("shop");
     let expected = ExpectedPeer::Node(NodeId::new("lb3").unwrap());
-    let (error, _) = connect_error(
+    let (error, _accepted) = connect_error(
         &issue(&shop, node("lb2")),
         &issue(&shop, node("lb1")),
         expected,
@@ -333,9 +337,9 @@ async fn node_cannot_impersonate_another_node() {
 #[tokio::test]
 async fn expired_certificate_is_rejected_by_both_sides() {
     let shop = root_ca("shop");
-    let fresh = issue(&shop, node("lb1"));
+    let valid = issue(&shop, node("lb1"));
     let expired = issue_at(&shop, node("lb2"), SystemTime::now() - YEAR);
-    let (error, _) = connect_error(&fresh, &expired, ExpectedPeer::AnyNode).await;
+    let (error, _accepted) = connect_error(&valid, &expired, ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
@@ -346,7 +350,7 @@ async fn expired_certificate_is_rejected_by_both_sides() {
         ),
         "{error}"
     );
-    let (error, _) = connect_error(&expired, &fresh, ExpectedPeer::AnyNode).await;
+    let (error, _accepted) = connect_error(&expired, &valid, ExpectedPeer::AnyNode).await;
     assert!(
         matches!(
             &error,
@@ -380,7 +384,7 @@ async fn closed_port_is_reported_as_refused() {
         ConnectError::find_in(&status).is_some_and(ConnectError::is_refused),
         "{status:?}"
     );
-    let error = connect(&client, "nowhere", ExpectedPeer::AnyNode)
+    let error = connect(&client, "host-without-port", ExpectedPeer::AnyNode)
         .await
         .unwrap_err();
     assert!(matches!(error, ConnectError::BadTarget { .. }), "{error}");
@@ -445,6 +449,7 @@ async fn slow_http2_preface_times_out() {
     );
     // The server must have waited for most of `PREFACE_TIMEOUT` (5 s).
     assert!(start.elapsed() >= Duration::from_secs(4));
+
     slow_writer.abort();
     let client = issue(&shop, ada());
     connect(
@@ -459,55 +464,55 @@ async fn slow_http2_preface_times_out() {
 #[test]
 fn invalid_credentials_errors_name_the_file() {
     let (shop, other) = (root_ca("shop"), root_ca("shop"));
-    let first = shop.issue(&IssueRequest::new(ada())).unwrap();
-    let second = shop.issue(&IssueRequest::new(ada())).unwrap();
+    let issued = shop.issue(&IssueRequest::new(ada())).unwrap();
+    let unrelated = shop.issue(&IssueRequest::new(ada())).unwrap();
     let files = IdentityFiles::from_directory("/id".as_ref());
-    let load = |ca: &str, certificate: &str, key: &str, now: SystemTime| {
+    let load_error = |ca: &str, certificate: &str, key: &str, now: SystemTime| {
         Credentials::from_pem([ca, certificate, key].map(str::as_bytes), &files, now).unwrap_err()
     };
     let now = SystemTime::now();
     let ca = shop.certificate_pem();
     let cases = [
         (
-            load(ca, &first.certificate_pem, &second.key_pem, now),
+            load_error(ca, &issued.certificate_pem, &unrelated.key_pem, now),
             "/id/key.pem does not match /id/cert.pem",
         ),
         (
-            load(
+            load_error(
                 other.certificate_pem(),
-                &first.certificate_pem,
-                &first.key_pem,
+                &issued.certificate_pem,
+                &issued.key_pem,
                 now,
             ),
             "/id/ca.pem",
         ),
         (
-            load(ca, &first.certificate_pem, &first.key_pem, now + YEAR),
+            load_error(ca, &issued.certificate_pem, &issued.key_pem, now + YEAR),
             "/id/cert.pem expired at",
         ),
         (
-            load(ca, &first.certificate_pem, &first.key_pem, now - YEAR),
+            load_error(ca, &issued.certificate_pem, &issued.key_pem, now - YEAR),
             "not valid before",
         ),
         (
-            load("", &first.certificate_pem, &first.key_pem, now),
+            load_error("", &issued.certificate_pem, &issued.key_pem, now),
             "/id/ca.pem",
         ),
-        (load(ca, "x", &first.key_pem, now), "/id/cert.pem"),
+        (load_error(ca, "x", &issued.key_pem, now), "/id/cert.pem"),
         (
-            load(ca, &first.certificate_pem, "x", now),
+            load_error(ca, &issued.certificate_pem, "x", now),
             "/id/key.pem contains no PEM private key",
         ),
-        (load(ca, ca, &first.key_pem, now), "has no identity"),
+        (load_error(ca, ca, &issued.key_pem, now), "has no identity"),
     ];
-    for (error, expected) in cases {
+    for (error, message_fragment) in cases {
         assert!(
-            error.to_string().contains(expected),
-            "{error} does not contain {expected:?}"
+            error.to_string().contains(message_fragment),
+            "{error} does not contain {message_fragment:?}"
         );
     }
     assert!(matches!(
-        Credentials::load(&IdentityFiles::from_directory("/nowhere".as_ref())),
+        Credentials::load(&IdentityFiles::from_directory("/nonexistent".as_ref())),
         Err(CredentialsError::Unreadable { .. })
     ));
 }

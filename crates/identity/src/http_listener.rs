@@ -18,7 +18,7 @@ use crate::credentials::Credentials;
 use crate::live::LiveCredentials;
 use crate::stream::PeerStream;
 
-/// The client of an HTTP connection, as far as the transport identifies it.
+/// The client of an HTTP connection, as identified by its address, certificate and UID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpPeer {
     pub remote: SocketAddr,
@@ -49,10 +49,10 @@ impl HttpIncoming {
         uid_lookup: Option<UidLookup>,
     ) -> Result<Self, IncomingError> {
         let tls = match credentials {
-            Some(credentials) => {
-                let acceptor = TlsAcceptor::from(credentials.http_server_config()?);
-                Some((acceptor, credentials.live()))
-            }
+            Some(credentials) => Some(TlsContext {
+                acceptor: TlsAcceptor::from(credentials.http_server_config()?),
+                credentials: credentials.live(),
+            }),
             None => None,
         };
         Self::start(listener, limits, move |stream, remote, permit| {
@@ -62,8 +62,14 @@ impl HttpIncoming {
     }
 }
 
+#[derive(Clone)]
+struct TlsContext {
+    acceptor: TlsAcceptor,
+    credentials: Arc<LiveCredentials>,
+}
+
 async fn identify_peer(
-    tls: Option<(TlsAcceptor, Arc<LiveCredentials>)>,
+    tls: Option<TlsContext>,
     uid_lookup: Option<UidLookup>,
     stream: TcpStream,
     remote: SocketAddr,
@@ -80,11 +86,11 @@ async fn identify_peer(
         caller,
         uid,
     };
-    let Some((acceptor, live)) = tls else {
+    let Some(tls) = tls else {
         let stream = PeerStream::new(Either::Left(stream), peer(None));
         return Ok(stream.with_permit(permit.into_anonymous()));
     };
-    let stream = accept_tls(&acceptor, stream).await?;
+    let stream = accept_tls(&tls.acceptor, stream).await?;
     let caller = peer_caller(&stream, remote)?;
     let permit = match &caller {
         Some(caller) => permit
@@ -92,9 +98,12 @@ async fn identify_peer(
             .map_err(HandshakeError::OverLimit)?,
         None => permit.into_anonymous(),
     };
-    let guard = live.guard(stream.get_ref().1.peer_certificates().unwrap_or_default());
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let revocation_guard = tls.credentials.guard(chain);
     let stream = PeerStream::new(Either::Right(Box::new(stream)), peer(caller));
-    Ok(stream.with_guard(Some(guard)).with_permit(permit))
+    Ok(stream
+        .with_guard(Some(revocation_guard))
+        .with_permit(permit))
 }
 
 /// Runs `lookup` on a blocking thread, and returns the stream with the client's UID.

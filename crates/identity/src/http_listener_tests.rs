@@ -12,7 +12,10 @@ use crate::credentials::provider;
 use crate::handshake_tests::{ada, issue, node, root_ca};
 use crate::verify::{ExpectedPeer, ServerVerifier};
 
-async fn serve(server: &Credentials) -> (HttpIncoming, SocketAddr) {
+const PING: u8 = 1;
+const PONG: u8 = PING + 1;
+
+async fn listen(server: &Credentials) -> (HttpIncoming, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let incoming = HttpIncoming::listen(listener, Some(server), ConnectionLimits::default(), None);
@@ -38,16 +41,16 @@ fn config_without_certificate(credentials: &Credentials) -> ClientConfig {
         .with_no_client_auth()
 }
 
-/// Sends the byte 1 and returns the server's response, which is 2 if [`respond`] served the connection.
-async fn call(address: SocketAddr, config: ClientConfig) -> io::Result<u8> {
+async fn ping(address: SocketAddr, config: ClientConfig) -> io::Result<u8> {
     let stream = TcpStream::connect(address).await?;
     let name = ServerName::IpAddress(address.ip().into());
     let connector = TlsConnector::from(Arc::new(config));
     let mut stream = connector.connect(name, stream).await?;
-    stream.write_u8(1).await?;
+    stream.write_u8(PING).await?;
     stream.read_u8().await
 }
 
+/// Accepts one connection, responds to its `PING` with `PONG`, and returns its client.
 async fn respond(incoming: &mut HttpIncoming) -> HttpPeer {
     let mut stream = incoming.next().await.unwrap();
     let byte = stream.read_u8().await.unwrap();
@@ -60,13 +63,13 @@ async fn respond(incoming: &mut HttpIncoming) -> HttpPeer {
 async fn client_cert_is_optional_but_verified() {
     let shop = root_ca("shop");
     let (server, ada) = (issue(&shop, node("lb1")), issue(&shop, self::ada()));
-    let (mut incoming, address) = serve(&server).await;
+    let (mut incoming, address) = listen(&server).await;
     for (config, expected) in [
         (config_without_certificate(&ada), None),
         (config_with_certificate(&ada), Some(ada.identity().clone())),
     ] {
-        let (response, peer) = tokio::join!(call(address, config), respond(&mut incoming));
-        assert_eq!(response.unwrap(), 2);
+        let (response, peer) = tokio::join!(ping(address, config), respond(&mut incoming));
+        assert_eq!(response.unwrap(), PONG);
         assert_eq!(peer.caller.map(|caller| caller.identity), expected);
     }
     // A certificate from another CA is rejected rather than treated as anonymous.
@@ -74,7 +77,7 @@ async fn client_cert_is_optional_but_verified() {
     let mut config = config_without_certificate(&ada);
     config.client_auth_cert_resolver = config_with_certificate(&foreign).client_auth_cert_resolver;
     tokio::select! {
-        response = call(address, config) => assert!(response.is_err()),
+        response = ping(address, config) => assert!(response.is_err()),
         peer = respond(&mut incoming) => panic!("{peer:?} was accepted"),
     }
 }
@@ -92,12 +95,12 @@ async fn plain_connection_has_only_a_uid() {
     let limits = ConnectionLimits::default();
     let incoming = HttpIncoming::listen(listener, None, limits, Some(Arc::new(port_as_uid)));
     let mut incoming = incoming.unwrap();
-    let call = async {
+    let ping = async {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        stream.write_u8(1).await.unwrap();
+        stream.write_u8(PING).await.unwrap();
         stream.read_u8().await.unwrap()
     };
-    let (response, peer) = tokio::join!(call, respond(&mut incoming));
+    let (response, peer) = tokio::join!(ping, respond(&mut incoming));
     let port = peer.remote.port().into();
-    assert_eq!((response, peer.caller, peer.uid), (2, None, Some(port)));
+    assert_eq!((response, peer.caller, peer.uid), (PONG, None, Some(port)));
 }

@@ -20,7 +20,7 @@ use crate::live::KeyMaterial;
 use crate::principal::Identity;
 use crate::root_ca::CaError;
 
-/// The file next to an identity's certificate that contains the CRLs known when the identity was issued.
+/// The file with the certificate revocation lists (CRLs) that existed when the identity was issued.
 pub const REVOCATIONS_FILE: &str = "revocations.pem";
 
 /// The paths of an identity's three PEM files.
@@ -129,7 +129,7 @@ impl CredentialsError {
     }
 }
 
-/// Verifies the PEM-encoded CAs, certificate and key at time `now`. `files` is used only in error messages.
+/// Verifies `pem`, which is `[root CAs, certificate, key]`, at time `now`. `files` is used only in error messages.
 pub(crate) fn verify(
     pem: [&[u8]; 3],
     files: &IdentityFiles,
@@ -144,8 +144,8 @@ pub(crate) fn verify(
     let roots = Arc::new(root_store(&root_cas, &files.ca)?);
     let (identity, details) = leaf_identity(&chain, &files.certificate)?;
     check_validity(&details, &files.certificate, now)?;
-    let certified = check_key(&chain, &key, files)?;
-    let verifier = check_chain(&chain, &roots, files, now)?;
+    let certified = pair_key_with_chain(&chain, &key, files)?;
+    let verifier = verify_chain(&chain, &roots, files, now)?;
     let material = KeyMaterial {
         details,
         root_cas,
@@ -231,7 +231,7 @@ fn check_validity(
     Ok(())
 }
 
-fn check_key(
+fn pair_key_with_chain(
     chain: &[CertificateDer<'static>],
     key: &PrivateKeyDer<'static>,
     files: &IdentityFiles,
@@ -240,18 +240,19 @@ fn check_key(
         key: files.key.clone(),
         certificate: files.certificate.clone(),
     };
-    let signer = provider()
+    let signing_key = provider()
         .key_provider
         .load_private_key(key.clone_key())
         .map_err(|_| CredentialsError::NoKey {
             path: files.key.clone(),
         })?;
-    let certified = CertifiedKey::new(chain.to_vec(), signer);
+    let certified = CertifiedKey::new(chain.to_vec(), signing_key);
     certified.keys_match().map_err(|_| mismatch())?;
     Ok(Arc::new(certified))
 }
 
-fn check_chain(
+/// Verifies that `chain` leads to one of `roots`, and returns the verifier for reuse in handshakes.
+fn verify_chain(
     chain: &[CertificateDer<'static>],
     roots: &Arc<RootCertStore>,
     files: &IdentityFiles,
@@ -273,9 +274,8 @@ fn check_chain(
         rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::clone(roots), provider())
             .build()
             .map_err(|error| untrusted(rustls::Error::General(error.to_string())))?;
-    // Both node and user certificates are valid for client authentication. Peers check the server usage when they
-    // connect.
     ParsedCertificate::try_from(leaf).map_err(untrusted)?;
+    // Verify client usage, which both node and user certificates allow. Peers check server usage when they connect.
     verifier
         .verify_client_cert(leaf, intermediates, now)
         .map_err(untrusted)?;

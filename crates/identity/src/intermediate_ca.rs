@@ -55,8 +55,8 @@ impl RootCa {
         self.sign_intermediate(&key, &params)
     }
 
-    /// Issues a per-node intermediate CA. `revoked_before` is the revocation cutoff of that node's earlier intermediate
-    /// CAs, as in [`IssueRequest`].
+    /// Issues a per-node intermediate CA. If the node's earlier intermediate CAs were revoked, `revoked_before` is the
+    /// cutoff time of that revocation. The new CA's validity starts no earlier, so that it is not revoked too.
     ///
     /// # Errors
     /// Fails if the cutoff is in the future, or key generation or signing fails.
@@ -152,7 +152,6 @@ pub fn certificate_details(
     certificate::parse_der(&CertificateDer::from(der))
 }
 
-/// An intermediate CA with its private key.
 pub struct IntermediateCa {
     fleet: FleetName,
     certificate_pem: String,
@@ -174,11 +173,11 @@ impl IntermediateCa {
     /// # Errors
     /// Fails if a file is missing or invalid, or the key does not match the certificate.
     pub fn load(fleet: &FleetName, certificate: &Path, key: &Path) -> Result<Self, CaError> {
-        let pem = [read_file(certificate)?, read_file(key)?];
-        Self::from_pem(fleet, [&pem[0], &pem[1]], [certificate, key])
+        let (certificate_pem, key_pem) = (read_file(certificate)?, read_file(key)?);
+        Self::from_pem(fleet, [&certificate_pem, &key_pem], [certificate, key])
     }
 
-    /// Parses the PEM-encoded certificate and key. `files` is used only in error messages.
+    /// Parses the PEM-encoded certificate and key. `files` has their paths, in that order, for error messages.
     ///
     /// # Errors
     /// Fails if they are not an intermediate CA of `fleet`, or the key does not match the certificate.
@@ -214,14 +213,14 @@ impl IntermediateCa {
     /// # Errors
     /// See [`IntermediateCa::from_pem`].
     pub fn from_secret(fleet: &FleetName, secret: &IntermediateCaKey) -> Result<Self, CaError> {
-        let file = Path::new("the intermediate CA in the fleet's secrets");
-        let pem = |label, text: &str| {
-            let der = STANDARD.decode(text).unwrap_or_default();
+        let origin = Path::new("the intermediate CA in the fleet's secrets");
+        let pem = |label, base64: &str| {
+            let der = STANDARD.decode(base64).unwrap_or_default();
             Zeroizing::new(to_pem(label, &der))
         };
         let certificate = pem("CERTIFICATE", &secret.certificate);
         let key = pem("PRIVATE KEY", secret.key.expose());
-        Self::from_pem(fleet, [&certificate, &key], [file, file])
+        Self::from_pem(fleet, [&certificate, &key], [origin, origin])
     }
 
     /// Encodes the CA for storage in the fleet's secrets.
@@ -288,11 +287,11 @@ impl IntermediateCa {
             );
             return Err(reject(&reason));
         }
-        let remaining = SystemTime::from(self.details.not_after)
+        let ca_time_left = SystemTime::from(self.details.not_after)
             .duration_since(now)
             .map_err(|_| reject("the intermediate CA's certificate has expired"))?;
         let request = IssueRequest {
-            valid_for: request.valid_for.min(remaining),
+            valid_for: request.valid_for.min(ca_time_left),
             ..request.clone()
         };
         csr_params.params = leaf_params(&self.fleet, &request, now)?;
@@ -308,8 +307,8 @@ impl IntermediateCa {
         )?)
     }
 
-    /// Signs a CRL like [`RootCa::revoke`]. Nodes honour only the user entries of a CRL from a fleet-wide intermediate
-    /// CA.
+    /// Signs a certificate revocation list (CRL) like [`RootCa::revoke`]. A fleet-wide intermediate CA may revoke only
+    /// users, so nodes ignore all other entries.
     ///
     /// # Errors
     /// Fails if signing fails.

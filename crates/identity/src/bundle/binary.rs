@@ -5,7 +5,9 @@ use p12_keystore::Pkcs12Archive;
 
 use crate::certificate::to_pem;
 
-/// A failure to convert a binary certificate file.
+const INTEGER_TAG: u8 = 0x02;
+const SEQUENCE_TAG: u8 = 0x30;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BinaryFormatError {
     #[error(
@@ -58,18 +60,18 @@ fn pkcs12_to_pem(bytes: &[u8], password: Option<&str>) -> Result<String, BinaryF
 }
 
 fn detect_format(bytes: &[u8]) -> Option<Format> {
-    // In ASN.1, `0x02, 0x01, N` is the integer N, and `0x30` starts a sequence.
+    // An ASN.1 element is a tag, a length and a value, so `INTEGER_TAG, 1, N` is the one-byte integer N.
     match sequence_content(bytes)? {
-        [0x02, 0x01, 0x03, ..] => Some(Format::Pkcs12),
-        [0x02, 0x01, 0x00 | 0x01, ..] => Some(Format::Key),
-        [0x30, ..] => Some(Format::Certificate),
+        [INTEGER_TAG, 1, 3, ..] => Some(Format::Pkcs12),
+        [INTEGER_TAG, 1, 0 | 1, ..] => Some(Format::Key),
+        [SEQUENCE_TAG, ..] => Some(Format::Certificate),
         _ => None,
     }
 }
 
 /// Returns the content of the outer sequence (X.690, sections 8.1.2 and 8.1.3). PKCS #12 may use an indefinite length.
 fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
-    let [0x30, length, rest @ ..] = bytes else {
+    let [SEQUENCE_TAG, length, rest @ ..] = bytes else {
         return None;
     };
     match length {
@@ -79,12 +81,12 @@ fn sequence_content(bytes: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns the PEM label of a DER key. The version is followed by the algorithm in PKCS #8, an integer in PKCS #1, and
-/// the key itself in SEC1.
+/// Returns the PEM label of a DER key, based on the element after the three-byte version. That element is the algorithm
+/// (a sequence) in PKCS #8, an integer in PKCS #1, and the key itself in SEC1.
 fn key_label(bytes: &[u8]) -> &'static str {
-    match sequence_content(bytes).and_then(|content| content.get(3)) {
-        Some(0x30) => "PRIVATE KEY",
-        Some(0x02) => "RSA PRIVATE KEY",
+    match sequence_content(bytes).and_then(|content| content.get(3).copied()) {
+        Some(SEQUENCE_TAG) => "PRIVATE KEY",
+        Some(INTEGER_TAG) => "RSA PRIVATE KEY",
         _ => "EC PRIVATE KEY",
     }
 }

@@ -1,3 +1,4 @@
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use proptest::prelude::*;
@@ -12,22 +13,29 @@ struct TestCertificate {
     issuer: Issuer<'static, KeyPair>,
 }
 
-fn params(name: &str, days: (i64, i64)) -> CertificateParams {
+/// A validity period, in days relative to now.
+type ValidityDays = Range<i64>;
+
+const VALID: ValidityDays = -1..90;
+const EXPIRED: ValidityDays = -9..-1;
+const NOT_YET_VALID: ValidityDays = 1..90;
+
+fn params(name: &str, days: ValidityDays) -> CertificateParams {
     let mut params = CertificateParams::new(vec![format!("{name}.example.com")]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
-    let at = |days: i64| {
+    let days_from_now = |days: i64| {
         let span = Duration::from_secs(86_400 * days.unsigned_abs());
         let now = SystemTime::now();
-        let at = if days < 0 { now - span } else { now + span };
-        at.into()
+        let time = if days < 0 { now - span } else { now + span };
+        time.into()
     };
-    (params.not_before, params.not_after) = (at(days.0), at(days.1));
+    (params.not_before, params.not_after) = (days_from_now(days.start), days_from_now(days.end));
     params.use_authority_key_identifier_extension = true;
     params
 }
 
-/// Generates a certificate valid between two day offsets from now. It is self-signed if there is no `signer`.
-fn generate(name: &str, days: (i64, i64), signer: Option<&TestCertificate>) -> TestCertificate {
+/// Generates a certificate, which is self-signed if there is no `signer`.
+fn generate(name: &str, days: ValidityDays, signer: Option<&TestCertificate>) -> TestCertificate {
     let mut params = params(name, days);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let key = KeyPair::generate().unwrap();
@@ -42,12 +50,11 @@ fn generate(name: &str, days: (i64, i64), signer: Option<&TestCertificate>) -> T
     }
 }
 
-/// Returns a leaf, an intermediate CA and a root CA, in that order.
 fn full_chain() -> [TestCertificate; 3] {
-    let root = generate("root", (-1, 90), None);
-    let middle = generate("middle", (-1, 90), Some(&root));
-    let leaf = generate("www", (-1, 90), Some(&middle));
-    [leaf, middle, root]
+    let root = generate("root", VALID, None);
+    let intermediate = generate("intermediate", VALID, Some(&root));
+    let leaf = generate("www", VALID, Some(&intermediate));
+    [leaf, intermediate, root]
 }
 
 fn read_error(texts: &[&str]) -> BundleError {
@@ -61,20 +68,19 @@ proptest! {
         order in Just(vec![0, 1, 2, 3]).prop_shuffle(),
         is_one_file in any::<bool>(),
     ) {
-        let generated = full_chain();
-        let parts = [&generated[0].key, &generated[0].certificate, &generated[1].certificate, &generated[2].certificate];
+        let [leaf, intermediate, root] = full_chain();
+        let parts = [&leaf.certificate, &intermediate.certificate, &root.certificate, &leaf.key];
         let texts: Vec<_> = order.iter().map(|index| parts[*index].as_str()).collect();
         let bundle = if is_one_file {
-            Bundle::read([texts.join("# a remark\n\n").as_str()])
+            Bundle::read([texts.join("# a comment\n\n").as_str()])
         } else {
             Bundle::read(texts)
         };
         let bundle = bundle.unwrap();
         prop_assert_eq!(&bundle.leaf().subject, "CN=www");
         let chain: Vec<_> = bundle.chain().iter().map(|signer| signer.subject.as_str()).collect();
-        prop_assert_eq!(chain, ["CN=middle", "CN=root"]);
-        // Leaf, intermediate CA, root CA, key.
-        let expected: String = [1, 2, 3, 0].iter().map(|index| parts[*index].as_str()).collect();
+        prop_assert_eq!(chain, ["CN=intermediate", "CN=root"]);
+        let expected = parts.map(String::as_str).concat();
         prop_assert_eq!(bundle.pem().expose(), expected.replace('\r', ""));
         // Reading an already ordered bundle changes nothing.
         prop_assert_eq!(Bundle::read([bundle.pem().expose()]).unwrap(), bundle);
@@ -88,7 +94,7 @@ proptest! {
 
 #[test]
 fn leaf_has_names_fingerprints_and_key_type() {
-    let generated = generate("www", (-1, 90), None);
+    let generated = generate("www", VALID, None);
     let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
     let leaf = bundle.leaf();
     assert_eq!(leaf.names, ["www.example.com"]);
@@ -99,9 +105,9 @@ fn leaf_has_names_fingerprints_and_key_type() {
 
 #[test]
 fn mismatched_parts_are_rejected() {
-    let [leaf, middle, root] = full_chain();
+    let [leaf, intermediate, root] = full_chain();
     let (www, key) = (leaf.certificate.as_str(), leaf.key.as_str());
-    let other = generate("other", (-1, 90), None);
+    let other = generate("other", VALID, None);
     let wrong_key = read_error(&[www, &other.key]);
     assert_eq!(
         wrong_key,
@@ -113,11 +119,13 @@ fn mismatched_parts_are_rejected() {
         subjects: "CN=other".into(),
     };
     assert_eq!(read_error(&[www, key, &other.certificate]), unrelated);
-    // The intermediate CA is missing.
-    let gap = BundleError::Unrelated {
+    let missing_intermediate = BundleError::Unrelated {
         subjects: "CN=root".into(),
     };
-    assert_eq!(read_error(&[www, key, &root.certificate]), gap);
+    assert_eq!(
+        read_error(&[www, key, &root.certificate]),
+        missing_intermediate
+    );
     assert_eq!(read_error(&[www]), BundleError::NoKey);
     assert_eq!(read_error(&[key]), BundleError::NoCertificate);
     assert_eq!(read_error(&[]), BundleError::NoCertificate);
@@ -126,24 +134,24 @@ fn mismatched_parts_are_rejected() {
         BundleError::MultipleKeys { count: 2 }
     );
     // Duplicate files are accepted.
-    assert!(Bundle::read([www, key, www, key, &middle.certificate]).is_ok());
+    assert!(Bundle::read([www, key, www, key, &intermediate.certificate]).is_ok());
 }
 
 #[test]
 fn ca_with_same_name_but_other_key_is_unrelated() {
-    let old = generate("root", (-1, 90), None);
-    let new = generate("root", (-1, 90), None);
-    let leaf = generate("www", (-1, 90), Some(&new));
+    let old = generate("root", VALID, None);
+    let new = generate("root", VALID, None);
+    let leaf = generate("www", VALID, Some(&new));
     let texts = [leaf.certificate.as_str(), &leaf.key, &old.certificate];
     assert!(matches!(read_error(&texts), BundleError::Unrelated { .. }));
 }
 
 #[test]
 fn truncated_encrypted_and_unexpected_sections_are_reported() {
-    let generated = generate("www", (-1, 90), None);
+    let generated = generate("www", VALID, None);
     let (www, key) = (generated.certificate.as_str(), generated.key.as_str());
-    let half = &key[..key.len() / 2];
-    assert_eq!(read_error(&[www, half]), BundleError::Truncated);
+    let truncated_key = &key[..key.len() / 2];
+    assert_eq!(read_error(&[www, truncated_key]), BundleError::Truncated);
     let corrupt = key.replacen("MI", "%%", 1);
     assert!(matches!(
         read_error(&[www, &corrupt]),
@@ -156,9 +164,9 @@ fn truncated_encrypted_and_unexpected_sections_are_reported() {
         read_error(&[www, legacy_encrypted]),
         BundleError::EncryptedKey
     );
-    let request = www.replace("CERTIFICATE", "CERTIFICATE REQUEST");
+    let csr = www.replace("CERTIFICATE", "CERTIFICATE REQUEST");
     assert!(
-        read_error(&[&request])
+        read_error(&[&csr])
             .to_string()
             .contains("CERTIFICATE REQUEST")
     );
@@ -169,16 +177,16 @@ fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
     let read = |signer: &TestCertificate, leaf: &TestCertificate| {
         Bundle::read([leaf.certificate.as_str(), &leaf.key, &signer.certificate]).unwrap()
     };
-    let root = generate("root", (-9, -1), None);
-    let bundle = read(&root, &generate("www", (-1, 90), Some(&root)));
+    let root = generate("root", EXPIRED, None);
+    let bundle = read(&root, &generate("www", VALID, Some(&root)));
     assert_eq!(bundle.check_validity(Timestamp::now()), Ok(()));
     let warnings = bundle.warnings(Timestamp::now());
     assert!(
         warnings.len() == 1 && warnings[0].starts_with("chain certificate CN=root expired"),
         "{warnings:?}"
     );
-    let root = generate("root", (-1, 90), None);
-    for (days, expected) in [((1, 90), "not valid before"), ((-9, -1), "expired")] {
+    let root = generate("root", VALID, None);
+    for (days, expected) in [(NOT_YET_VALID, "not valid before"), (EXPIRED, "expired")] {
         let bundle = read(&root, &generate("www", days, Some(&root)));
         let error = bundle.check_validity(Timestamp::now()).unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
@@ -187,11 +195,11 @@ fn expired_leaf_is_an_error_and_expired_chain_a_warning() {
 
 #[test]
 fn cross_signed_ca_appears_in_the_chain_once() {
-    let old = generate("old root", (-1, 90), None);
-    let root = generate("root", (-1, 90), None);
-    let leaf = generate("www", (-1, 90), Some(&root));
+    let old = generate("old root", VALID, None);
+    let root = generate("root", VALID, None);
+    let leaf = generate("www", VALID, Some(&root));
     // The same CA, cross-signed by the older root with a shorter lifetime.
-    let mut cross_signed = params("root", (-1, 9));
+    let mut cross_signed = params("root", -1..9);
     cross_signed.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let cross_signed = cross_signed
         .signed_by(root.issuer.key(), &old.issuer)
@@ -224,7 +232,7 @@ fn cross_signed_ca_appears_in_the_chain_once() {
 
 #[test]
 fn dh_parameters_are_kept_and_byte_order_mark_is_dropped() {
-    let generated = generate("www", (-1, 90), None);
+    let generated = generate("www", VALID, None);
     let parameters = "-----BEGIN DH PARAMETERS-----\nMIIBCAKCAQEA\n-----END DH PARAMETERS-----\n";
     let with_bom = format!("\u{feff}{}", generated.certificate);
     let bundle = Bundle::read([with_bom.as_str(), parameters, &generated.key]).unwrap();
@@ -240,7 +248,7 @@ fn missing_chain_is_a_warning() {
     let [leaf, ..] = full_chain();
     let bundle = Bundle::read([leaf.certificate.as_str(), &leaf.key]).unwrap();
     assert!(
-        bundle.warnings(Timestamp::now())[0].contains("CN=middle"),
+        bundle.warnings(Timestamp::now())[0].contains("CN=intermediate"),
         "{:?}",
         bundle.warnings(Timestamp::now())
     );
@@ -248,7 +256,7 @@ fn missing_chain_is_a_warning() {
 
 #[test]
 fn debug_output_omits_the_key() {
-    let generated = generate("www", (-1, 90), None);
+    let generated = generate("www", VALID, None);
     let bundle = Bundle::read([generated.certificate.as_str(), &generated.key]).unwrap();
     let secret = generated.key.lines().nth(1).unwrap();
     assert!(bundle.pem().expose().contains(secret));
@@ -258,11 +266,11 @@ fn debug_output_omits_the_key() {
 #[test]
 fn pkcs12_and_der_files_are_converted() {
     let dir = tempfile::tempdir().unwrap();
-    let [leaf, middle, _] = full_chain();
+    let [leaf, intermediate, _] = full_chain();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("key.pem"), &leaf.key).unwrap();
     std::fs::write(path("leaf.pem"), &leaf.certificate).unwrap();
-    std::fs::write(path("chain.pem"), &middle.certificate).unwrap();
+    std::fs::write(path("chain.pem"), &intermediate.certificate).unwrap();
     let openssl = |args: &[&str]| {
         let output = std::process::Command::new("openssl")
             .args(args)
@@ -300,10 +308,14 @@ fn pkcs12_and_der_files_are_converted() {
         "-macalg",
         "sha1",
     ];
-    let expected =
-        Bundle::read([leaf.key.as_str(), &leaf.certificate, &middle.certificate]).unwrap();
+    let expected = Bundle::read([
+        leaf.key.as_str(),
+        &leaf.certificate,
+        &intermediate.certificate,
+    ])
+    .unwrap();
     for (bytes, password) in [
-        (pfx("geheim ü", &[]), Some("geheim ü")),
+        (pfx("non-ASCII ü", &[]), Some("non-ASCII ü")),
         (pfx("secret", &legacy_ciphers), Some("secret")),
         (pfx("", &[]), None),
     ] {

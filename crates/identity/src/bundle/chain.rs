@@ -1,5 +1,7 @@
 //! Ordering of a certificate chain: the leaf first, then each issuer.
 
+use std::cmp::Reverse;
+
 use super::BundleError;
 use super::details::{self, ChainLinks};
 use super::sections::Certificate;
@@ -12,6 +14,11 @@ pub(super) struct OrderedChain<'c> {
     pub(super) redundant: Vec<&'c Certificate>,
 }
 
+struct Candidate<'c> {
+    certificate: &'c Certificate,
+    links: ChainLinks,
+}
+
 /// Builds the chain from the leaf that has `public_key`, and fails if a certificate is unrelated to it. If a CA appears
 /// twice, such as when an older CA cross-signed it, the chain uses the certificate that expires later.
 pub(super) fn order<'c>(
@@ -20,47 +27,53 @@ pub(super) fn order<'c>(
 ) -> Result<OrderedChain<'c>, BundleError> {
     let mut remaining = Vec::new();
     for certificate in certificates {
-        remaining.push((certificate, details::parse_links(&certificate.der)?));
+        let links = details::parse_links(&certificate.der)?;
+        remaining.push(Candidate { certificate, links });
     }
     let leaves: Vec<_> = (0..remaining.len())
-        .filter(|index| remaining[*index].1.public_key == public_key)
+        .filter(|index| remaining[*index].links.public_key == public_key)
         .collect();
     let index = match leaves.as_slice() {
         [] => {
-            let subjects = subjects(&remaining)?;
+            let subjects = join_subjects(&remaining)?;
             return Err(BundleError::WrongKey { subjects });
         }
         [index] => *index,
         many => return Err(BundleError::MultipleLeaves { count: many.len() }),
     };
-    let (leaf, mut links) = remaining.remove(index);
+    let Candidate {
+        certificate: leaf,
+        mut links,
+    } = remaining.remove(index);
+
     let mut chain = Vec::new();
     let mut cas = Vec::new();
     // Follow the issuers upwards. Prefer the latest expiry, then the earliest in the input.
     loop {
         let signers = (0..remaining.len()).filter(|index| {
-            let signer = &remaining[*index].1;
+            let signer = &remaining[*index].links;
             is_signer(signer, &links) && !signer.is_same_ca(&links)
         });
-        let Some(index) =
-            signers.max_by_key(|index| (remaining[*index].1.not_after, usize::MAX - index))
+        let Some(index) = signers
+            .max_by_key(|index| (remaining[*index].links.not_after_unix_secs, Reverse(*index)))
         else {
             break;
         };
-        let (signer, signer_links) = remaining.remove(index);
-        chain.push(signer);
-        cas.push(signer_links.clone());
-        links = signer_links;
+        let signer = remaining.remove(index);
+        chain.push(signer.certificate);
+        cas.push(signer.links.clone());
+        links = signer.links;
     }
+
     // Set aside other certificates of the chain's CAs, and their issuers. Anything left after that is unrelated.
     let mut redundant = Vec::new();
-    while let Some(index) = remaining.iter().position(|(_, other)| {
-        let mut chain_cas = cas.iter();
-        chain_cas.any(|ca| other.is_same_ca(ca) || is_signer(other, ca))
+    while let Some(index) = remaining.iter().position(|other| {
+        cas.iter()
+            .any(|ca| other.links.is_same_ca(ca) || is_signer(&other.links, ca))
     }) {
-        let (duplicate, duplicate_links) = remaining.remove(index);
-        redundant.push(duplicate);
-        cas.push(duplicate_links);
+        let duplicate = remaining.remove(index);
+        redundant.push(duplicate.certificate);
+        cas.push(duplicate.links);
     }
     if remaining.is_empty() {
         return Ok(OrderedChain {
@@ -69,7 +82,7 @@ pub(super) fn order<'c>(
             redundant,
         });
     }
-    let subjects = subjects(&remaining)?;
+    let subjects = join_subjects(&remaining)?;
     Err(BundleError::Unrelated { subjects })
 }
 
@@ -84,10 +97,10 @@ fn is_signer(signer: &ChainLinks, links: &ChainLinks) -> bool {
     name_matches && key_matches
 }
 
-fn subjects(certificates: &[(&Certificate, ChainLinks)]) -> Result<String, BundleError> {
-    let subject = |(certificate, _): &(&Certificate, ChainLinks)| {
-        details::parse_details(&certificate.der).map(|details| details.subject)
+fn join_subjects(candidates: &[Candidate<'_>]) -> Result<String, BundleError> {
+    let subject = |candidate: &Candidate<'_>| {
+        details::parse_details(&candidate.certificate.der).map(|details| details.subject)
     };
-    let subjects: Vec<_> = certificates.iter().map(subject).collect::<Result<_, _>>()?;
+    let subjects: Vec<_> = candidates.iter().map(subject).collect::<Result<_, _>>()?;
     Ok(subjects.join("; "))
 }

@@ -11,6 +11,9 @@ use x509_parser::public_key::PublicKey;
 
 use super::BundleError;
 
+const ED25519_OID: &str = "1.3.101.112";
+const ED448_OID: &str = "1.3.101.113";
+
 /// The parsed contents of one certificate in a [`super::Bundle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BundleCertificate {
@@ -34,7 +37,7 @@ pub struct BundleCertificate {
     pub is_self_issued: bool,
 }
 
-/// The fields that link a certificate to its issuer.
+/// The fields that link a certificate to its issuer. Names and the public key are DER-encoded.
 #[derive(Clone)]
 pub(super) struct ChainLinks {
     pub(super) subject: Vec<u8>,
@@ -42,8 +45,7 @@ pub(super) struct ChainLinks {
     pub(super) key_id: Option<Vec<u8>>,
     pub(super) issuer_key_id: Option<Vec<u8>>,
     pub(super) public_key: Vec<u8>,
-    /// Seconds since the Unix epoch.
-    pub(super) not_after: i64,
+    pub(super) not_after_unix_secs: i64,
 }
 
 impl ChainLinks {
@@ -84,7 +86,7 @@ pub(super) fn parse_links(der: &CertificateDer<'_>) -> Result<ChainLinks, Bundle
         key_id: None,
         issuer_key_id: None,
         public_key: certificate.public_key().raw.to_vec(),
-        not_after: certificate.validity().not_after.timestamp(),
+        not_after_unix_secs: certificate.validity().not_after.timestamp(),
     };
     for extension in certificate.extensions() {
         match extension.parsed_extension() {
@@ -138,8 +140,8 @@ fn key_type(certificate: &X509Certificate<'_>) -> String {
         Ok(PublicKey::RSA(rsa)) => format!("RSA {}", rsa.key_size()),
         Ok(PublicKey::EC(point)) => format!("ECDSA {}", point.key_size()),
         _ => match key.algorithm.algorithm.to_id_string().as_str() {
-            "1.3.101.112" => "Ed25519".to_owned(),
-            "1.3.101.113" => "Ed448".to_owned(),
+            ED25519_OID => "Ed25519".to_owned(),
+            ED448_OID => "Ed448".to_owned(),
             other => other.to_owned(),
         },
     }

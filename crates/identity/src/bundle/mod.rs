@@ -1,4 +1,4 @@
-//! The certificates that HAProxy serves to its clients, each with its chain and private key.
+//! A *bundle* is a certificate that HAProxy serves to its clients (the *leaf*), with its chain and private key.
 //!
 //! Users supply any number of files in any order. [`Bundle::read`] sorts their contents into the order that HAProxy
 //! requires: the leaf, each issuer after the certificate that it signed, then the key. It rejects mismatched parts that
@@ -109,12 +109,11 @@ impl Bundle {
             redundant,
         } = ordered;
         let mut pem = leaf.pem.clone();
-        chain.iter().for_each(|signer| pem.push_str(&signer.pem));
+        for signer in &chain {
+            pem.push_str(&signer.pem);
+        }
         pem.push_str(&key.pem);
-        sections
-            .parameters
-            .iter()
-            .for_each(|text| pem.push_str(text));
+        pem.push_str(&sections.dh_parameters.concat());
         let parse_all = |certificates: Vec<&sections::Certificate>| {
             let certificates = certificates.into_iter();
             let parsed = certificates.map(|certificate| details::parse_details(&certificate.der));

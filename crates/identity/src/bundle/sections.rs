@@ -12,7 +12,7 @@ pub(super) struct Sections {
     pub(super) certificates: Vec<Certificate>,
     pub(super) keys: Vec<Key>,
     /// Diffie-Hellman parameters, which HAProxy reads from the same file.
-    pub(super) parameters: Vec<String>,
+    pub(super) dh_parameters: Vec<String>,
 }
 
 pub(super) struct Certificate {
@@ -52,12 +52,12 @@ impl Section {
     }
 }
 
-/// Parses `texts`, ignoring duplicate certificates and keys, and comments between sections.
+/// Parses `texts`. Duplicate certificates, duplicate keys and text between sections are ignored.
 pub(super) fn read<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Sections, BundleError> {
     let mut sections = Sections {
         certificates: Vec::new(),
         keys: Vec::new(),
-        parameters: Vec::new(),
+        dh_parameters: Vec::new(),
     };
     for section in split(texts)? {
         add_section(&mut sections, &section)?;
@@ -91,8 +91,8 @@ fn add_section(sections: &mut Sections, section: &Section) -> Result<(), BundleE
                 sections.keys.push(Key { pem, der });
             }
         }
-        "DH PARAMETERS" => sections.parameters.push(section.to_pem(&section.label)),
-        // The key itself also names its curve (RFC 5915, section 3).
+        "DH PARAMETERS" => sections.dh_parameters.push(section.to_pem(&section.label)),
+        // Ignore the curve parameters, because the key itself also names its curve (RFC 5915, section 3).
         "EC PARAMETERS" => {}
         _ => {
             return Err(BundleError::UnknownSection {
@@ -106,21 +106,21 @@ fn add_section(sections: &mut Sections, section: &Section) -> Result<(), BundleE
 fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, BundleError> {
     let mut sections = Vec::new();
     for text in texts {
-        let mut open: Option<Section> = None;
+        let mut current: Option<Section> = None;
         // Some editors prepend a byte order mark.
         let text = text.trim_start_matches('\u{feff}');
         for line in text.lines().map(str::trim) {
             let begin_label = parse_label(line, "-----BEGIN ");
             let end_label = parse_label(line, "-----END ");
-            match (&mut open, begin_label, end_label) {
+            match (&mut current, begin_label, end_label) {
                 (None, Some(label), _) => {
-                    open = Some(Section {
+                    current = Some(Section {
                         label: label.to_owned(),
                         lines: Vec::new(),
                     });
                 }
                 (Some(section), None, Some(label)) if section.label == label => {
-                    sections.extend(open.take());
+                    sections.extend(current.take());
                 }
                 (Some(section), None, None) if !line.is_empty() => {
                     section.lines.push(line.to_owned());
@@ -130,7 +130,7 @@ fn split<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Vec<Section>, Bundl
                 _ => return Err(BundleError::Truncated),
             }
         }
-        if open.is_some() {
+        if current.is_some() {
             return Err(BundleError::Truncated);
         }
     }
