@@ -10,10 +10,10 @@ use std::path::PathBuf;
 
 use prost::Message as _;
 
-const STANDING_ATTRIBUTE: &str =
+const SERIALIZE_AS_STATUS_NAME: &str =
     r#"#[serde(serialize_with = "crate::answer::serialize_standing")]"#;
-const LB_ATTRIBUTE: &str = r#"#[serde(rename = "lb")]"#;
-const PROBLEMS_ATTRIBUTE: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
+const RENAME_TO_LB: &str = r#"#[serde(rename = "lb")]"#;
+const SERIALIZE_AS_PROBLEMS: &str = r#"#[serde(serialize_with = "crate::problem::serialize_problems", skip_serializing_if = "Vec::is_empty")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from("../../proto");
@@ -25,18 +25,18 @@ fn main() -> Result<(), Box<dyn Error>> {
         .compile_well_known_types(true)
         // Keep the released JSON field names and values. `standing` is the wire name of a check's status.
         .message_attribute("CheckAnswer", "#[derive(serde::Serialize)]")
-        .field_attribute("CheckAnswer.standing", STANDING_ATTRIBUTE)
-        .field_attribute("CheckAnswer.problems", PROBLEMS_ATTRIBUTE)
+        .field_attribute("CheckAnswer.standing", SERIALIZE_AS_STATUS_NAME)
+        .field_attribute("CheckAnswer.problems", SERIALIZE_AS_PROBLEMS)
         .message_attribute("PerformanceDatum", "#[derive(serde::Serialize)]")
         .message_attribute("NodeVerdict", "#[derive(serde::Serialize)]")
-        .field_attribute("NodeVerdict.standing", STANDING_ATTRIBUTE)
-        .field_attribute("NodeVerdict.node_id", LB_ATTRIBUTE)
+        .field_attribute("NodeVerdict.standing", SERIALIZE_AS_STATUS_NAME)
+        .field_attribute("NodeVerdict.node_id", RENAME_TO_LB)
         .message_attribute("MissingNode", "#[derive(serde::Serialize)]")
-        .field_attribute("MissingNode.node_id", LB_ATTRIBUTE)
+        .field_attribute("MissingNode.node_id", RENAME_TO_LB)
         .build_client(false)
         .build_server(false)
         .compile_fds(files)?;
-    // `Problem` also appears in the JSON of the fleet status.
+    // The JSON of the fleet status embeds `Problem` in the standard protobuf mapping, which pbjson generates.
     pbjson_build::Builder::new()
         .register_descriptors(&descriptors)?
         .preserve_proto_field_names()

@@ -68,7 +68,7 @@ impl fmt::Display for Standing {
     }
 }
 
-/// Serialises a status in the released JSON format, such as `ok`.
+/// Serializes a status, which protobuf stores as an integer, as its released JSON name, such as `ok`.
 pub(crate) fn serialize_standing<S: Serializer>(
     standing: &i32,
     serializer: S,
@@ -117,7 +117,7 @@ impl Answer {
         }
     }
 
-    /// Returns whether `verdict` needs its own line. It does not if the listed problems already cover it.
+    /// Returns whether `verdict` needs its own line. If problems are listed, they explain all verdicts except UNKNOWN.
     fn should_print(&self, verdict: &Verdict) -> bool {
         self.problems.is_empty() || !verdict.standing().is_known()
     }
@@ -209,11 +209,11 @@ mod tests {
         };
         let answer = Answer {
             performance: vec![datum, Datum::count("lbs", 3)],
-            ..Answer::unknown("connections", "123 of them|\nnow")
+            ..Answer::unknown("connections", "123 open|\nnow")
         };
         assert_eq!(
             answer.plugin_output(),
-            "CONNECTIONS UNKNOWN - 123 of them  now | current=123;500;800;0 lbs=3;;;0"
+            "CONNECTIONS UNKNOWN - 123 open  now | current=123;500;800;0 lbs=3;;;0"
         );
     }
 
@@ -226,7 +226,7 @@ mod tests {
         };
         let missing = Missing {
             node_id: "lb2".into(),
-            reason: "it is dead".into(),
+            reason: "node is dead".into(),
         };
         let problem = v1::Problem {
             id: "dns-stale".into(),
@@ -251,7 +251,7 @@ mod tests {
             ],
             "verdicts": [{"lb": "lb1", "standing": "warning", "words": "1 of 2 up"}],
             "omitted": 0,
-            "missing": [{"lb": "lb2", "reason": "it is dead"}],
+            "missing": [{"lb": "lb2", "reason": "node is dead"}],
             "problems": [{
                 "id": "dns-stale", "level": "critical", "subject": "", "nodes": ["lb1"],
                 "since": null, "sentence": "", "cause": "", "next": "hafleet dns",

@@ -1,3 +1,5 @@
+//! Tests of the checks on proposed specs. Viewers have `SpecPermission::Preview`; `newest` is the stored spec.
+
 use super::*;
 use crate::spec::load;
 
@@ -39,14 +41,14 @@ fn host_must_be_dns_name_or_ip_address() {
             "{host}"
         );
     }
-    let long = "a".repeat(64);
+    let overlong_label = "a".repeat(64);
     for host in [
         "example.com:80",
         "a..b",
         "[example.com]",
         "-a.com",
         ":",
-        long.as_str(),
+        overlong_label.as_str(),
     ] {
         let errors = proposal_errors(&spec_with_host(host), SpecPermission::Apply, None);
         assert!(
@@ -74,7 +76,7 @@ fn stored_invalid_host_is_exempt() {
     );
 }
 
-const RAW: &str = "version: 1
+const SPEC_WITH_RAW: &str = "version: 1
 global: {raw: ['lua-load /etc/haproxy/own.lua']}
 frontends: [{name: web, binds: [{port: 80}], default_backend: app, access: [{deny_file: /etc/x}], raw: ['option forwardfor', 'option httplog']}]
 backends: [{name: app, raw: ['option redispatch']}]
@@ -92,7 +94,7 @@ fn viewer_cannot_introduce_raw_config() {
         "backends[0].raw[0]",
         "raw",
     ];
-    let errors = proposal_errors(RAW, SpecPermission::Preview, None);
+    let errors = proposal_errors(SPEC_WITH_RAW, SpecPermission::Preview, None);
     let paths: Vec<_> = errors
         .iter()
         .map(|diagnostic| diagnostic.path.as_str())
@@ -105,16 +107,19 @@ fn viewer_cannot_introduce_raw_config() {
             && first.message.contains("admin role"),
         "{first:?}"
     );
-    assert_eq!(proposal_errors(RAW, SpecPermission::Apply, None), []);
+    assert_eq!(
+        proposal_errors(SPEC_WITH_RAW, SpecPermission::Apply, None),
+        []
+    );
 
-    let newest = spec(RAW);
-    let changed = RAW.replace("port: 80", "port: 81");
+    let newest = spec(SPEC_WITH_RAW);
+    let changed = SPEC_WITH_RAW.replace("port: 80", "port: 81");
     assert_eq!(
         proposal_errors(&changed, SpecPermission::Preview, Some(&newest)),
         []
     );
-    // A known line counts as new in another kind of section.
-    let moved = RAW.replace("option redispatch", "option httplog");
+    // A line that the stored spec has only in a frontend counts as new in a backend.
+    let moved = SPEC_WITH_RAW.replace("option redispatch", "option httplog");
     let errors = proposal_errors(&moved, SpecPermission::Preview, Some(&newest));
     assert_eq!(errors[0].path, "backends[0].raw[0]");
     let haproxy_cfg = "version: 1\nhaproxy_cfg: |\n  global\n";
@@ -139,15 +144,15 @@ fn viewer_cannot_change_template_inputs() {
         proposal_errors(&changed, SpecPermission::Apply, Some(&newest)),
         []
     );
-    let template = proposal_errors(text, SpecPermission::Preview, Some(&spec("version: 1")));
-    assert_eq!(template[0].path, "template");
+    let errors = proposal_errors(text, SpecPermission::Preview, Some(&spec("version: 1")));
+    assert_eq!(errors[0].path, "template");
 }
 
 #[test]
 fn viewer_cannot_change_files_if_spec_loads_lua() {
-    let text = |lines: &str, list: &str| {
+    let text = |global_raw: &str, deny_list: &str| {
         format!(
-            "version: 1\nglobal: {{raw: [{lines}]}}\nfiles: {{a.lst: '{list}', b.lua: 'x = 1'}}\n\
+            "version: 1\nglobal: {{raw: [{global_raw}]}}\nfiles: {{a.lst: '{deny_list}', b.lua: 'x = 1'}}\n\
              frontends: [{{name: web, binds: [{{port: 80}}], access: [{{deny_file: a.lst}}], default_backend: app}}]\nbackends: [{{name: app}}]\n"
         )
     };
@@ -200,8 +205,9 @@ fn health_check_of_private_addresses_is_rejected() {
         errors[0].contains("failover depends on the checks"),
         "{errors:?}"
     );
-    let both = format!(", routing: multivalue, addresses: [private, public], {check}");
-    assert_eq!(health_check_errors(&both, None), [""; 0]);
+    let private_and_public =
+        format!(", routing: multivalue, addresses: [private, public], {check}");
+    assert_eq!(health_check_errors(&private_and_public, None), [""; 0]);
     assert_eq!(health_check_errors(", addresses: [private]", None), [""; 0]);
 }
 
@@ -243,6 +249,9 @@ fn embedded_private_key_is_rejected_unless_already_stored() {
             []
         );
     }
-    let mention = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");
-    assert_eq!(proposal_errors(&mention, SpecPermission::Apply, None), []);
+    let header_only = with_file("if pem:find('-----BEGIN PRIVATE KEY-----') then end");
+    assert_eq!(
+        proposal_errors(&header_only, SpecPermission::Apply, None),
+        []
+    );
 }

@@ -116,10 +116,10 @@ impl DnsProvider {
     /// An ID consists of uppercase letters and digits, and either starts with `Z` or has the prefix. Other providers
     /// have no zone IDs.
     pub fn zone_id<'a>(&self, zone: &'a str) -> Option<&'a str> {
-        let prefixed = zone.strip_prefix("/hostedzone/");
-        let id = prefixed.unwrap_or(zone);
+        let after_prefix = zone.strip_prefix("/hostedzone/");
+        let id = after_prefix.unwrap_or(zone);
         let is_id = (2..=32).contains(&id.len())
-            && (prefixed.is_some() || id.starts_with('Z'))
+            && (after_prefix.is_some() || id.starts_with('Z'))
             && id
                 .chars()
                 .all(|c| c.is_ascii_uppercase() || c.is_ascii_digit());

@@ -1,4 +1,5 @@
-//! The `rollout` section of a spec.
+//! The `rollout` section of a spec. Three released names need explaining: `settle` is the minimum duration of a wave,
+//! `patience` is the timeout for collecting enough traffic, and `then` is the action after an inconclusive wave.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -105,10 +106,10 @@ impl Serialize for Times {
 
 impl<'de> Deserialize<'de> for Times {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // A bare number is unambiguous: 2 means 2x.
+        // A bare number is accepted too: 2 means 2x. Any other type of value fails to parse.
         match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => text.parse(),
-            number => format!("{number}x").parse(),
+            other => format!("{other}x").parse(),
         }
         .map_err(de::Error::custom)
     }
@@ -156,7 +157,6 @@ pub enum Wave {
 }
 
 impl Wave {
-    /// All load balancers.
     pub const ALL: Self = Self::Share(100);
 }
 
@@ -164,7 +164,7 @@ impl fmt::Display for Wave {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Count(count) => write!(f, "{count}"),
-            Self::Share(share) => write!(f, "{share}%"),
+            Self::Share(percent) => write!(f, "{percent}%"),
             Self::Nodes(nodes) => {
                 let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
                 f.write_str(&names.join(", "))
@@ -206,7 +206,7 @@ impl<'de> Visitor<'de> for WaveVisitor {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Wave, E> {
-        let Some(share) = text.strip_suffix('%') else {
+        let Some(percent) = text.strip_suffix('%') else {
             return match text.parse() {
                 Ok(count) => self.visit_u64(count),
                 Err(_) => NodeId::new(text)
@@ -214,8 +214,8 @@ impl<'de> Visitor<'de> for WaveVisitor {
                     .map_err(E::custom),
             };
         };
-        match share.parse() {
-            Ok(share @ 1..=100) => Ok(Wave::Share(share)),
+        match percent.parse() {
+            Ok(percent @ 1..=100) => Ok(Wave::Share(percent)),
             _ => Err(E::custom(format_args!(
                 "{text:?} is not a percentage: use an integer from 1 to 100 followed by %, such as 25%"
             ))),

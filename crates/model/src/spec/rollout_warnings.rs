@@ -5,14 +5,14 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use super::proposal::verbatim_texts;
 use super::{Backend, Diagnostic, Frontend, Route, Spec};
 
-const STICKY_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stick-table"];
+const PERSISTENCE_DIRECTIVES: [&str; 4] = ["cookie", "hash-type", "stick", "stick-table"];
 
-/// Warns about regressions that the traffic analysis cannot detect, and about intended effects that it may mistake for
-/// regressions. The latter are omitted for the `accepted` frontends.
+/// Warns about changes to session persistence, whose damage the traffic analysis cannot detect, and about new
+/// restrictions, which it may mistake for regressions. Restrictions in `accepted_frontends` (`--accept`) are intended.
 pub fn canary_warnings(
     before: &Spec,
     after: &Spec,
-    accepted: &BTreeSet<String>,
+    accepted_frontends: &BTreeSet<String>,
 ) -> Vec<Diagnostic> {
     let mut warnings = persistence_warnings(before, after);
     let previous = before
@@ -21,7 +21,7 @@ pub fn canary_warnings(
         .map(|frontend| (&frontend.name, frontend));
     let previous: HashMap<_, _> = previous.collect();
     for (index, frontend) in after.frontends.iter().enumerate() {
-        if accepted.contains(&frontend.name) {
+        if accepted_frontends.contains(&frontend.name) {
             continue;
         }
         if let Some(before) = previous.get(&frontend.name) {
@@ -39,7 +39,6 @@ pub fn canary_warnings(
     warnings
 }
 
-/// Finds changes that alter or remove session persistence.
 fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
     let mut paths = Vec::new();
     let previous = before
@@ -53,8 +52,9 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
             paths.extend(field.map(|field| format!("backends[{index}].{field}")));
         }
     }
-    let new_lines: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
-    let removed = raw_lines(before).find(|(_, line)| is_sticky(line) && !new_lines.contains(line));
+    let lines_after: HashSet<_> = raw_lines(after).map(|(_, line)| line).collect();
+    let removed = raw_lines(before)
+        .find(|(_, line)| configures_persistence(line) && !lines_after.contains(line));
     paths.extend(removed.map(|(path, _)| path));
     let message = "this changes session persistence. During a rollout, clients that switch between load \
          balancers lose their session, which no metric shows: apply the change to all nodes \
@@ -64,13 +64,14 @@ fn persistence_warnings(before: &Spec, after: &Spec) -> Vec<Diagnostic> {
 }
 
 fn changed_persistence_field(before: &Backend, after: &Backend) -> Option<&'static str> {
-    match () {
-        () if before.cookie.is_some() && before.cookie != after.cookie => Some("cookie"),
-        () if before.uses_hashing() && before.balance != after.balance => Some("balance"),
-        () if before.uses_hashing() && before.is_consistent() != after.is_consistent() => {
-            Some("hash_type")
-        }
-        () => None,
+    if before.cookie.is_some() && before.cookie != after.cookie {
+        Some("cookie")
+    } else if before.uses_hashing() && before.balance != after.balance {
+        Some("balance")
+    } else if before.uses_hashing() && before.is_consistent() != after.is_consistent() {
+        Some("hash_type")
+    } else {
+        None
     }
 }
 
@@ -82,25 +83,29 @@ fn raw_lines(spec: &Spec) -> impl Iterator<Item = (String, &str)> {
     })
 }
 
-fn is_sticky(line: &str) -> bool {
+fn configures_persistence(line: &str) -> bool {
     let (word, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
-    STICKY_DIRECTIVES.contains(&word) || word == "balance" && is_hash(rest.trim_start())
+    PERSISTENCE_DIRECTIVES.contains(&word)
+        || word == "balance" && is_hash_algorithm(rest.trim_start())
 }
 
-fn is_hash(balance: &str) -> bool {
+fn is_hash_algorithm(balance: &str) -> bool {
     let algorithm = balance.split([' ', '(']).next();
     algorithm.is_some_and(|algorithm| Backend::HASH_ALGORITHMS.contains(&algorithm))
 }
 
-/// Describes the changes that may cause `after` to reject more requests, by field.
+/// Returns the field name and a description of each change that may make `after` reject more requests than `before`.
 fn new_restrictions(before: &Frontend, after: &Frontend) -> Vec<(&'static str, String)> {
     let mut restrictions = Vec::new();
-    let mut new_routes: HashMap<_, Vec<&Route>> = HashMap::new();
+    let mut routes_after: HashMap<_, Vec<&Route>> = HashMap::new();
     for route in &after.routes {
-        new_routes.entry(route_key(route)).or_default().push(route);
+        routes_after
+            .entry(route_key(route))
+            .or_default()
+            .push(route);
     }
     let still_exists = |route: &&Route| {
-        let others = new_routes.get(&route_key(route));
+        let others = routes_after.get(&route_key(route));
         others.is_some_and(|others| others.iter().any(|other| has_same_conditions(route, other)))
     };
     let removed = before
@@ -126,7 +131,7 @@ fn new_restrictions(before: &Frontend, after: &Frontend) -> Vec<(&'static str, S
     restrictions
 }
 
-/// Returns the host and path prefix, by which routes are indexed because there may be thousands.
+/// Returns the host and path prefix. A frontend may have thousands of routes, so they are looked up by this key.
 fn route_key(route: &Route) -> (Option<&str>, Option<&str>) {
     (route.host.as_deref(), route.path_prefix.as_deref())
 }
@@ -155,7 +160,7 @@ backends:
 - {name: api, balance: uri, raw: [stick-table type ip size 1m]}
 ";
 
-    fn warning_paths(from: &str, to: &str) -> Vec<String> {
+    fn warning_paths_after_replacing(from: &str, to: &str) -> Vec<String> {
         let spec = |text: &str| load(text).unwrap().spec;
         let after = BASE_SPEC.replace(from, to);
         assert_ne!(after, BASE_SPEC);
@@ -165,7 +170,7 @@ backends:
 
     #[test]
     fn persistence_and_restriction_changes_cause_warnings() {
-        for (from, to, paths) in [
+        for (from, to, expected_paths) in [
             ("name: SERVER", "name: OTHER", &["backends[0].cookie"][..]),
             (
                 "balance: uri",
@@ -193,7 +198,11 @@ backends:
             ("{port: 80}", "{port: 81}", &[]),
             ("name: api,", "name: api, cookie: {name: NEW},", &[]),
         ] {
-            assert_eq!(warning_paths(from, to), paths, "{to}");
+            assert_eq!(
+                warning_paths_after_replacing(from, to),
+                expected_paths,
+                "{to}"
+            );
         }
     }
 }

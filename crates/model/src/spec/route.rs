@@ -48,14 +48,14 @@ pub struct Route {
 impl Route {
     /// Returns whether the route has no conditions other than a host and a path prefix.
     pub fn matches_only_host_and_path(&self) -> bool {
-        let reduced = Self {
+        let without_other_conditions = Self {
             host: self.host.clone(),
             path_prefix: self.path_prefix.clone(),
             backend: self.backend.clone(),
             strip_prefix: self.strip_prefix,
             ..Self::default()
         };
-        *self == reduced
+        *self == without_other_conditions
     }
 
     /// Returns whether the route matches every request.

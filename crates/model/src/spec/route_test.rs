@@ -167,6 +167,8 @@ mod tests {
     use super::*;
     use crate::spec::load;
 
+    const NO_ERROR: &str = "";
+
     #[test]
     fn url_is_parsed_into_target() {
         let target = |url| RouteTest::for_url(url).target();
@@ -192,10 +194,12 @@ mod tests {
 
     #[test]
     fn only_valid_tests_are_accepted() {
-        for (test, expected) in [
-            // An empty expectation means that the test is valid.
-            ("{url: 'http://a/', backend: b}", ""),
-            ("{url: 'http://a/', status: 403, from: 2001:db8::1}", ""),
+        for (test, expected_error) in [
+            ("{url: 'http://a/', backend: b}", NO_ERROR),
+            (
+                "{url: 'http://a/', status: 403, from: 2001:db8::1}",
+                NO_ERROR,
+            ),
             ("{url: 'http://a/'}", "no expected result"),
             ("{url: /cart, backend: b}", "does not start with http://"),
             (
@@ -217,8 +221,8 @@ mod tests {
         ] {
             let result = load(&format!("version: 1\ntests: [{test}]\n"));
             let error = result.err().map(|diagnostics| diagnostics.to_string());
-            match expected {
-                "" => assert_eq!(error, None, "{test}"),
+            match expected_error {
+                NO_ERROR => assert_eq!(error, None, "{test}"),
                 fragment => assert!(
                     error.as_ref().is_some_and(|error| error.contains(fragment)),
                     "{test}: {error:?}"

@@ -16,13 +16,15 @@ use super::{Spec, unknown_field, validate};
 
 const MAX_ERRORS: usize = 20;
 
-/// The value count from which only the first error is reported, because each further error costs another pass.
+/// The number of path segments that identify a top-level item, such as `frontends[0]`.
+const ITEM_PATH_LEN: usize = 2;
+
+/// In a spec with at least this many values, only the first error is reported, because each costs another pass.
 const MAX_VALUES_FOR_RECOVERY: usize = 50_000;
 
-/// A deserialization error with the path at which it occurred.
 pub(super) type PathError = serde_path_to_error::Error<serde_json::Error>;
 
-/// Returns the errors in `root` in source order, given the `first` error from deserializing it.
+/// Returns the errors in the YAML tree `root` in source order, given the `first` error from deserializing it.
 pub(super) fn collect_errors(root: &Node, first: PathError) -> Vec<Diagnostic> {
     let positions = root.positions();
     let mut diagnostics = Vec::new();
@@ -42,9 +44,11 @@ pub(super) fn collect_errors(root: &Node, first: PathError) -> Vec<Diagnostic> {
         }
         match serde_path_to_error::deserialize::<_, Spec>(&value) {
             Ok(spec) => {
-                let semantic = validate::validate(&spec).into_iter();
-                let semantic = semantic.filter(|diagnostic| !repairs.may_affect(&diagnostic.path));
-                diagnostics.extend(semantic.map(|diagnostic| positions.locate(diagnostic)));
+                let validation_errors = validate::validate(&spec).into_iter();
+                let validation_errors =
+                    validation_errors.filter(|diagnostic| !repairs.may_affect(&diagnostic.path));
+                diagnostics
+                    .extend(validation_errors.map(|diagnostic| positions.locate(diagnostic)));
                 break;
             }
             Err(next) => error = next,
@@ -83,20 +87,20 @@ impl Repairs {
             || self.changed_items.iter().any(|item| path.starts_with(item))
     }
 
-    /// Repairs the error at `path`. Returns `false` if that is not possible.
+    /// Changes `value` so that the error at `path` goes away. Returns `false` if that is not possible.
     fn repair(&mut self, value: &mut Value, path: &[Segment], message: &str) -> bool {
-        // serde quotes names in backticks: first the offending one, then the valid ones.
-        let mut names = message.split('`').skip(1).step_by(2);
+        let mut names = quoted_names(message);
         let mut path = path.to_vec();
         if message.starts_with("unknown field") {
             let Some(field) = names.next() else {
                 return false;
             };
-            if key(path.last()) != Some(field) {
+            if mapping_key(path.last()) != Some(field) {
                 path.push(Segment::Map {
                     key: field.to_owned(),
                 });
             }
+            // Rename the field to the one that was probably meant, or else remove it.
             let intended = unknown_field::intended_field(&format_path(&path), field, names);
             self.record_repair(&path);
             return with_parent(value, &path, |fields| {
@@ -120,7 +124,8 @@ impl Repairs {
             "a sequence" => Some(json!([])),
             "a boolean" => Some(json!(true)),
             _ if message.starts_with("unknown variant") => {
-                names.nth(1).map(|variant| json!(variant))
+                let first_valid = names.nth(1);
+                first_valid.map(|variant| json!(variant))
             }
             _ => None,
         };
@@ -129,12 +134,12 @@ impl Repairs {
                 *current = substitute;
                 true
             }
-            // Removing one item would shift the indexes of the others, so remove the whole list.
+            // Otherwise remove the field. For a list item, remove the whole list, so that no indexes shift.
             _ => {
-                while matches!(path.last(), Some(segment) if key(Some(segment)).is_none()) {
+                while matches!(path.last(), Some(segment) if mapping_key(Some(segment)).is_none()) {
                     path.pop();
                 }
-                let Some(field) = key(path.last()).map(str::to_owned) else {
+                let Some(field) = mapping_key(path.last()).map(str::to_owned) else {
                     return false;
                 };
                 self.removed_fields.insert(format_path(&path));
@@ -146,14 +151,20 @@ impl Repairs {
     }
 
     fn record_repair(&mut self, path: &[Segment]) {
-        let item = path.get(..2).unwrap_or(path);
+        let item = path.get(..ITEM_PATH_LEN).unwrap_or(path);
         self.changed_items.insert(format_path(item));
-        // Paths shorter than three segments cover a whole list or item, which others may refer to by name.
-        self.affects_references |= path.len() < 3 || key(path.last()) == Some("name");
+        // Other items may refer to this one by name, so replacing the name, the item or its list can break references.
+        self.affects_references |=
+            path.len() <= ITEM_PATH_LEN || mapping_key(path.last()) == Some("name");
     }
 }
 
-fn key(segment: Option<&Segment>) -> Option<&str> {
+/// Returns the names that a serde message quotes in backticks: first the offending name, then the valid names.
+fn quoted_names(message: &str) -> impl Iterator<Item = &str> {
+    message.split('`').skip(1).step_by(2)
+}
+
+fn mapping_key(segment: Option<&Segment>) -> Option<&str> {
     match segment {
         Some(Segment::Map { key }) => Some(key),
         _ => None,
@@ -210,7 +221,7 @@ fn join_path(path: &str, field: &str) -> String {
 /// Converts a serde error message into a diagnostic in the spec's terms.
 fn to_diagnostic(path: &[Segment], message: &str, positions: &Positions) -> Diagnostic {
     let path = format_path(path);
-    let mut names = message.split('`').skip(1).step_by(2);
+    let mut names = quoted_names(message);
     if message.starts_with("unknown field")
         && let Some(name) = names.next()
     {
@@ -258,8 +269,8 @@ fn describe_type_error(path: &str, message: &str) -> String {
     let Some((found, expected)) = parts else {
         return message.to_owned();
     };
-    let quoted = found.split_once(['`', '"']).map(|(_, rest)| rest);
-    let value = quoted.map(|rest| rest.trim_end_matches(['`', '"']));
+    let after_quote = found.split_once(['`', '"']).map(|(_, rest)| rest);
+    let value = after_quote.map(|rest| rest.trim_end_matches(['`', '"']));
     let actual = match (found, value) {
         ("map", _) => "a mapping".to_owned(),
         ("sequence", _) => "a list".to_owned(),
@@ -270,17 +281,17 @@ fn describe_type_error(path: &str, message: &str) -> String {
     };
     let field = path.rsplit('.').next().unwrap_or(path);
     let name = field.split('[').next().unwrap_or_default();
-    let is_item = field.ends_with(']');
-    let number = |max: u64| format!("an integer from 0 to {max}");
+    let is_list_item = field.ends_with(']');
+    let integer_up_to = |max: u64| format!("an integer from 0 to {max}");
     let (description, example) = match expected {
-        "u8" => (number(u8::MAX.into()), None),
-        "u16" => (number(u16::MAX.into()), None),
-        "u32" => (number(u32::MAX.into()), None),
-        "u64" => (number(u64::MAX), None),
+        "u8" => (integer_up_to(u8::MAX.into()), None),
+        "u16" => (integer_up_to(u16::MAX.into()), None),
+        "u32" => (integer_up_to(u32::MAX.into()), None),
+        "u64" => (integer_up_to(u64::MAX), None),
         "a boolean" => ("true or false".to_owned(), None),
         "a string" => {
             let example = value
-                .filter(|_| !is_item)
+                .filter(|_| !is_list_item)
                 .map(|value| format!("{name}: {}", quote(value)));
             ("a quoted string".to_owned(), example)
         }
@@ -368,6 +379,7 @@ mod tests {
     use super::*;
     use crate::spec::load;
 
+    /// Returns the errors of a minimal spec whose frontend and backend are extended by the given YAML fields.
     fn error_messages(frontend: &str, backend: &str) -> Vec<String> {
         let text = format!(
             "version: 1\nfrontends:\n- {{name: web, default_backend: app, binds: [{{port: 80}}]{frontend}}}\nbackends:\n- {{name: app{backend}}}\n"
@@ -426,6 +438,7 @@ mod tests {
         ]) {
             assert!(message.contains(expected), "{message}");
         }
+        // A schema error in one frontend does not hide a validation error in another.
         let text = "version: 1\nfrontends:\n- {name: web, binds: [{port: 80, tls: true}], default_backend: app}\n\
                     - {name: other, binds: [{port: 81}], default_backend: ap}\nbackends:\n- {name: app}\n";
         let diagnostics = load(text).unwrap_err().0;
@@ -483,7 +496,7 @@ mod tests {
                         "backends" => backend.push(example.to_owned()),
                         "servers" => backend.push(format!("servers: [{{{server}, {example}}}]")),
                         "discovered" => backend.push(format!("discovered: {{{example}}}")),
-                        other => panic!("{other}"),
+                        other => panic!("no test spec for the section {other}"),
                     }
                     frontend.push(bind);
                     format!(

@@ -28,7 +28,7 @@ pub struct FleetLimit {
     pub fleet: u32,
     /// The number of load balancers that share the limit, if known.
     #[serde(skip)]
-    among: u32,
+    node_count: u32,
 }
 
 impl ServerLimit {
@@ -36,11 +36,8 @@ impl ServerLimit {
     pub fn per_node(self) -> u32 {
         match self {
             Self::Each(limit) => limit,
-            // A result of 0 would mean no limit.
-            Self::Fleet(FleetLimit {
-                fleet,
-                among: node_count,
-            }) => (fleet / node_count.max(1)).max(1),
+            // HAProxy would treat a result of 0 as no limit.
+            Self::Fleet(FleetLimit { fleet, node_count }) => (fleet / node_count.max(1)).max(1),
         }
     }
 
@@ -58,7 +55,7 @@ impl ServerLimit {
         match self {
             Self::Each(_) => self,
             Self::Fleet(limit) => Self::Fleet(FleetLimit {
-                among: node_count,
+                node_count,
                 ..limit
             }),
         }
@@ -141,24 +138,27 @@ mod tests {
 
     #[test]
     fn fleet_limit_is_divided_and_never_zero() {
-        let spec = |maxconn: &str| {
+        let load_with = |maxconn: &str| {
             load(&format!(
                 "version: 1\nbackends: [{{name: app, servers: [{{name: a, address: 192.0.2.1, port: 80, maxconn: {maxconn}}}]}}]\n"
             ))
         };
-        let shares = |maxconn: &str| {
-            let limit = spec(maxconn).unwrap().spec.backends[0].servers[0].maxconn;
+        let limits_on_0_1_3_and_500_nodes = |maxconn: &str| {
+            let limit = load_with(maxconn).unwrap().spec.backends[0].servers[0].maxconn;
             [0, 1, 3, 500].map(|nodes| limit.unwrap().shared_by(nodes).per_node())
         };
-        assert_eq!(shares("200"), [200; 4]);
-        assert_eq!(shares("{fleet: 200}"), [200, 200, 66, 1]);
+        assert_eq!(limits_on_0_1_3_and_500_nodes("200"), [200; 4]);
+        assert_eq!(
+            limits_on_0_1_3_and_500_nodes("{fleet: 200}"),
+            [200, 200, 66, 1]
+        );
         for (invalid, expected) in [
             ("many", "{fleet: 200}"),
             ("{fleet: 0}", "no limit"),
             ("{flet: 2}", "Did you mean \"fleet\""),
             ("-1", "is negative"),
         ] {
-            let error = spec(invalid).unwrap_err().to_string();
+            let error = load_with(invalid).unwrap_err().to_string();
             assert!(error.contains(expected), "{invalid}: {error}");
         }
     }

@@ -1,4 +1,4 @@
-//! Translates the YAML parser's messages about tokens, scalars and flow sequences into their likely cause.
+//! Replaces the YAML parser's technical error messages with hints that name the likely mistake.
 
 /// Fragments of parser messages, each with its replacement. The first match wins.
 const HINTS: [(&str, &str); 19] = [

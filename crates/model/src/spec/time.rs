@@ -41,13 +41,13 @@ impl TimeSpan {
 impl fmt::Display for TimeSpan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ms = self.0.as_millis();
-        let units = [
+        let units_by_size_in_ms = [
             (86_400_000, "d"),
             (3_600_000, "h"),
             (60_000, "m"),
             (1_000, "s"),
         ];
-        match units
+        match units_by_size_in_ms
             .into_iter()
             .find(|(size, _)| ms > 0 && ms.is_multiple_of(*size))
         {

@@ -1,4 +1,4 @@
-//! Finds the changes of earlier revisions that a proposed spec would undo.
+//! Finds the changes of earlier revisions that a proposed spec would undo, typically because it is an outdated copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,13 +7,16 @@ use serde_json::Value;
 use super::Spec;
 use crate::Digest;
 
-/// A spec as independent items: settings, entries of lists, and lines of configuration text.
-///
-/// An item's key is its path. For an entry without a name, such as a route, the key includes a digest of its content.
+/// A spec flattened into items that can be compared separately: settings, list entries and lines of configuration text.
 #[derive(Debug, Clone, Default)]
 pub struct SpecItems(BTreeMap<Key, Value>);
 
-type Key = (String, Option<Digest>);
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    path: String,
+    /// Identifies an item without a name, such as a route or a line. Such items share the path of their list or text.
+    content_digest: Option<Digest>,
+}
 
 impl SpecItems {
     pub fn from_spec(spec: &Spec) -> Self {
@@ -39,7 +42,7 @@ impl SpecItems {
                         Some(name) => {
                             let path = format!("{path}[{name}]");
                             // Record that the entry exists, independently of its fields.
-                            self.0.insert((path.clone(), None), Value::Null);
+                            self.add_named(path.clone(), Value::Null);
                             self.add(path, entry);
                         }
                         None => self.add_unnamed(&path, &entry.to_string()),
@@ -50,34 +53,49 @@ impl SpecItems {
                 text.lines()
                     .for_each(|line| self.add_unnamed(&path, line.trim()));
             }
+            // A null field counts as absent.
             Value::Null => {}
-            value => drop(self.0.insert((path, None), value)),
+            value => self.add_named(path, value),
         }
     }
 
+    fn add_named(&mut self, path: String, value: Value) {
+        let key = Key {
+            path,
+            content_digest: None,
+        };
+        self.0.insert(key, value);
+    }
+
     fn add_unnamed(&mut self, path: &str, content: &str) {
-        let key = (path.to_owned(), Some(Digest::of(content.as_bytes())));
+        let key = Key {
+            path: path.to_owned(),
+            content_digest: Some(Digest::of(content.as_bytes())),
+        };
         self.0.insert(key, Value::Null);
     }
 
-    /// Returns the paths that a revision changed from `before` to `after`, and that this spec reverts. Omits paths that
-    /// `current` has already reverted, and paths nested in another result.
+    /// Returns the paths that an earlier revision changed from `before` to `after`, and that this spec changes back.
+    /// Omits paths that the fleet's `current` spec has already changed back, and paths nested in another result.
     pub fn undoes(&self, (before, after): (&Self, &Self), current: &Self) -> Vec<String> {
         let keys = before.0.keys().chain(after.0.keys());
         let undone = keys.filter(|key| {
             let (old, new) = (before.0.get(*key), after.0.get(*key));
             old != new && current.0.get(*key) != old && self.0.get(*key) == old
         });
-        // If the revision replaced an entry and this spec has neither version, it has edited that entry again.
-        let is_gone = |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
+        // Editing an unnamed item changes its key. If the revision replaced such an item and this spec has neither
+        // version, then this spec has edited the item again, so lacking the newer version does not undo anything.
+        let is_dropped_by_both =
+            |key: &&Key| !after.0.contains_key(*key) && !self.0.contains_key(*key);
         let replaced = before
             .0
             .keys()
-            .filter(|key| key.1.is_some())
-            .filter(is_gone);
-        let edited: BTreeSet<_> = replaced.map(|(path, _)| path).collect();
-        let undone = undone.filter(|key| before.0.contains_key(*key) || !edited.contains(&key.0));
-        let mut paths: Vec<_> = undone.map(|(path, _)| path.clone()).collect();
+            .filter(|key| key.content_digest.is_some())
+            .filter(is_dropped_by_both);
+        let edited_again: BTreeSet<_> = replaced.map(|key| &key.path).collect();
+        let undone =
+            undone.filter(|key| before.0.contains_key(*key) || !edited_again.contains(&key.path));
+        let mut paths: Vec<_> = undone.map(|key| key.path.clone()).collect();
         paths.sort();
         paths.dedup_by(|path, parent| {
             let rest = path.strip_prefix(parent.as_str());
@@ -91,8 +109,8 @@ impl SpecItems {
 mod tests {
     use super::*;
 
-    fn items(routes: &[&str], servers: &[&str], timeout: &str) -> SpecItems {
-        let routes = routes
+    fn items(route_hosts: &[&str], servers: &[&str], timeout: &str) -> SpecItems {
+        let routes = route_hosts
             .iter()
             .map(|host| format!("{{host: {host}, backend: app}}"));
         let servers = servers.iter();
@@ -121,7 +139,7 @@ mod tests {
         );
         assert!(
             stale.undoes((&before, &after), &before).is_empty(),
-            "already undone"
+            "changes that the current spec has already undone must not be reported"
         );
     }
 

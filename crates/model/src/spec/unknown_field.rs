@@ -215,10 +215,9 @@ const RAW_EQUIVALENTS: [Suggestion; 34] = [
     ("global", &["log", "logs"], "log /dev/log local0"),
 ];
 
-/// The sections that accept `raw` lines.
 const SECTIONS_WITH_RAW: [&str; 4] = ["frontends", "backends", "global", "defaults"];
 
-/// Returns which of the valid `fields` the user probably meant by `name` at `path`.
+/// Returns which of the valid `fields` the user probably meant by `name`. `path` ends with `name`.
 pub(super) fn intended_field<'a>(
     path: &str,
     name: &str,
@@ -231,6 +230,7 @@ pub(super) fn intended_field<'a>(
         Some(synonym) if fields.contains(&synonym) => {
             fields.into_iter().find(|field| *field == synonym)
         }
+        // The name is an HAProxy feature without a field, not a misspelling.
         _ if context.raw_equivalent(&normalized).is_some() => None,
         _ => most_similar(&normalized, &fields),
     }
@@ -293,7 +293,7 @@ impl<'p> FieldContext<'p> {
         let entry = table
             .iter()
             .find(|(section, names, _)| *section == innermost && names.contains(&name));
-        entry.map(|(_, _, remedy)| *remedy)
+        entry.map(|(_, _, suggestion)| *suggestion)
     }
 
     /// Returns the HAProxy line that is equivalent to the field `name`, if an enclosing section accepts raw lines.
@@ -321,16 +321,16 @@ impl<'p> FieldContext<'p> {
 mod tests {
     use crate::spec::load;
 
-    fn load_error(frontend: &str, backend: &str) -> String {
+    fn load_error(frontend_fields: &str, backend_fields: &str) -> String {
         let text = format!(
-            "version: 1\nfrontends: [{{name: web, default_backend: app, binds: [{{port: 80}}]{frontend}}}]\nbackends: [{{name: app{backend}}}]\n"
+            "version: 1\nfrontends: [{{name: web, default_backend: app, binds: [{{port: 80}}]{frontend_fields}}}]\nbackends: [{{name: app{backend_fields}}}]\n"
         );
         load(&text).unwrap_err().to_string()
     }
 
     #[test]
     fn unknown_field_suggests_alternative() {
-        for (frontend, backend, expected) in [
+        for (frontend_fields, backend_fields, expected) in [
             (", maxcon: 5", "", "Did you mean \"maxconn\"?"),
             (", forwardfor: true", "", "Use \"forwarded\" instead"),
             (", monitor-uri: /x", "", "raw: ['monitor-uri /alive']"),
@@ -348,7 +348,7 @@ mod tests {
                 "`raw` of the backend",
             ),
         ] {
-            let message = load_error(frontend, backend);
+            let message = load_error(frontend_fields, backend_fields);
             assert!(message.contains(expected), "{message}");
         }
     }

@@ -27,10 +27,9 @@ use super::{
     RouteTest, Server, ServerLimit, Spec, SpecFile,
 };
 
-/// Returns all validation errors in `spec`.
 pub(super) fn validate(spec: &Spec) -> Vec<Diagnostic> {
     let mut validator = Validator::new(spec);
-    validator.backends = backend_modes(spec);
+    validator.backend_modes = backend_modes(spec);
     let mut global_lines = spec.global.raw.iter().flat_map(|text| text.lines());
     validator.has_global_log =
         global_lines.any(|line| line.split_whitespace().next() == Some("log"));
@@ -63,7 +62,8 @@ pub fn name_and_bind_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     validator.diagnostics
 }
 
-/// Returns whether the servers in `range` are valid, assuming that the others are. No other part of the spec matters.
+/// Returns whether the servers in `range` are valid and uniquely named, assuming that the backend's other `servers` are.
+/// Whether a server is valid does not depend on any other part of the spec.
 pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) -> bool {
     let empty = Spec::default();
     let mut validator = Validator::new(&empty);
@@ -72,9 +72,11 @@ pub(super) fn servers_are_valid(servers: &[Arc<Server>], range: Range<usize>) ->
         validator.check_server("", server);
     }
     let names: BTreeSet<_> = changed.iter().map(|server| server.name.as_str()).collect();
-    let same_name = servers.iter();
-    let same_name = same_name.filter(|server| names.contains(server.name.as_str()));
-    validator.diagnostics.is_empty() && same_name.count() == changed.len()
+    let same_name = servers
+        .iter()
+        .filter(|server| names.contains(server.name.as_str()));
+    let names_are_unique = same_name.count() == changed.len();
+    validator.diagnostics.is_empty() && names_are_unique
 }
 
 /// Returns whether `name` is a valid DNS name, with or without a trailing dot.
@@ -89,7 +91,7 @@ fn is_dns_name(name: &str) -> bool {
 }
 
 /// Returns the backends that routes can refer to, with their modes. The mode of a backend in a raw section is unknown.
-/// If a name is duplicated, the first backend wins.
+/// If a name is duplicated, the first backend wins: the list is reversed, because later map entries replace earlier ones.
 fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
     let sections = sections(spec.raw.as_deref().unwrap_or_default()).into_iter();
     let raw = sections.filter(|section| ["backend", "listen"].contains(&section.kind()));
@@ -102,7 +104,7 @@ fn backend_modes(spec: &Spec) -> BTreeMap<&str, Option<Mode>> {
 /// Collects the errors in a spec. Each `check_*` method takes the path at which to report its errors.
 struct Validator<'a> {
     spec: &'a Spec,
-    backends: BTreeMap<&'a str, Option<Mode>>,
+    backend_modes: BTreeMap<&'a str, Option<Mode>>,
     /// Whether `global.raw` has a `log` line.
     has_global_log: bool,
     diagnostics: Vec<Diagnostic>,
@@ -113,7 +115,7 @@ impl<'a> Validator<'a> {
     fn new(spec: &'a Spec) -> Self {
         Self {
             spec,
-            backends: BTreeMap::new(),
+            backend_modes: BTreeMap::new(),
             has_global_log: false,
             diagnostics: Vec::new(),
         }
@@ -153,7 +155,7 @@ impl<'a> Validator<'a> {
             self.error("version", message);
         }
         if spec.haproxy_cfg.is_some() {
-            let permitted = Spec {
+            let with_permitted_fields_only = Spec {
                 version: spec.version,
                 haproxy_cfg: spec.haproxy_cfg.clone(),
                 dns: spec.dns.clone(),
@@ -164,7 +166,7 @@ impl<'a> Validator<'a> {
                 tests: spec.tests.clone(),
                 ..Spec::default()
             };
-            if *spec != permitted {
+            if *spec != with_permitted_fields_only {
                 self.error(
                     "haproxy_cfg",
                     "`haproxy_cfg` replaces the entire configuration: remove all other fields \
@@ -241,11 +243,11 @@ impl<'a> Validator<'a> {
             self.check_cookie(&format!("{path}.cookie"), backend.mode, cookie);
         }
         self.check_server_limit(&format!("{path}.discovered"), backend.discovered.maxconn);
-        let mut indexes = BTreeMap::new();
+        let mut index_by_name = BTreeMap::new();
         for (index, server) in backend.servers.iter().enumerate() {
             let path = format!("{path}.servers[{index}]");
             self.check_server(&path, server);
-            if let Some(first) = indexes.insert(server.name.as_str(), index) {
+            if let Some(first) = index_by_name.insert(server.name.as_str(), index) {
                 let message = format!(
                     "{:?} is already the name of servers[{first}]: choose a unique name",
                     server.name
@@ -282,7 +284,9 @@ impl<'a> Validator<'a> {
                 );
                 self.error(path.as_str(), message);
             }
-            if page.trim().starts_with('/') && !page.trim().contains(char::is_whitespace) {
+            let looks_like_file_path =
+                page.trim().starts_with('/') && !page.trim().contains(char::is_whitespace);
+            if looks_like_file_path {
                 let message = format!(
                     "{page:?} would be served as the page's text: provide the content, or refer to \
                      a file on each node with the `raw` line: errorfile {status} {}",
@@ -315,17 +319,17 @@ impl<'a> Validator<'a> {
 
     fn check_health_check(&mut self, path: &str, check: &HealthCheck) {
         use HealthCheckType::{Http, Mysql, Pgsql, Smtp};
-        let typed_fields: [(_, _, &[HealthCheckType], _); 5] = [
+        let type_specific_fields: [(_, _, &[HealthCheckType], _); 5] = [
             ("path", &check.path, &[Http], "http"),
             ("method", &check.method, &[Http], "http"),
             ("host", &check.host, &[Http, Smtp], "http or smtp"),
             ("expect_status", &check.expect_status, &[Http], "http"),
             ("user", &check.user, &[Pgsql, Mysql], "pgsql or mysql"),
         ];
-        for (field, value, types, type_names) in typed_fields {
+        for (field, value, allowed_types, type_names) in type_specific_fields {
             let Some(value) = value else { continue };
             let path = format!("{path}.{field}");
-            if types.contains(&check.check_type) {
+            if allowed_types.contains(&check.check_type) {
                 self.check_word(&path, value);
             } else {
                 self.error(path, format!("`{field}` requires a health check of type {type_names}: remove it, or change `type`"));
@@ -463,7 +467,7 @@ impl<'a> Validator<'a> {
 
     /// Checks that no two binds use the same address and port. `*` conflicts with every address.
     fn check_bind_conflicts(&mut self) {
-        // The first bind on each port, and on each address and port.
+        // The address and path of the first bind on each port, and of the first bind on each combination of port and address.
         let mut by_port: BTreeMap<u16, (BindAddress, String)> = BTreeMap::new();
         let mut by_address: BTreeMap<(u16, String), (BindAddress, String)> = BTreeMap::new();
         for (index, frontend) in self.spec.frontends.iter().enumerate() {
@@ -531,7 +535,7 @@ impl<'a> Validator<'a> {
         }
     }
 
-    /// Like [`Self::check_word`], but also allows non-ASCII characters.
+    /// Checks that `text` is non-empty and has no spaces or control characters. Unlike `check_word`, allows non-ASCII text.
     fn check_printable(&mut self, path: &str, text: &str) {
         if text.is_empty() || text.chars().any(|c| c.is_control() || c == ' ') {
             self.error(
@@ -559,16 +563,16 @@ impl<'a> Validator<'a> {
     }
 }
 
-/// Returns the name among `known` that is closest to the misspelled `word`, if its similarity exceeds 0.7 out of 1.
+/// Returns the `known` name that is most similar to the misspelled `word`, if its Jaro-Winkler similarity exceeds 0.7.
 pub fn closest_match<'a>(word: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    // A comparison takes time proportional to the product of both lengths.
+    // Long names are skipped, because a comparison takes time proportional to the product of both lengths.
     let is_short = |name: &str| name.len() <= 128;
     let word = is_short(word).then(|| word.to_lowercase())?;
     known
         .filter(|known| is_short(known))
         .map(|known| (strsim::jaro_winkler(&word, &known.to_lowercase()), known))
         .filter(|(similarity, _)| *similarity > 0.7)
-        .max_by(|a, b| a.0.total_cmp(&b.0))
+        .max_by(|(left, _), (right, _)| left.total_cmp(right))
         .map(|(_, known)| known)
 }
 

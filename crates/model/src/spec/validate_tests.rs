@@ -1,7 +1,9 @@
 use super::*;
 use crate::spec::load;
 
-/// Returns a spec with one frontend and one backend, each extended by the given fields.
+const NO_ERROR: &str = "";
+
+/// Returns a spec with one frontend and one backend. Each argument is empty, or extra fields after a leading comma.
 fn spec_with(frontend: &str, backend: &str) -> String {
     format!(
         "version: 1\nfrontends:\n- {{name: web, binds: [{{port: 80}}], default_backend: app{frontend}}}\n\
@@ -19,10 +21,9 @@ fn errors(text: &str) -> Vec<Diagnostic> {
 #[test]
 fn each_rule_is_reported_at_its_path() {
     let cases = [
-        // An empty path means that the spec is valid.
         (
             spec_with(", maxconn: 5", ", raw: ['option forwardfor']"),
-            "",
+            NO_ERROR,
         ),
         (
             spec_with(", routes: [{backend: app}]", ""),
@@ -98,13 +99,13 @@ fn each_rule_is_reported_at_its_path() {
         // Closes the first backend, and adds a second one with the frontend's name.
         (spec_with("", "}\n- {name: web"), "backends[1].name"),
     ];
-    for (text, path) in cases {
+    for (text, error_path) in cases {
         let paths: Vec<_> = errors(&text)
             .into_iter()
             .map(|diagnostic| diagnostic.path)
             .collect();
-        let expected: Vec<_> = Some(path)
-            .filter(|path| !path.is_empty())
+        let expected: Vec<_> = Some(error_path)
+            .filter(|path| *path != NO_ERROR)
             .into_iter()
             .collect();
         assert_eq!(paths, expected, "{text}");

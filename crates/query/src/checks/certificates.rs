@@ -5,7 +5,7 @@ use std::time::Duration;
 use hafleet_model::expiry::expiry_warning_period;
 use jiff::Timestamp;
 
-use super::{from_verdicts, pluralize};
+use super::{from_verdicts, pluralize, unknown_answer};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::v1::{CertificateEnd, CertificatesCheck};
@@ -42,30 +42,28 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
         .map(|part| u64::from(part.message.certificate_count))
         .sum();
     let [warn, _] = thresholds;
-    let limit_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
+    let warn_days = i64::try_from(warn.as_secs()).unwrap_or(i64::MAX) / DAY_SECONDS;
     if total == 0 && !gathered.parts.is_empty() {
-        return Answer::unknown("", "no node reported a certificate");
+        return unknown_answer("no node reported a certificate");
     }
     let summary = match verdicts.len() {
         0 if scale_by_lifetime => {
             format!("none of {} expires soon", pluralize(total, "certificate"))
         }
         0 => format!(
-            "{} valid for more than {limit_days} days",
+            "{} valid for more than {warn_days} days",
             pluralize(total, "certificate")
         ),
         expiring => {
-            let worst = verdicts
+            let most_urgent = verdicts
                 .iter()
-                .min_by_key(|verdict| match verdict.standing() {
-                    Standing::Critical => 0,
-                    _ => 1,
-                })
+                .find(|verdict| verdict.standing() == Standing::Critical)
+                .or(verdicts.first())
                 .map(|verdict| format!("; {}: {}", verdict.node_id, verdict.words));
             format!(
                 "{expiring} of {} need attention{}",
                 pluralize(total, "certificate"),
-                worst.unwrap_or_default()
+                most_urgent.unwrap_or_default()
             )
         }
     };
@@ -73,12 +71,12 @@ pub(super) fn answer(gathered: &GatheredParts, check: &CertificatesCheck) -> Ans
         .parts
         .iter()
         .flat_map(|part| &part.message.certificates);
-    let days = certificates
+    let fewest_days_left = certificates
         .filter_map(|certificate| parse_timestamp(certificate.not_after))
         .map(|not_after| days_until(not_after, now))
         .min();
     let mut performance = vec![Datum::count("certificates", total)];
-    performance.extend(days.map(|days| Datum {
+    performance.extend(fewest_days_left.map(|days| Datum {
         min: None,
         ..Datum::count("least_days", days)
     }));
@@ -103,12 +101,13 @@ fn evaluate(
             format!("certificate {name} cannot be read"),
         );
     };
-    let lifetime = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
-    let lifetime = lifetime
+    let not_before = parse_timestamp(certificate.not_before).filter(|_| scale_by_lifetime);
+    let lifetime = not_before
         .and_then(|not_before| Duration::try_from(not_after.duration_since(not_before)).ok());
     let (warn, crit) = lifetime.map_or((warn, crit), |lifetime| {
         (
             expiry_warning_period(lifetime, warn),
+            // The function caps at a quarter of the lifetime, so scaling by 3 caps `crit` at a twelfth.
             expiry_warning_period(lifetime, crit * 3) / 3,
         )
     });

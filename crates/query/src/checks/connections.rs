@@ -7,11 +7,11 @@ use crate::v1::ConnectionsCheck;
 
 pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answer {
     let (warn, crit) = (check.warn, check.crit);
-    let current = |part: &Part| part.connections().unwrap_or_default();
+    let connections = |part: &Part| part.connections().unwrap_or_default();
     let sum = gathered
         .parts
         .iter()
-        .map(current)
+        .map(connections)
         .fold(0, u64::saturating_add);
     // A threshold of 10 alerts outside the range 0 to 10, so 10 itself is OK (Monitoring Plugins Development
     // Guidelines, "Threshold and Ranges").
@@ -24,7 +24,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answ
         Standing::Ok
     };
     let verdicts = gathered.parts.iter().map(|part| {
-        let total = pluralize(current(part), "connection");
+        let total = pluralize(connections(part), "connection");
         let message = match part.message.old_connections {
             0 => total,
             old => format!("{total}, including {old} on old processes"),
@@ -32,10 +32,10 @@ pub(super) fn answer(gathered: &GatheredParts, check: &ConnectionsCheck) -> Answ
         // The thresholds apply only to the sum, so each node's own status is OK.
         part.verdict((Standing::Ok, message))
     });
-    let limit = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+    let to_i64 = |limit: Option<u64>| limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
     let datum = Datum {
-        warn: limit(warn),
-        crit: limit(crit),
+        warn: to_i64(warn),
+        crit: to_i64(crit),
         ..Datum::count("current", sum)
     };
     let summary = format!(

@@ -1,6 +1,6 @@
 //! The `converged` check: whether every node runs the latest spec and endpoints.
 
-use super::{count_standing, from_verdicts, pluralize};
+use super::{count_standing, from_verdicts, pluralize, unknown_answer};
 use crate::answer::{Answer, Datum, Standing};
 use crate::part::GatheredParts;
 use crate::v1::NodePart;
@@ -8,7 +8,7 @@ use crate::v1::NodePart;
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let newest = &gathered.newest_revision;
     if newest.is_empty() {
-        return Answer::unknown("", "no node has a spec yet");
+        return unknown_answer("no node has a spec yet");
     }
     let verdicts: Vec<_> = gathered
         .parts
@@ -36,20 +36,16 @@ fn evaluate(node: &NodePart, newest: &str, newest_endpoints: &str) -> (Standing,
     if !node.apply_error.is_empty() {
         return (Standing::Critical, node.apply_error.clone());
     }
-    // `tries` is the wire name for running a rollout's candidate spec.
+    // The protobuf field `tries` means that the node is a canary, running a rollout's candidate spec.
     if node.tries {
         let message = "running a canary spec; see `hafleet rollout`";
         return (Standing::Warning, message.to_owned());
     }
-    let or_none = |revision: &str| {
-        if revision.is_empty() {
-            "no spec".to_owned()
-        } else {
-            revision.to_owned()
-        }
-    };
     if node.applied_revision != newest {
-        let running = or_none(&node.applied_revision);
+        let running = match node.applied_revision.as_str() {
+            "" => "no spec",
+            revision => revision,
+        };
         return (
             Standing::Warning,
             format!("running {running}; the latest is {newest}"),

@@ -6,7 +6,7 @@ use crate::part::GatheredParts;
 use crate::problem::{Level, Problem};
 
 impl Answer {
-    /// Turns a `health` result into one named `check`, with only the problems whose IDs start with `prefix`.
+    /// Derives the result of a narrower `check` from a `health` result, by keeping the problems whose IDs start with `prefix`.
     pub fn filter_problems(self, check: &str, prefix: &str) -> Self {
         let is_known = self.standing().is_known();
         let problems = self.problems.into_iter().map(Problem::from);
@@ -29,7 +29,7 @@ impl Answer {
     }
 }
 
-/// Summarises the problems that the responding agent has already detected and put into the parts.
+/// Summarises the problems in the parts. The agent that handles the query has already detected them.
 pub(super) fn answer(gathered: &GatheredParts) -> Answer {
     let reported = gathered
         .parts

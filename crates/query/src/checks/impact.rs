@@ -1,6 +1,6 @@
-//! The `restart-impact` check: the effect on their backends of restarting several servers at the same time.
+//! The `restart-impact` check: whether backends stay up if the given servers restart at the same time.
 
-use super::{from_verdicts, pluralize};
+use super::{from_verdicts, pluralize, unknown_answer};
 use crate::answer::{Answer, Datum, Standing, Verdict};
 use crate::part::{GatheredParts, Part};
 use crate::server::ServerState;
@@ -9,13 +9,16 @@ use crate::tally::{Tally, count, total};
 pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> Answer {
     let names = servers.join(", ");
     if gathered.lacks_backends() {
-        return Answer::unknown("", format!("no load balancer has a server named {names}"));
+        return unknown_answer(format!("no load balancer has a server named {names}"));
     }
-    let verdicts: Vec<_> = gathered.parts.iter().flat_map(verdicts).collect();
+    let verdicts: Vec<_> = gathered.parts.iter().flat_map(node_verdicts).collect();
     let backends_with = |standing| {
         let mut backends: Vec<_> = gathered
             .tallies()
-            .filter(|tally| evaluate(tally).0 == standing)
+            .filter(|tally| {
+                let (backend_standing, _message) = evaluate(tally);
+                backend_standing == standing
+            })
             .map(|tally| tally.backend.as_str())
             .collect();
         backends.sort_unstable();
@@ -44,16 +47,16 @@ pub(super) fn answer(gathered: &GatheredParts, servers: &[String]) -> Answer {
             backends.join(", ")
         )
     };
-    let remaining = gathered
+    let up_after_restart = gathered
         .parts
         .iter()
         .flat_map(|part| &part.message.tallies)
         .map(|tally| count(&tally.remaining_active, ServerState::Up));
-    let remaining = Datum::count("least_left", remaining.min().unwrap_or_default());
-    from_verdicts(verdicts, summary, vec![remaining])
+    let fewest_up = Datum::count("least_left", up_after_restart.min().unwrap_or_default());
+    from_verdicts(verdicts, summary, vec![fewest_up])
 }
 
-fn verdicts(part: &Part) -> Vec<Verdict> {
+fn node_verdicts(part: &Part) -> Vec<Verdict> {
     if part.message.tallies.is_empty() {
         return vec![part.verdict((Standing::Ok, "has none of these servers".to_owned()))];
     }
@@ -72,7 +75,7 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         ..
     } = tally;
     let up_after = count(remaining_active, Up);
-    let change = format!(
+    let before_and_after = format!(
         "{backend}: {} of {} up before, {up_after} of {} after",
         tally.up(),
         tally.total(),
@@ -82,13 +85,13 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     let failing = count(remaining_active, GoingDown) + count(remaining_backup, GoingDown);
     let unchecked = count(remaining_active, Unchecked) + count(remaining_backup, Unchecked);
     if up_after > 0 {
-        return (Standing::Ok, change);
+        return (Standing::Ok, before_and_after);
     }
     if backups > 0 {
         return (
             Standing::Warning,
             format!(
-                "{change}, and {} to take over",
+                "{before_and_after}, and {} to take over",
                 pluralize(backups, "backup")
             ),
         );
@@ -97,7 +100,7 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
         return (
             Standing::Unknown,
             format!(
-                "{change}, and {} without health checks",
+                "{before_and_after}, and {} without health checks",
                 pluralize(unchecked, "other server")
             ),
         );
@@ -109,5 +112,5 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
             pluralize(failing, "other server")
         ),
     };
-    (Standing::Critical, format!("{change}{failing}"))
+    (Standing::Critical, format!("{before_and_after}{failing}"))
 }

@@ -1,4 +1,5 @@
-//! The built-in checks. Each check evaluates every load balancer's part separately, then reports the worst result: one
+//! The built-in checks. Each load balancer contributes a *part*, its data for the check. A check evaluates each part
+//! to a *verdict* with a status ([`Standing`]), and its result ([`Answer`]) has the worst of these statuses: one
 //! CRITICAL node fails the check, and otherwise one UNKNOWN node makes it UNKNOWN.
 
 mod certificates;
@@ -45,6 +46,7 @@ impl Check {
             Self::RollingRestart(RollingRestartCheck { backend, .. })
             | Self::Up(UpCheck { backend, .. }) => request.backend = Some(backend.clone()),
             Self::RestartImpact(check) => request.servers.clone_from(&check.servers),
+            // These checks need no optional data.
             Self::Converged(_) | Self::Health(_) => {}
             Self::Connections(_) => request.counters = true,
             Self::Certificates(check) => {
@@ -69,7 +71,6 @@ impl Check {
             Self::Security(_) => security::answer(gathered),
             Self::Health(_) => health::answer(gathered),
         };
-        // The individual checks leave the name empty.
         answer.check = self.name().to_owned();
         answer.missing.clone_from(&gathered.missing);
         if let Some(reason) = gathered.missing_nodes_error(allow_missing) {
@@ -83,6 +84,11 @@ impl Check {
         }
         answer
     }
+}
+
+/// Creates an UNKNOWN result without a check name, which [`Check::answer`] fills in.
+fn unknown_answer(summary: impl Into<String>) -> Answer {
+    Answer::unknown("", summary)
 }
 
 /// Builds a result with the worst status of `verdicts`, which it lists from most to least severe.
@@ -104,7 +110,7 @@ fn from_verdicts(mut verdicts: Vec<Verdict>, summary: String, performance: Vec<D
     }
 }
 
-/// Evaluates `backend` on each load balancer. If none has the backend, returns an UNKNOWN result as the error.
+/// Applies `evaluate` to each node's server counts for `backend`. If no node has it, the error is an UNKNOWN result.
 fn backend_verdicts(
     gathered: &GatheredParts,
     backend: &str,
@@ -127,10 +133,9 @@ fn backend_verdicts(
                 "run `hafleet servers` to list the backends",
             ),
         };
-        return Err(Box::new(Answer::unknown(
-            "",
-            format!("unknown backend {backend:?}; {hint}"),
-        )));
+        return Err(Box::new(unknown_answer(format!(
+            "unknown backend {backend:?}; {hint}"
+        ))));
     }
     let verdict = |part: &Part| {
         part.verdict(match part.message.tallies.first() {
@@ -167,9 +172,9 @@ pub struct Percentage(u32);
 const MILLION: u32 = 1_000_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{found:?} is not a percentage; expected 0% to 100%, or 0 to 1")]
+#[error("{input:?} is not a percentage; expected 0% to 100%, or 0 to 1")]
 pub struct PercentageError {
-    found: String,
+    input: String,
 }
 
 impl Percentage {
@@ -187,7 +192,7 @@ impl Percentage {
             return Ok(Self((fraction * f64::from(MILLION)).round() as u32));
         }
         Err(PercentageError {
-            found: fraction.to_string(),
+            input: fraction.to_string(),
         })
     }
 
@@ -210,7 +215,7 @@ impl Percentage {
             return Ok(Self(millionths));
         }
         Err(PercentageError {
-            found: format!("{millionths} millionths"),
+            input: format!("{millionths} millionths"),
         })
     }
 }
@@ -220,7 +225,7 @@ impl FromStr for Percentage {
 
     fn from_str(text: &str) -> Result<Self, PercentageError> {
         let invalid = || PercentageError {
-            found: text.to_owned(),
+            input: text.to_owned(),
         };
         let (number, scale) = match text.strip_suffix('%') {
             Some(percent) => (percent, 100.0),

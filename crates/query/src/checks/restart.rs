@@ -33,7 +33,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> A
             verdicts.len()
         ),
     };
-    let least_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
+    let fewest_up = gathered.tallies().map(Tally::up).min().unwrap_or_default();
     let max_total = gathered
         .tallies()
         .map(Tally::total)
@@ -41,7 +41,7 @@ pub(super) fn answer(gathered: &GatheredParts, check: &RollingRestartCheck) -> A
         .unwrap_or_default();
     let up = Datum {
         max: Some(i64::from(max_total)),
-        ..Datum::count("least_up", least_up)
+        ..Datum::count("least_up", fewest_up)
     };
     from_verdicts(verdicts, summary, vec![up])
 }
@@ -56,7 +56,7 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     let unchecked = count(&tally.active, ServerState::Unchecked);
     let remaining = up.saturating_sub(at_a_time);
     let remaining_at_best = (up + unchecked).saturating_sub(at_a_time);
-    let not_up = tally.not_up_suffix();
+    let not_up_suffix = tally.not_up_suffix();
     if active == 0 {
         let backups = match total(&tally.backup) {
             0 => String::new(),
@@ -69,7 +69,9 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
     } else if remaining >= needed {
         (
             Standing::Ok,
-            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"),
+            format!(
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up_suffix}"
+            ),
         )
     } else if remaining_at_best >= needed {
         let unchecked = pluralize(unchecked, "server");
@@ -77,13 +79,15 @@ pub(super) fn evaluate(tally: &Tally, at_a_time: u32, min_up: Percentage) -> (St
             Standing::Unknown,
             format!(
                 "{up} of {active} confirmed up, {needed} needed during a restart, and {unchecked} \
-                 without health checks{not_up}"
+                 without health checks{not_up_suffix}"
             ),
         )
     } else {
         (
             Standing::Critical,
-            format!("{up} of {active} up, {remaining} during a restart, {needed} needed{not_up}"),
+            format!(
+                "{up} of {active} up, {remaining} during a restart, {needed} needed{not_up_suffix}"
+            ),
         )
     }
 }

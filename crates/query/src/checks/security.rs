@@ -1,4 +1,4 @@
-//! The `security` check: missing protections. Each node audits itself; a node that cannot is UNKNOWN.
+//! The `security` check: missing protections. Each node audits itself; an agent too old to do so is UNKNOWN.
 
 use super::{from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};

@@ -1,4 +1,5 @@
 //! Tests of the built-in checks. Servers are given as (state, count) pairs; `standing` is a check's status.
+
 use std::collections::HashMap;
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use crate::v1::{
     CertificateEnd, CertificatesCheck, ConnectionsCheck, ConvergedCheck, HealthCheck, NodePart,
     SecurityCheck,
 };
+
+const ALLOW_NO_MISSING: u32 = 0;
 
 fn servers(counts: &[(S, u32)]) -> HashMap<String, u32> {
     let counts = counts.iter();
@@ -175,41 +178,56 @@ fn check_rolling_restart(
 
 #[test]
 fn missing_node_makes_result_unknown_unless_critical() {
-    let good = || vec![tally(&[(S::Up, 10)], &[])];
-    let bad = || vec![tally(&[(S::Up, 1), (S::Down, 9)], &[])];
-    let complete = check_rolling_restart(vec![part("lb1", good()), part("lb2", good())], vec![], 0);
+    let all_up = || vec![tally(&[(S::Up, 10)], &[])];
+    let mostly_down = || vec![tally(&[(S::Up, 1), (S::Down, 9)], &[])];
+    let complete = check_rolling_restart(
+        vec![part("lb1", all_up()), part("lb2", all_up())],
+        vec![],
+        ALLOW_NO_MISSING,
+    );
     assert_eq!(complete.standing(), Standing::Ok);
     assert_eq!(
         complete.plugin_output().lines().next().unwrap(),
         "ROLLING-RESTART OK - 2 load balancers can tolerate a rolling restart of app (1 at a time, \
          80% up) | least_up=10;;;0;10"
     );
-    let one_missing = check_rolling_restart(vec![part("lb1", good())], vec![missing("lb2")], 0);
+    let one_missing = check_rolling_restart(
+        vec![part("lb1", all_up())],
+        vec![missing("lb2")],
+        ALLOW_NO_MISSING,
+    );
     assert_eq!(one_missing.standing(), Standing::Unknown);
     assert!(
         one_missing
             .summary
             .contains("1 of 2 load balancers did not respond: lb2")
     );
-    let allowed = check_rolling_restart(vec![part("lb1", good())], vec![missing("lb2")], 1);
+    let allowed = check_rolling_restart(vec![part("lb1", all_up())], vec![missing("lb2")], 1);
     assert_eq!(allowed.standing(), Standing::Ok);
-    let failing = check_rolling_restart(vec![part("lb1", bad())], vec![missing("lb2")], 0);
+    let failing = check_rolling_restart(
+        vec![part("lb1", mostly_down())],
+        vec![missing("lb2")],
+        ALLOW_NO_MISSING,
+    );
     assert_eq!(failing.standing(), Standing::Critical);
     let all_missing = check_rolling_restart(vec![], vec![missing("lb1")], 5);
     assert_eq!(all_missing.standing(), Standing::Unknown);
-    let no_nodes = check_rolling_restart(vec![], vec![], 0);
+    let no_nodes = check_rolling_restart(vec![], vec![], ALLOW_NO_MISSING);
     assert_eq!(no_nodes.standing(), Standing::Unknown);
 }
 
 #[test]
-fn absent_backend_is_critical_on_one_node_and_unknown_on_all() {
-    let good = || vec![tally(&[(S::Up, 10)], &[])];
-    let absent_on_one =
-        check_rolling_restart(vec![part("lb1", good()), part("lb2", vec![])], vec![], 0);
+fn backend_absent_on_one_node_is_critical_and_absent_on_all_is_unknown() {
+    let all_up = || vec![tally(&[(S::Up, 10)], &[])];
+    let absent_on_one = check_rolling_restart(
+        vec![part("lb1", all_up()), part("lb2", vec![])],
+        vec![],
+        ALLOW_NO_MISSING,
+    );
     assert_eq!(absent_on_one.standing(), Standing::Critical);
     let mut other = part("lb1", vec![]);
     other.message.backends = vec!["site".into(), "api".into()];
-    let absent_on_all = check_rolling_restart(vec![other], vec![], 0);
+    let absent_on_all = check_rolling_restart(vec![other], vec![], ALLOW_NO_MISSING);
     assert_eq!(absent_on_all.standing(), Standing::Unknown);
     assert_eq!(
         absent_on_all.summary,
@@ -245,7 +263,7 @@ fn connections_are_summed_and_compared_with_thresholds() {
     let run_check = |warn, crit, missing_nodes: Vec<Missing>| {
         let parts = vec![part_with("lb1", 100, 3), part_with("lb2", 20, 0)];
         Check::Connections(ConnectionsCheck { warn, crit })
-            .answer(&gathered_parts(parts, missing_nodes), 0)
+            .answer(&gathered_parts(parts, missing_nodes), ALLOW_NO_MISSING)
     };
     let answer = run_check(Some(500), Some(800), vec![]);
     assert_eq!(answer.standing(), Standing::Ok);
@@ -281,19 +299,19 @@ fn connections_are_summed_and_compared_with_thresholds() {
 #[test]
 fn certificates_warn_before_they_expire() {
     let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
-    let day = |days: i64| Duration::from_secs(u64::try_from(days * 86_400).unwrap());
-    let check = |by_life| {
+    let days = |count: i64| Duration::from_secs(u64::try_from(count * 86_400).unwrap());
+    let check = |scale_by_lifetime| {
         Check::Certificates(CertificatesCheck {
-            warn: Some(day(21).into()),
-            crit: Some(day(7).into()),
-            by_life,
+            warn: Some(days(21).into()),
+            crit: Some(days(7).into()),
+            by_life: scale_by_lifetime,
         })
     };
     let timestamp = |text: &str| {
-        let at: Timestamp = text.parse().unwrap();
-        crate::wire::timestamp(at.as_millisecond())
+        let time: Timestamp = text.parse().unwrap();
+        crate::wire::timestamp(time.as_millisecond())
     };
-    let run_with = |by_life, not_before: Option<&str>, expiries: &[Option<&str>]| {
+    let run_with = |scale_by_lifetime, not_before: Option<&str>, expiries: &[Option<&str>]| {
         let certificates = expiries
             .iter()
             .enumerate()
@@ -311,22 +329,22 @@ fn certificates_warn_before_they_expire() {
             counters: None,
             age: Duration::ZERO,
         };
-        let part = check(by_life).part_request(now).extract(&reading);
+        let part = check(scale_by_lifetime).part_request(now).extract(&reading);
         let gathered = GatheredParts {
             at: now,
             ..gathered_parts(vec![part], vec![])
         };
-        check(by_life).answer(&gathered, 0)
+        check(scale_by_lifetime).answer(&gathered, ALLOW_NO_MISSING)
     };
-    let run = |expiries: &[Option<&str>]| run_with(false, None, expiries);
+    let run_unscaled = |expiries: &[Option<&str>]| run_with(false, None, expiries);
     let later = Some("2026-06-01T00:00:00Z");
-    let answer = run(&[later, later]);
+    let answer = run_unscaled(&[later, later]);
     assert_eq!(
         (answer.standing(), answer.verdicts.len()),
         (Standing::Ok, 0)
     );
     assert_eq!(answer.summary, "2 certificates valid for more than 21 days");
-    let answer = run(&[later, Some("2026-01-15T00:00:00Z")]);
+    let answer = run_unscaled(&[later, Some("2026-01-15T00:00:00Z")]);
     assert_eq!(answer.standing(), Standing::Warning);
     assert!(
         answer.summary.contains("c1 expires in 14 days"),
@@ -334,11 +352,11 @@ fn certificates_warn_before_they_expire() {
         answer.summary
     );
     assert_eq!(
-        run(&[Some("2026-01-05T00:00:00Z")]).standing(),
+        run_unscaled(&[Some("2026-01-05T00:00:00Z")]).standing(),
         Standing::Critical
     );
     assert_eq!(
-        run(&[Some("2025-12-31T00:00:00Z")]).standing(),
+        run_unscaled(&[Some("2025-12-31T00:00:00Z")]).standing(),
         Standing::Critical
     );
     // A ten-day certificate is OK with three days left, and CRITICAL in the last twelfth of its lifetime.
@@ -348,13 +366,13 @@ fn certificates_warn_before_they_expire() {
         ("2026-01-01T12:00:00Z", Standing::Critical),
     ] {
         let not_after: Timestamp = not_after.parse().unwrap();
-        let (not_before, not_after) = ((not_after - day(10)).to_string(), not_after.to_string());
+        let (not_before, not_after) = ((not_after - days(10)).to_string(), not_after.to_string());
         let short_lived = run_with(true, Some(&not_before), &[Some(&not_after)]);
         assert_eq!(short_lived.standing(), standing, "{short_lived:?}");
     }
     // An unreadable certificate, then no certificate at all.
-    assert_eq!(run(&[None]).standing(), Standing::Unknown);
-    assert_eq!(run(&[]).standing(), Standing::Unknown);
+    assert_eq!(run_unscaled(&[None]).standing(), Standing::Unknown);
+    assert_eq!(run_unscaled(&[]).standing(), Standing::Unknown);
 }
 
 #[test]
@@ -373,7 +391,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
             ..gathered_parts(parts, missing_nodes)
         };
         Check::Converged(ConvergedCheck {})
-            .answer(&gathered, 0)
+            .answer(&gathered, ALLOW_NO_MISSING)
             .standing()
     };
     let converged = || running("lb1", "3.17", "");
@@ -409,7 +427,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
     // There is no spec yet: `newest_revision` is empty.
     assert_eq!(
         Check::Converged(ConvergedCheck {})
-            .answer(&gathered_parts(vec![converged()], vec![]), 0)
+            .answer(&gathered_parts(vec![converged()], vec![]), ALLOW_NO_MISSING)
             .standing(),
         Standing::Unknown
     );
@@ -417,7 +435,7 @@ fn converged_requires_the_latest_revision_on_every_node() {
 
 #[test]
 fn percentages_parse_as_percent_or_fraction() {
-    for (text, of_ten) in [
+    for (text, expected_out_of_ten) in [
         ("80%", 8),
         ("0.8", 8),
         ("81%", 9),
@@ -426,7 +444,7 @@ fn percentages_parse_as_percent_or_fraction() {
         ("100%", 10),
         ("33.3%", 4),
     ] {
-        assert_eq!(percentage(text).of(10), of_ten, "{text}");
+        assert_eq!(percentage(text).of(10), expected_out_of_ten, "{text}");
     }
     for text in ["80", "101%", "-1%", "", "x", "NaN", "inf%"] {
         assert!(text.parse::<Percentage>().is_err(), "{text}");
@@ -443,8 +461,8 @@ fn problem(id: &str, level: Level, node: &str) -> Problem {
         since: None,
         nodes: vec![node.into()],
         sentence: format!("{id} is wrong"),
-        cause: "because".into(),
-        next: "fix it".into(),
+        cause: "example cause".into(),
+        next: "example remedy".into(),
     }
 }
 
@@ -458,23 +476,29 @@ fn security_is_unknown_for_agents_without_the_check() {
         problems,
         ..Part::default()
     };
-    let open = |node| problem("secrets-open", Level::Warning, node);
-    let both = || {
+    let warning_on = |node| problem("secrets-open", Level::Warning, node);
+    let two_nodes_with_warning = || {
         vec![
-            audited("lb1", Some(vec![open("lb1")])),
-            audited("lb2", Some(vec![open("lb2")])),
+            audited("lb1", Some(vec![warning_on("lb1")])),
+            audited("lb2", Some(vec![warning_on("lb2")])),
         ]
     };
-    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(both(), vec![]), 0);
+    let answer = Check::Security(SecurityCheck {}).answer(
+        &gathered_parts(two_nodes_with_warning(), vec![]),
+        ALLOW_NO_MISSING,
+    );
     assert_eq!(answer.standing(), Standing::Warning);
     assert_eq!(
         answer.plugin_output(),
         "SECURITY WARNING - 1 security problem on 2 nodes | critical=0;;;0 warnings=1;;;0\nwarning: \
-         secrets-open is wrong (lb1, lb2) [secrets-open]\n  because\n  fix it"
+         secrets-open is wrong (lb1, lb2) [secrets-open]\n  example cause\n  example remedy"
     );
-    let with_old_agent = both().into_iter().chain([audited("lb3", None)]).collect();
-    let answer =
-        Check::Security(SecurityCheck {}).answer(&gathered_parts(with_old_agent, vec![]), 0);
+    let with_old_agent = two_nodes_with_warning()
+        .into_iter()
+        .chain([audited("lb3", None)])
+        .collect();
+    let answer = Check::Security(SecurityCheck {})
+        .answer(&gathered_parts(with_old_agent, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), Standing::Unknown);
     assert!(
         answer
@@ -482,13 +506,15 @@ fn security_is_unknown_for_agents_without_the_check() {
             .contains("lb3: UNKNOWN: agent version 0.1.0 does not support")
     );
     let healthy = vec![audited("lb1", Some(vec![]))];
-    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(healthy, vec![]), 0);
+    let answer = Check::Security(SecurityCheck {})
+        .answer(&gathered_parts(healthy, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), Standing::Ok);
     let critical = vec![audited(
         "lb1",
         Some(vec![problem("key", Level::Critical, "lb1")]),
     )];
-    let answer = Check::Security(SecurityCheck {}).answer(&gathered_parts(critical, vec![]), 0);
+    let answer = Check::Security(SecurityCheck {})
+        .answer(&gathered_parts(critical, vec![]), ALLOW_NO_MISSING);
     assert_eq!(answer.standing(), Standing::Critical);
 }
 
@@ -512,7 +538,10 @@ fn up_check_applies_explicit_thresholds() {
             warn_below,
             crit_below,
         });
-        let answer = check.answer(&gathered_parts(vec![part("lb1", vec![app])], Vec::new()), 0);
+        let answer = check.answer(
+            &gathered_parts(vec![part("lb1", vec![app])], Vec::new()),
+            ALLOW_NO_MISSING,
+        );
         assert_eq!(answer.standing(), expected, "{up}: {answer:?}");
     }
     assert_eq!("3".parse::<LeastServers>().unwrap().resolve(10), 3);
@@ -539,8 +568,12 @@ fn health_result_can_be_filtered_by_problem_prefix() {
         problems: Some(problems),
         ..part("lb1", Vec::new())
     };
-    let health =
-        || Check::Health(HealthCheck {}).answer(&gathered_parts(vec![part.clone()], Vec::new()), 0);
+    let health = || {
+        Check::Health(HealthCheck {}).answer(
+            &gathered_parts(vec![part.clone()], Vec::new()),
+            ALLOW_NO_MISSING,
+        )
+    };
     let dns = health().filter_problems("dns", "dns-");
     assert_eq!((dns.standing(), dns.check.as_str()), (Standing::Ok, "dns"));
     assert_eq!(
@@ -549,7 +582,7 @@ fn health_result_can_be_filtered_by_problem_prefix() {
     );
     let all_missing = gathered_parts(Vec::new(), vec![missing("lb1")]);
     let unknown = Check::Health(HealthCheck {})
-        .answer(&all_missing, 0)
+        .answer(&all_missing, ALLOW_NO_MISSING)
         .filter_problems("dns", "dns-");
     assert_eq!(unknown.standing(), Standing::Unknown);
 }

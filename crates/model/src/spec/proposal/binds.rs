@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use hafleet_haproxy_text::{RawBind, raw_binds};
 
 use super::Spec;
-use crate::spec::BindAddress;
+use crate::spec::{BindAddress, Diagnostic};
 
 /// A port that a frontend bind or a load balancer listener declares.
 struct DeclaredPort {
@@ -20,46 +20,44 @@ struct DeclaredPort {
     port: u16,
 }
 
-/// Returns the path and message of each conflict.
-pub(super) fn port_conflicts(spec: &Spec) -> Vec<(String, String)> {
+pub(super) fn port_conflicts(spec: &Spec) -> Vec<Diagnostic> {
     let raw = collect_raw_binds(spec);
-    // A template decides which fields and raw lines it renders.
+    // With a template, there is no way to know here which fields and raw lines end up in the configuration.
     if raw.is_empty() || spec.template.is_some() {
         return Vec::new();
     }
-    // Binds of a single port by that port; port ranges under `None`.
-    let mut by_port: BTreeMap<Option<u16>, Vec<_>> = BTreeMap::new();
+    let mut by_single_port: BTreeMap<u16, Vec<_>> = BTreeMap::new();
+    let mut port_ranges = Vec::new();
     for (owner, bind) in raw {
-        let port = Some(*bind.ports.start()).filter(|start| start == bind.ports.end());
-        by_port.entry(port).or_default().push((owner, bind));
+        let port = *bind.ports.start();
+        if port == *bind.ports.end() {
+            by_single_port.entry(port).or_default().push((owner, bind));
+        } else {
+            port_ranges.push((owner, bind));
+        }
     }
-    let conflict = |declared: &DeclaredPort| {
-        let candidates = [Some(declared.port), None].map(|port| by_port.get(&port));
-        let mut others = candidates
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter(|(owner, _)| {
-                // A frontend may bind its own port twice.
-                owner.is_none() || *owner != declared.frontend
-            });
+    let find_conflict = |declared: DeclaredPort| {
+        let same_port = by_single_port.get(&declared.port).into_iter().flatten();
+        let mut others = same_port.chain(&port_ranges).filter(|(owner, _)| {
+            // A frontend may bind its own port twice.
+            owner.is_none() || *owner != declared.frontend
+        });
         let (owner, bind) =
             others.find(|(_, bind)| bind.overlaps(declared.address, declared.port))?;
         let frontend = owner.and_then(|owner| spec.frontends.get(owner));
         let name = frontend.map_or(bind.section, |frontend| Some(&frontend.name));
-        Some(format!(
+        let message = format!(
             "port {} is already in use: {} binds it with the `raw` line `{}`. Choose another port, or remove that line",
             declared.port,
             name.unwrap_or("another section"),
             bind.line
-        ))
+        );
+        Some(Diagnostic::new(declared.path, message))
     };
-    let conflicts =
-        declared_ports(spec).filter_map(|declared| Some((conflict(&declared)?, declared.path)));
-    conflicts.map(|(message, path)| (path, message)).collect()
+    declared_ports(spec).filter_map(find_conflict).collect()
 }
 
-/// Returns the raw binds, each with the index of its frontend if it belongs to one.
+/// Returns each raw bind with its owner: the index of its frontend, or `None` for the spec's top-level `raw` text.
 fn collect_raw_binds(spec: &Spec) -> Vec<(Option<usize>, RawBind<'_>)> {
     let frontends = spec.frontends.iter().enumerate();
     let lines = frontends.flat_map(|(index, frontend)| {
@@ -107,22 +105,23 @@ mod tests {
     use crate::spec::proposal::propose;
     use crate::spec::{SpecPermission, load};
 
+    const NO_CONFLICTS: [&str; 0] = [];
     const RAW_FRONTEND_ON_PORT_80: &str =
         "raw: |\n  frontend old\n    bind :80 name http\n    default_backend app\n";
 
-    fn spec(parts: &str) -> String {
-        format!("version: 1\nbackends: [{{name: app}}]\n{RAW_FRONTEND_ON_PORT_80}{parts}")
+    fn spec_with_raw_frontend(sections: &str) -> String {
+        format!("version: 1\nbackends: [{{name: app}}]\n{RAW_FRONTEND_ON_PORT_80}{sections}")
     }
 
     fn conflict_paths(text: &str, newest: Option<&Spec>) -> Vec<String> {
         let diagnostics = propose(text, SpecPermission::Apply, newest);
         let diagnostics = diagnostics.map_or_else(|diagnostics| diagnostics.0, |_| Vec::new());
-        let names_raw_bind =
+        let mentions_raw_bind =
             |message: &str| message.contains("old binds it") && message.contains("name http");
         assert!(
             diagnostics
                 .iter()
-                .all(|diagnostic| names_raw_bind(&diagnostic.message)),
+                .all(|diagnostic| mentions_raw_bind(&diagnostic.message)),
             "{diagnostics:?}"
         );
         diagnostics
@@ -133,7 +132,7 @@ mod tests {
 
     #[test]
     fn port_bound_by_raw_line_is_rejected() {
-        let frontend = spec(
+        let frontend = spec_with_raw_frontend(
             "frontends: [{name: web, binds: [{port: 443}, {port: 80}], default_backend: app}]\n",
         );
         assert_eq!(
@@ -141,8 +140,8 @@ mod tests {
             ["frontends[0].binds[1].port"]
         );
         let on_node_address = frontend.replace("port: 80}", "port: 80, address: node}");
-        assert_eq!(conflict_paths(&on_node_address, None), [""; 0]);
-        let balancer = spec(
+        assert_eq!(conflict_paths(&on_node_address, None), NO_CONFLICTS);
+        let balancer = spec_with_raw_frontend(
             "load_balancers: [{name: shop, listeners: [{port: 80, protocol: http, instance_port: 80}]}]\n",
         );
         assert_eq!(
@@ -151,20 +150,23 @@ mod tests {
         );
         assert_eq!(
             conflict_paths(&balancer.replace("{port: 80", "{port: 81"), None),
-            [""; 0]
+            NO_CONFLICTS
         );
         // A conflict in the stored spec is exempt.
         let newest = load(&frontend).unwrap().spec;
-        assert_eq!(conflict_paths(&frontend, Some(&newest)), [""; 0]);
+        assert_eq!(conflict_paths(&frontend, Some(&newest)), NO_CONFLICTS);
     }
 
     #[test]
     fn frontend_may_rebind_its_own_port() {
-        let own = "version: 1\nbackends: [{name: app}]\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: ['bind :80']}\n";
-        assert_eq!(conflict_paths(own, None), [""; 0]);
-        let other = format!(
-            "{own}- {{name: old, binds: [{{port: 81}}], default_backend: app, raw: ['bind :82 name http']}}\n- {{name: new, binds: [{{port: 82}}], default_backend: app}}\n"
+        let same_frontend = "version: 1\nbackends: [{name: app}]\nfrontends:\n- {name: web, binds: [{port: 80}], default_backend: app, raw: ['bind :80']}\n";
+        assert_eq!(conflict_paths(same_frontend, None), NO_CONFLICTS);
+        let other_frontend = format!(
+            "{same_frontend}- {{name: old, binds: [{{port: 81}}], default_backend: app, raw: ['bind :82 name http']}}\n- {{name: new, binds: [{{port: 82}}], default_backend: app}}\n"
         );
-        assert_eq!(conflict_paths(&other, None), ["frontends[2].binds[0].port"]);
+        assert_eq!(
+            conflict_paths(&other_frontend, None),
+            ["frontends[2].binds[0].port"]
+        );
     }
 }

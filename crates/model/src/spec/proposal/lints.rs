@@ -27,25 +27,23 @@ const SESSION_COOKIES: [&str; 15] = [
     "sid",
 ];
 
-/// Returns the mistakes in `spec` that `newest` does not already have.
+/// Returns the mistakes in `spec`, except those that the fleet's `newest` stored spec already has.
 pub(super) fn new_mistakes(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     let existing = newest.into_iter().flat_map(find_mistakes);
-    let existing: BTreeSet<_> = existing.map(|(_, message)| message).collect();
-    let mistakes = find_mistakes(spec).into_iter();
-    let new = mistakes.filter(|(_, message)| !existing.contains(message));
-    new.map(|(path, message)| Diagnostic::new(path, message))
-        .collect()
+    let existing: BTreeSet<_> = existing.map(|mistake| mistake.message).collect();
+    let mut mistakes = find_mistakes(spec);
+    mistakes.retain(|mistake| !existing.contains(&mistake.message));
+    mistakes
 }
 
-/// Returns the path and message of each mistake in `spec`.
-fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
+fn find_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
     for (section_index, frontend) in spec.frontends.iter().enumerate() {
         let served = ServedUrls::from_frontend(frontend);
         for (index, redirect) in frontend.redirects.iter().enumerate() {
             let path = format!("frontends[{section_index}].redirects[{index}]");
             let message = unexpanded_fetch(redirect).or_else(|| redirect_loop(redirect, &served));
-            mistakes.extend(message.map(|message| (path, message)));
+            mistakes.extend(message.map(|message| Diagnostic::new(path, message)));
         }
     }
     for (section_index, backend) in spec.backends.iter().enumerate() {
@@ -58,23 +56,24 @@ fn find_mistakes(spec: &Spec) -> Vec<(String, String)> {
                  overwrite it with the server name, which logs users out. Use a dedicated name, such \
                  as SERVERID"
             );
-            mistakes.push((format!("backends[{section_index}].cookie.name"), message));
+            let path = format!("backends[{section_index}].cookie.name");
+            mistakes.push(Diagnostic::new(path, message));
         }
     }
     mistakes.extend(port_conflicts(spec));
     mistakes.extend(elb_name_mistakes(spec));
-    // A path that ends in an index is a single `raw` line, as opposed to a whole text.
-    let raw =
+    // Only entries of `raw` lists, whose paths end in an index, are checked. Whole texts may contain line breaks.
+    let broken_lines =
         verbatim_texts(spec).filter(|(path, (_, text))| path.ends_with(']') && text.contains('\r'));
-    mistakes.extend(raw.map(|(path, _)| {
+    mistakes.extend(broken_lines.map(|(path, _)| {
         let message = "the line contains a line break, because YAML expands \\r\\n inside double quotes: use \
              single quotes or no quotes, so that HAProxy receives the backslashes";
-        (path, message.to_owned())
+        Diagnostic::new(path, message)
     }));
     mistakes
 }
 
-/// Reports a redirect target that contains a sample fetch, which would not be expanded.
+/// Reports a redirect target with an HAProxy sample fetch, such as `%[hdr(host)]`, which would not be expanded.
 fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
     let texts = [
         &redirect.prefix,
@@ -94,59 +93,61 @@ fn unexpanded_fetch(redirect: &Redirect) -> Option<String> {
 fn redirect_loop(redirect: &Redirect, served: &ServedUrls) -> Option<String> {
     let location = redirect.location.as_ref();
     let location = location.or(redirect.replace_prefix.as_ref());
-    let (text, is_prefix) = match (&redirect.prefix, location) {
+    let (target_url, appends_request_path) = match (&redirect.prefix, location) {
         (Some(prefix), _) => (prefix, true),
         (None, Some(location)) => (location, false),
         (None, None) => return None,
     };
-    let (host, target) = match text.split_once("://") {
-        // The frontend does not serve the target's scheme.
+    let (target_host, target_path) = match target_url.split_once("://") {
+        // The frontend does not serve the target's scheme, so the client does not come back to it.
         Some((scheme, _)) if !served.has_scheme(scheme) => return None,
         Some((_, rest)) => {
             let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
             (Some(&rest[..end]), &rest[end..])
         }
-        None => (None, text.as_str()),
+        None => (None, target_url.as_str()),
     };
-    let is_same_host = match (host, &redirect.host) {
+    let host_matches_again = match (target_host, &redirect.host) {
         // A relative target keeps the request's host, which has already matched.
         (None, _) => true,
-        (Some(target), Some(rule_host)) => target.eq_ignore_ascii_case(rule_host),
+        (Some(host), Some(rule_host)) => host.eq_ignore_ascii_case(rule_host),
         // The redirect matches every host, so it loops if this frontend has a route for the target.
-        (Some(target), None) => served.hosts.contains(&target.to_ascii_lowercase()),
+        (Some(host), None) => served.hosts.contains(&host.to_ascii_lowercase()),
     };
-    let target = target.split(['?', '#']).next().unwrap_or_default();
-    let is_below = |path: &str, prefix: &str| {
+    let target_path = target_path.split(['?', '#']).next().unwrap_or_default();
+    let is_at_or_below = |path: &str, prefix: &str| {
         let prefix = format!("{}/", prefix.trim_end_matches('/'));
         format!("{}/", path.trim_end_matches('/')).starts_with(&prefix)
     };
-    let mut excepted = redirect.except_paths.iter();
-    let mut hosts = redirect.except_hosts.iter();
-    let is_excepted = excepted.any(|path| !is_prefix && is_below(target, path))
-        || hosts.any(|other| host.is_some_and(|host| host.eq_ignore_ascii_case(other)));
+    let mut except_paths = redirect.except_paths.iter();
+    let mut except_hosts = redirect.except_hosts.iter();
+    let is_excepted = except_paths
+        .any(|path| !appends_request_path && is_at_or_below(target_path, path))
+        || except_hosts
+            .any(|other| target_host.is_some_and(|host| host.eq_ignore_ascii_case(other)));
     if is_excepted {
         return None;
     }
-    let is_same_path = match (&redirect.path, &redirect.path_prefix) {
-        (Some(path), _) if is_prefix => {
-            target.trim_end_matches('/').is_empty() && path.starts_with('/')
+    let path_matches_again = match (&redirect.path, &redirect.path_prefix) {
+        (Some(path), _) if appends_request_path => {
+            target_path.trim_end_matches('/').is_empty() && path.starts_with('/')
         }
-        (Some(path), _) => path == target || (path == "/" && target.is_empty()),
-        // A prefix is followed by the request's own path, which has already matched.
+        (Some(path), _) => path == target_path || (path == "/" && target_path.is_empty()),
+        // An empty target prefix leaves the request's path unchanged, and that path has already matched.
         (None, Some(prefix)) => {
-            is_below(target, prefix) || (is_prefix && target.trim_end_matches('/').is_empty())
+            is_at_or_below(target_path, prefix)
+                || (appends_request_path && target_path.trim_end_matches('/').is_empty())
         }
         (None, None) => true,
     };
-    (is_same_host && is_same_path).then(|| {
+    (host_matches_again && path_matches_again).then(|| {
         format!(
-            "redirect loop: the target {text} matches this redirect again. Restrict the redirect \
+            "redirect loop: the target {target_url} matches this redirect again. Restrict the redirect \
              with `host`, `path_prefix`, or `path` for one exact path"
         )
     })
 }
 
-/// The URLs that a frontend serves.
 struct ServedUrls {
     /// The hosts of the frontend's routes, in lowercase.
     hosts: BTreeSet<String>,
@@ -176,7 +177,7 @@ impl ServedUrls {
 }
 
 /// Finds load balancer names that collide in DNS, and references to unknown security policies.
-fn elb_name_mistakes(spec: &Spec) -> Vec<(String, String)> {
+fn elb_name_mistakes(spec: &Spec) -> Vec<Diagnostic> {
     let mut mistakes = Vec::new();
     let mut by_name = BTreeMap::new();
     for (balancer_index, balancer) in spec.load_balancers.iter().enumerate() {
@@ -188,7 +189,7 @@ fn elb_name_mistakes(spec: &Spec) -> Vec<(String, String)> {
                 "{} and {} have the same DNS name, because DNS is case-insensitive: choose another name",
                 balancer.name, other.name
             );
-            (format!("load_balancers[{balancer_index}].name"), message)
+            Diagnostic::new(format!("load_balancers[{balancer_index}].name"), message)
         }));
         for (index, policy) in balancer.policies.iter().enumerate() {
             let reference = policy.attribute(Policy::REFERENCE);
@@ -198,7 +199,7 @@ fn elb_name_mistakes(spec: &Spec) -> Vec<(String, String)> {
                     "{name:?} is not a Classic Load Balancer security policy: use one of {}",
                     SECURITY_POLICIES.join(", ")
                 );
-                (
+                Diagnostic::new(
                     format!("load_balancers[{balancer_index}].policies[{index}]"),
                     message,
                 )
@@ -214,7 +215,7 @@ mod tests {
     use crate::spec::proposal::propose;
     use crate::spec::{SpecPermission, load};
 
-    fn mistakes_in(text: &str) -> Vec<(String, String)> {
+    fn mistakes_in(text: &str) -> Vec<Diagnostic> {
         find_mistakes(&load(text).unwrap_or_else(|error| panic!("{error}")).spec)
     }
 
@@ -268,7 +269,7 @@ mod tests {
         assert_eq!(mistakes_in(&valid), []);
         let paths: Vec<_> = mistakes_in(&text("PHPSESSID", r#""tcp-check send PING\r\n""#))
             .into_iter()
-            .map(|(path, _)| path)
+            .map(|mistake| mistake.path)
             .collect();
         assert_eq!(paths, ["backends[0].cookie.name", "backends[0].raw[0]"]);
         let spec = load(&text("JSESSIONID", "")).unwrap().spec;

@@ -1,13 +1,14 @@
-//! Validation of VIPs and Elastic IPs.
+//! Validation of the `addresses` section, whose entries (`MovingAddress`) are VIPs or Elastic IPs.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use super::Validator;
 use crate::spec::MovingAddress;
 
 impl Validator<'_> {
     pub(super) fn check_addresses(&mut self) {
+        // VRRP IDs need to be unique only within an address family, so their key includes the family.
         let (mut index_by_vip, mut index_by_router_id) = (BTreeMap::new(), BTreeMap::new());
         let mut index_by_elastic_ip = BTreeMap::new();
         for (index, address) in self.spec.addresses.iter().enumerate() {
@@ -15,13 +16,13 @@ impl Validator<'_> {
             match (&address.ip, &address.elastic_ip) {
                 // A VIP is checked below.
                 (Some(_), None) => {}
-                (None, Some(name)) => {
-                    self.check_elastic_ip(&path, name);
+                (None, Some(allocation_id)) => {
+                    self.check_elastic_ip(&path, allocation_id);
                     if address.id.is_some() {
                         let message = "`id` applies only to VIPs: remove it";
                         self.error(format!("{path}.id"), message);
                     }
-                    if let Some(first) = index_by_elastic_ip.insert(name, index) {
+                    if let Some(first) = index_by_elastic_ip.insert(allocation_id, index) {
                         let message = format!("duplicate of addresses[{first}]: remove one of them");
                         self.error(format!("{path}.elastic_ip"), message);
                     }
@@ -31,13 +32,13 @@ impl Validator<'_> {
                     "set either `ip` (a VIP in the nodes' subnet) or `elastic_ip` (an AWS allocation ID)",
                 ),
             }
-            let Some((ip, id)) = address.virtual_router() else {
+            let Some((ip, router_id)) = address.virtual_router() else {
                 continue;
             };
             if let Some(message) = vip_error(ip) {
                 self.error(format!("{path}.ip"), message);
             }
-            if id == 0 {
+            if router_id == 0 {
                 let message = "0 is not a valid VRRP ID: set `id` to a value from 1 to 255 that no other \
                      router in the network uses";
                 self.error(format!("{path}.id"), message);
@@ -45,9 +46,10 @@ impl Validator<'_> {
             if let Some(first) = index_by_vip.insert(ip, index) {
                 let message = format!("duplicate of addresses[{first}]: remove one of them");
                 self.error(format!("{path}.ip"), message);
-            } else if let Some(first) = index_by_router_id.insert((ip.is_ipv4(), id), index) {
+            } else if let Some(first) = index_by_router_id.insert((ip.is_ipv4(), router_id), index)
+            {
                 let message = format!(
-                    "{id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
+                    "{router_id} is already the VRRP ID of addresses[{first}]: set another `id` from 1 to 255"
                 );
                 self.error(format!("{path}.id"), message);
             }
@@ -58,11 +60,11 @@ impl Validator<'_> {
         }
     }
 
-    fn check_elastic_ip(&mut self, path: &str, name: &str) {
-        let digits = name.strip_prefix("eipalloc-").unwrap_or_default();
+    fn check_elastic_ip(&mut self, path: &str, allocation_id: &str) {
+        let digits = allocation_id.strip_prefix("eipalloc-").unwrap_or_default();
         if !matches!(digits.len(), 8 | 17) || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             let message = format!(
-                "{name:?} is not an allocation ID: use one such as eipalloc-0123456789abcdef0, as \
+                "{allocation_id:?} is not an allocation ID: use one such as eipalloc-0123456789abcdef0, as \
                  shown by `aws ec2 describe-addresses`"
             );
             self.error(format!("{path}.elastic_ip"), message);
@@ -70,13 +72,12 @@ impl Validator<'_> {
     }
 }
 
-/// Returns a message if `ip` cannot be used as a VIP.
 fn vip_error(ip: IpAddr) -> Option<&'static str> {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
-    let is_broadcast = ip == IpAddr::from([255; 4]);
+    let is_broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
     match ip {
         _ if ip.is_unspecified() || ip.is_multicast() || is_broadcast => {
             Some("a VIP must be a unicast address: use a free address in the nodes' subnet")
@@ -92,15 +93,16 @@ fn vip_error(ip: IpAddr) -> Option<&'static str> {
 mod tests {
     use crate::spec::load;
 
+    const NO_ERROR: &str = "";
+
     #[test]
     fn only_valid_floating_ips_are_accepted() {
-        for (addresses, expected) in [
-            // An empty expectation means that the addresses are valid.
+        for (addresses, expected_error) in [
             (
                 "{ip: 192.0.2.10}, {ip: '2001:db8::10'}, {elastic_ip: eipalloc-0123456789abcdef0}",
-                "",
+                NO_ERROR,
             ),
-            ("{ip: 192.0.2.10}, {ip: 198.51.100.10, id: 52}", ""),
+            ("{ip: 192.0.2.10}, {ip: 198.51.100.10, id: 52}", NO_ERROR),
             ("{}", "addresses[0]: set either `ip`"),
             (
                 "{ip: 192.0.2.10, elastic_ip: eipalloc-01234567}",
@@ -135,8 +137,8 @@ mod tests {
         ] {
             let result = load(&format!("version: 1\naddresses: [{addresses}]\n"));
             let error = result.err().map(|diagnostics| diagnostics.to_string());
-            match expected {
-                "" => assert_eq!(error, None, "{addresses}"),
+            match expected_error {
+                NO_ERROR => assert_eq!(error, None, "{addresses}"),
                 fragment => assert!(
                     error.as_ref().is_some_and(|error| error.contains(fragment)),
                     "{addresses}: {error:?}"

@@ -81,13 +81,13 @@ impl Validator<'_> {
     }
 
     fn check_etcd_endpoint(&mut self, path: &str, endpoint: &str) {
-        let rest = endpoint
+        let authority = endpoint
             .strip_prefix("http://")
             .or_else(|| endpoint.strip_prefix("https://"));
-        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
-        let is_url = rest.is_some_and(|rest| {
-            let rest = rest.strip_suffix('/').unwrap_or(rest);
-            !rest.is_empty() && rest.chars().all(allowed)
+        let is_authority_char = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
+        let is_url = authority.is_some_and(|authority| {
+            let authority = authority.strip_suffix('/').unwrap_or(authority);
+            !authority.is_empty() && authority.chars().all(is_authority_char)
         });
         if !is_url {
             let message = format!(

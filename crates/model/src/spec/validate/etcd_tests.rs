@@ -7,7 +7,7 @@ fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
          discovery: {discovery}\n\
          frontends:\n\
          - {{name: web, binds: [{{port: 80}}], default_backend: app}}\n\
-         - {{name: raw, mode: tcp, binds: [{{port: 81}}], default_backend: db}}\n\
+         - {{name: tcp-in, mode: tcp, binds: [{{port: 81}}], default_backend: db}}\n\
          backends:\n\
          - {{name: app, sources: {sources}}}\n\
          - {{name: db, mode: tcp}}\n"
@@ -20,15 +20,17 @@ fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
     paths.collect()
 }
 
-const ETCD: &str = "etcd: {endpoints: ['https://192.0.2.10:2379', 'http://[2001:db8::1]:2379/']}";
+const VALID_CLUSTER: &str =
+    "etcd: {endpoints: ['https://192.0.2.10:2379', 'http://[2001:db8::1]:2379/']}";
 
 #[test]
 fn valid_etcd_settings_are_accepted() {
-    let discovery = format!("{{{ETCD}, services: {{prefix: /haproxy-prod, frontend: web}}}}");
-    let none: [&str; 0] = [];
+    let discovery =
+        format!("{{{VALID_CLUSTER}, services: {{prefix: /haproxy-prod, frontend: web}}}}");
+    let no_errors: [&str; 0] = [];
     assert_eq!(
         error_paths(&discovery, "[{etcd: {prefix: /apps/web, port: 80}}]"),
-        none
+        no_errors
     );
 }
 
@@ -36,7 +38,7 @@ fn valid_etcd_settings_are_accepted() {
 fn frontend_for_services_needs_no_routes() {
     let error_text = |services: &str| {
         let text = format!(
-            "version: 1\ndiscovery: {{{ETCD}, services: {{prefix: /haproxy, {services}}}}}\n\
+            "version: 1\ndiscovery: {{{VALID_CLUSTER}, services: {{prefix: /haproxy, {services}}}}}\n\
              frontends: [{{name: web, binds: [{{port: 80}}]}}, {{name: tls, binds: [{{port: 443}}]}}]\n"
         );
         load(&text).map_or_else(|diagnostics| diagnostics.to_string(), |_| String::new())
@@ -73,6 +75,8 @@ fn each_error_is_reported_at_its_path() {
     ] {
         assert_eq!(error_paths(discovery, sources), [path]);
     }
+    // The remaining cases have a valid etcd cluster.
+    let any_valid_setting = "max_shrink: 50";
     for (settings, sources, path) in [
         (
             "services: {prefix: haproxy}",
@@ -86,7 +90,7 @@ fn each_error_is_reported_at_its_path() {
             "discovery.services.frontend",
         ),
         (
-            "services: {prefix: /a, tls_frontend: raw}",
+            "services: {prefix: /a, tls_frontend: tcp-in}",
             "[]",
             "discovery.services.tls_frontend",
         ),
@@ -95,25 +99,24 @@ fn each_error_is_reported_at_its_path() {
             "[]",
             "discovery.services.domain_suffix",
         ),
-        // `max_shrink` is only a valid filler.
         (
-            "max_shrink: 50",
+            any_valid_setting,
             "[{etcd: {prefix: a}}]",
             "backends[0].sources[0].etcd.prefix",
         ),
         (
-            "max_shrink: 50",
+            any_valid_setting,
             "[{etcd: {port: 0}}]",
             "backends[0].sources[0].etcd.port",
         ),
         (
-            "max_shrink: 50",
+            any_valid_setting,
             "[{etcd: {weight: 257}}]",
             "backends[0].sources[0].etcd.weight",
         ),
     ] {
         assert_eq!(
-            error_paths(&format!("{{{ETCD}, {settings}}}"), sources),
+            error_paths(&format!("{{{VALID_CLUSTER}, {settings}}}"), sources),
             [path]
         );
     }

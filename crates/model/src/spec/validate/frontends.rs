@@ -3,8 +3,8 @@
 use super::{Validator, closest_match};
 use crate::spec::{Bind, BindTls, ClientVerify, Frontend, Mode, Redirect, Route, Www};
 
-/// Only the first errors of a spec come with a suggestion.
-const MAX_SUGGESTIONS: usize = 20;
+/// The number of errors after which unknown backends get no "did you mean" hint. Each hint scans all backends.
+const MAX_ERRORS_WITH_SUGGESTIONS: usize = 20;
 
 impl Validator<'_> {
     pub(super) fn check_frontend(&mut self, path: &str, frontend: &Frontend) {
@@ -19,15 +19,14 @@ impl Validator<'_> {
             let path = format!("{path}.binds[{index}]");
             self.check_bind(&path, bind);
             if bind.http3 {
-                let message = match () {
-                    () if frontend.mode == Mode::Tcp => {
-                        "HTTP/3 is not supported in mode tcp: use mode http"
-                    }
-                    () if bind.tls.is_none() => "HTTP/3 requires TLS: set `tls`",
-                    () if bind.accept_proxy => {
-                        "the PROXY protocol does not support HTTP/3: remove `http3` or `accept_proxy`"
-                    }
-                    () => continue,
+                let message = if frontend.mode == Mode::Tcp {
+                    "HTTP/3 is not supported in mode tcp: use mode http"
+                } else if bind.tls.is_none() {
+                    "HTTP/3 requires TLS: set `tls`"
+                } else if bind.accept_proxy {
+                    "the PROXY protocol does not support HTTP/3: remove `http3` or `accept_proxy`"
+                } else {
+                    continue;
                 };
                 self.error(format!("{path}.http3"), message);
             }
@@ -48,11 +47,11 @@ impl Validator<'_> {
         {
             let message =
                 "the frontend has no destination: set `default_backend`, `routes` or `redirects`";
-            let services = match self.spec.discovery.services {
+            let services_hint = match self.spec.discovery.services {
                 Some(_) => ", or refer to it in `discovery.services.frontend`",
                 None => "",
             };
-            self.error(path, format!("{message}{services}"));
+            self.error(path, format!("{message}{services_hint}"));
         }
         self.check_raw_lines(&format!("{path}.raw"), &frontend.raw);
     }
@@ -221,21 +220,20 @@ impl Validator<'_> {
         }
     }
 
-    pub(super) fn check_path(&mut self, path: &str, prefix: &str) {
-        let is_path = prefix.starts_with('/') && prefix.chars().all(|c| c.is_ascii_graphic());
-        if !is_path || prefix.contains(['?', '#']) {
+    pub(super) fn check_path(&mut self, path: &str, url_path: &str) {
+        let is_path = url_path.starts_with('/') && url_path.chars().all(|c| c.is_ascii_graphic());
+        if !is_path || url_path.contains(['?', '#']) {
             let message = format!(
-                "{prefix:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #"
+                "{url_path:?} is not a valid path: start it with /, and use printable ASCII without spaces, ? or #"
             );
             self.error(path, message);
         }
     }
 
-    fn check_backend_reference(&mut self, path: &str, mode: Mode, name: &str) {
-        let Some(backend_mode) = self.backends.get(name).copied() else {
-            // Each suggestion takes a pass over all backends.
-            let candidates =
-                (self.diagnostics.len() < MAX_SUGGESTIONS).then(|| self.backends.keys());
+    fn check_backend_reference(&mut self, path: &str, frontend_mode: Mode, name: &str) {
+        let Some(backend_mode) = self.backend_modes.get(name).copied() else {
+            let candidates = (self.diagnostics.len() < MAX_ERRORS_WITH_SUGGESTIONS)
+                .then(|| self.backend_modes.keys());
             let hint = closest_match(name, candidates.into_iter().flatten().copied()).map_or_else(
                 || "define it under `backends`".to_owned(),
                 |suggestion| format!("did you mean {suggestion:?}?"),
@@ -243,10 +241,12 @@ impl Validator<'_> {
             self.error(path, format!("unknown backend {name:?}; {hint}"));
             return;
         };
-        if let Some(backend_mode) = backend_mode.filter(|backend_mode| *backend_mode != mode) {
+        if let Some(backend_mode) =
+            backend_mode.filter(|backend_mode| *backend_mode != frontend_mode)
+        {
             let message = format!(
                 "the frontend is in mode {}, but backend {name:?} is in mode {}: use the same mode for both",
-                mode.as_str(),
+                frontend_mode.as_str(),
                 backend_mode.as_str()
             );
             self.error(path, message);

@@ -8,10 +8,10 @@ use crate::spec::load_balancer::{
 };
 use crate::spec::{Diagnostic, LoadBalancer, Spec};
 
-/// The maximum size of a text that is only stored and returned to API clients.
+/// The maximum size of metadata: text, such as a tag, that is stored and returned to ELB API clients verbatim.
 const MAX_METADATA_BYTES: usize = 1024;
 
-/// Validates `balancer` independently of any spec. The paths in the result are relative to it.
+/// Validates `balancer` independently of any spec. Paths in the result are relative to `balancer`, such as `name`.
 pub fn validate_load_balancer(balancer: &LoadBalancer) -> Vec<Diagnostic> {
     let empty = Spec::default();
     let mut validator = Validator::new(&empty);
@@ -187,7 +187,10 @@ impl Validator<'_> {
 
     fn check_elb_health_check(&mut self, path: &str, check: &InstanceCheck) {
         match check.target() {
-            Some((_, _, Some(target))) => self.check_word(&format!("{path}.target"), target),
+            Some((_protocol, _port, Some(url_path))) => {
+                self.check_word(&format!("{path}.target"), url_path);
+            }
+            // TCP and SSL targets have no path to check.
             Some(_) => {}
             None => {
                 let message = format!(
@@ -215,7 +218,6 @@ impl Validator<'_> {
         }
     }
 
-    /// Checks a text that is returned to API clients verbatim.
     fn check_metadata(&mut self, path: &str, text: &str) {
         if text.len() > MAX_METADATA_BYTES || text.chars().any(char::is_control) {
             let message = format!(

@@ -8,8 +8,8 @@ use crate::spec::{
     DnsAlias, DnsAliasType, DnsHealthCheck, DnsProvider, NodeAddress, PublishedName, Routing,
 };
 
-/// The maximum length of a name: the limit in RFC 1035, section 2.3.4, minus what the ownership record adds
-/// (`_hafleet.`, and `wildcard` for `*`).
+/// The maximum length of a published name: the limit in RFC 1035, section 2.3.4, minus room for its ownership record.
+/// That record's name adds the prefix `_hafleet.` (9 characters) and spells `*` as `wildcard` (7 more).
 const MAX_NAME_LEN: usize = 253 - 16;
 
 /// The maximum TTL, one week. RFC 2181, section 8, allows more, but many resolvers cap TTLs at this value.
@@ -36,7 +36,7 @@ impl Validator<'_> {
                 "0 is not allowed: use 1 or more; the default is 5",
             );
         }
-        let mut paths = BTreeMap::new();
+        let mut path_by_zone_and_name = BTreeMap::new();
         for (index, record) in dns.records.iter().enumerate() {
             let path = format!("dns.records[{index}]");
             self.check_dns_record(&path, record);
@@ -49,13 +49,13 @@ impl Validator<'_> {
                 .chain(names)
             {
                 let key = (zone_key(record), normalize(name));
-                if let Some(first) = paths.get(&key) {
+                if let Some(first) = path_by_zone_and_name.get(&key) {
                     let message = format!(
                         "{name:?} is already published in this zone by {first}: remove one of them"
                     );
                     self.error(path, message);
                 } else {
-                    paths.insert(key, path);
+                    path_by_zone_and_name.insert(key, path);
                 }
             }
         }
@@ -72,14 +72,14 @@ impl Validator<'_> {
             );
             self.error(format!("{path}.ttl"), message);
         }
-        let kinds: BTreeSet<_> = record.addresses.iter().collect();
-        if kinds.is_empty() || kinds.len() != record.addresses.len() {
+        let address_types: BTreeSet<_> = record.addresses.iter().collect();
+        if address_types.is_empty() || address_types.len() != record.addresses.len() {
             self.error(
                 format!("{path}.addresses"),
                 "list at least one of public, private, ipv6 and moving, without duplicates",
             );
         }
-        if kinds.contains(&NodeAddress::Moving) {
+        if address_types.contains(&NodeAddress::Moving) {
             self.check_vip_record(path, record);
         }
         if record.min_published == 0 {
@@ -122,14 +122,14 @@ impl Validator<'_> {
             );
             self.error(path, message);
         }
-        if let DnsProvider::Rfc2136(server) = &record.provider {
-            if server.server.port() == 0 {
+        if let DnsProvider::Rfc2136(rfc2136) = &record.provider {
+            if rfc2136.server.port() == 0 {
                 self.error(
                     path,
                     "0 is not a valid port: name servers usually listen on 53",
                 );
             }
-            if let Some(key) = server.key.as_ref().filter(|key| !is_publishable_name(key)) {
+            if let Some(key) = rfc2136.key.as_ref().filter(|key| !is_publishable_name(key)) {
                 let message = format!("{key:?} is not a valid TSIG key name: use DNS name syntax");
                 self.error(path.replace("zone", "provider.rfc2136.key"), message);
             }
@@ -137,16 +137,16 @@ impl Validator<'_> {
     }
 
     fn check_name_in_zone(&mut self, path: &str, record: &PublishedName, name: &str) {
-        let first = name.split('.').next().unwrap_or_default();
+        let first_label = name.split('.').next().unwrap_or_default();
         if !is_publishable_name(name) {
             let message = format!(
                 "{name:?} is not a valid DNS name: use up to {MAX_NAME_LEN} characters in dot-separated \
                  labels of A-Z, a-z, 0-9, '-' and '_'; the first label may be *"
             );
             self.error(path, message);
-        } else if ["wildcard", "_hafleet"].contains(&first.to_ascii_lowercase().as_str()) {
+        } else if ["wildcard", "_hafleet"].contains(&first_label.to_ascii_lowercase().as_str()) {
             let message = format!(
-                "{first:?} is reserved for hafleet's ownership records: use another first label"
+                "{first_label:?} is reserved for hafleet's ownership records: use another first label"
             );
             self.error(path, message);
         } else if let Some(zone) =
@@ -262,7 +262,7 @@ fn zone_name(record: &PublishedName) -> Option<&str> {
 fn zone_key(record: &PublishedName) -> (Option<std::net::SocketAddr>, String) {
     let server = match &record.provider {
         DnsProvider::Route53 => None,
-        DnsProvider::Rfc2136(server) => Some(server.server),
+        DnsProvider::Rfc2136(rfc2136) => Some(rfc2136.server),
     };
     let id = record.provider.zone_id(&record.zone);
     (

@@ -1,5 +1,6 @@
 use crate::spec::load;
 
+/// Returns each error in the `dns` section as its path, a space and its message.
 fn errors(dns: &str) -> Vec<String> {
     let text = format!("version: 1\ndns: {{{dns}}}\n");
     let diagnostics = load(&text).err().map(|diagnostics| diagnostics.0);
@@ -10,7 +11,7 @@ fn errors(dns: &str) -> Vec<String> {
     messages.collect()
 }
 
-/// Returns the errors for one record with `fields`. The zone and name have defaults unless `fields` starts with them.
+/// Returns the errors for one record with `fields`, adding a default zone and name if `fields` has none.
 fn record_errors(fields: &str) -> Vec<String> {
     let zone = match fields.starts_with("zone: ") {
         true => "",
@@ -41,7 +42,7 @@ fn valid_records_are_accepted() {
 #[test]
 fn each_rule_is_reported_at_its_path() {
     let rfc2136 = "provider: {rfc2136: {server: '192.0.2.1:53'}}";
-    for (fields, expected) in [
+    for (fields, path_and_message) in [
         ("zone: 'a b'", "zone \"a b\" is not a valid zone"),
         (
             "name: www.example.org",
@@ -123,7 +124,7 @@ fn each_rule_is_reported_at_its_path() {
         ),
     ] {
         let messages = record_errors(fields);
-        let expected = format!("dns.records[0].{expected}");
+        let expected = format!("dns.records[0].{path_and_message}");
         assert!(
             messages.len() == 1 && messages[0].starts_with(&expected),
             "{fields}: {messages:?}"

@@ -60,7 +60,7 @@ impl Validator<'_> {
     }
 
     fn check_no_http_fields(&mut self, path: &str, frontend: &Frontend) {
-        let client_header = frontend.binds.iter().any(|bind| {
+        let has_client_header = frontend.binds.iter().any(|bind| {
             let tls = bind.tls.as_ref();
             tls.is_some_and(|tls| tls.client_header.is_some())
         });
@@ -73,7 +73,7 @@ impl Validator<'_> {
             ("hsts", frontend.hsts.is_some()),
             ("cors", frontend.cors.is_some()),
             ("compression", frontend.compression.is_some()),
-            ("client_header", client_header),
+            ("client_header", has_client_header),
         ];
         let http_fields = http_fields.into_iter().filter(|(_, is_set)| *is_set);
         let http_fields: Vec<_> = http_fields.map(|(field, _)| format!("`{field}`")).collect();
@@ -158,14 +158,14 @@ impl Validator<'_> {
             }
             return;
         };
-        let is_server = target.rsplit_once(':').is_some_and(|(host, port)| {
+        let is_host_and_port = target.rsplit_once(':').is_some_and(|(host, port)| {
             let is_host_char = |c: char| c.is_ascii_alphanumeric() || "-_.:[]".contains(c);
             !host.is_empty()
                 && host.chars().all(is_host_char)
                 && port.parse().is_ok_and(|port: u16| port > 0)
         });
         let is_socket = target.starts_with('/') && target.chars().all(|c| c.is_ascii_graphic());
-        if !is_server && !is_socket {
+        if !is_host_and_port && !is_socket {
             let message = format!(
                 "{target:?} is not a syslog target: use a socket path such as /dev/log, or an \
                  address and port such as 192.0.2.5:514"
@@ -303,12 +303,12 @@ impl Validator<'_> {
     }
 
     fn check_cors(&mut self, path: &str, cors: &Cors) {
-        let is_any = cors.origins.iter().any(|origin| origin == "*");
+        let allows_any_origin = cors.origins.iter().any(|origin| origin == "*");
         if cors.origins.is_empty() {
             let message = "the list is empty: add the allowed origins, such as https://app.example.com, or \"*\"";
             self.error(format!("{path}.origins"), message);
         }
-        if is_any && cors.credentials {
+        if allows_any_origin && cors.credentials {
             let message = "browsers do not allow credentials with the origin \"*\": list specific origins in `origins`";
             self.error(format!("{path}.credentials"), message);
         }
@@ -363,11 +363,11 @@ impl Validator<'_> {
         }
     }
 
-    pub(super) fn check_paths(&mut self, path: &str, paths: &[String]) {
-        for (index, prefix) in paths.iter().enumerate() {
+    pub(super) fn check_paths(&mut self, path: &str, url_paths: &[String]) {
+        for (index, prefix) in url_paths.iter().enumerate() {
             self.check_path(&format!("{path}[{index}]"), prefix);
         }
-        self.check_inline_count(path, paths.len());
+        self.check_inline_count(path, url_paths.len());
     }
 
     fn check_words(&mut self, path: &str, words: &[String]) {

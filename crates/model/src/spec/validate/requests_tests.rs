@@ -38,7 +38,7 @@ fn common_settings_are_valid() {
 
 #[test]
 fn each_error_has_path_and_remedy() {
-    for (fields, path, fragment) in [
+    for (fields, relative_path, message_fragment) in [
         ("log: {}", ".log", "set `target`"),
         ("log: {target: x}", ".log.target", "/dev/log"),
         (
@@ -152,10 +152,13 @@ fn each_error_has_path_and_remedy() {
         ),
     ] {
         let diagnostics = errors(fields);
-        let full_path = format!("frontends[0]{path}");
+        let full_path = format!("frontends[0]{relative_path}");
         let matching = diagnostics.iter().find(|(path, _)| *path == full_path);
         let (_, message) = matching.unwrap_or_else(|| panic!("{fields}: {diagnostics:?}"));
-        assert!(message.contains(fragment), "{fields}: {message}");
-        assert!(!message.contains("s3cret"), "{message}");
+        assert!(message.contains(message_fragment), "{fields}: {message}");
+        assert!(
+            !message.contains("s3cret"),
+            "the error reveals the password: {message}"
+        );
     }
 }

@@ -8,13 +8,13 @@ impl Validator<'_> {
         let Some(rules) = &self.spec.rollout else {
             return;
         };
-        let last = rules.waves.len().saturating_sub(1);
+        let last_index = rules.waves.len().saturating_sub(1);
         for (index, wave) in rules.waves.iter().enumerate() {
             let message = match wave {
                 Wave::Nodes(nodes) if nodes.is_empty() => {
                     "the wave is empty: list at least one load balancer"
                 }
-                wave if index < last && *wave == Wave::ALL => {
+                wave if index < last_index && *wave == Wave::ALL => {
                     "this wave already includes all load balancers: remove the waves after it"
                 }
                 _ => continue,
@@ -42,12 +42,16 @@ impl Validator<'_> {
 mod tests {
     use crate::spec::{RolloutRules, load};
 
+    const NO_ERROR: &str = "";
+
     #[test]
     fn only_valid_rollout_rules_are_accepted() {
-        for (rollout, expected) in [
-            // An empty expectation means that the rules are valid.
-            ("{}", ""),
-            ("{waves: [2, lb3, [lb4, lb5], 25%, 100%], settle: 5s}", ""),
+        for (rollout, expected_error) in [
+            ("{}", NO_ERROR),
+            (
+                "{waves: [2, lb3, [lb4, lb5], 25%, 100%], settle: 5s}",
+                NO_ERROR,
+            ),
             ("{waves: []}", "the last wave must be 100%"),
             ("{waves: [1]}", "the last wave must be 100%"),
             ("{waves: [100%, 100%]}", "remove the waves after it"),
@@ -58,15 +62,15 @@ mod tests {
             ("{waves: [{a: 1}, 100%]}", "a number of load balancers"),
             ("{settle: 0}", "no time to analyse traffic"),
             ("{patience: 2d}", "at most 24h"),
-            ("{stop_at: {errors: 2, refused: 3x}}", ""),
+            ("{stop_at: {errors: 2, refused: 3x}}", NO_ERROR),
             ("{stop_at: {errors: [2]}}", "from 1 to 1000 followed by x"),
             ("{stop_at: {errors: 0x}}", "from 1 to 1000 followed by x"),
             ("{then: stop}", "go_on"),
         ] {
             let result = load(&format!("version: 1\nrollout: {rollout}\n"));
             let error = result.err().map(|diagnostics| diagnostics.to_string());
-            match expected {
-                "" => assert_eq!(error, None, "{rollout}"),
+            match expected_error {
+                NO_ERROR => assert_eq!(error, None, "{rollout}"),
                 fragment => assert!(
                     error.is_some_and(|error| error.contains(fragment)),
                     "{rollout}"

@@ -29,11 +29,11 @@ impl Validator<'_> {
             self.error("discovery.shrink_confirm", message);
         }
         for (index, backend) in self.spec.backends.iter().enumerate() {
-            let mut unique = BTreeSet::new();
+            let mut seen_sources = BTreeSet::new();
             for (source_index, source) in backend.sources.iter().enumerate() {
                 let path = format!("backends[{index}].sources[{source_index}]");
                 self.check_source(&path, source);
-                if !unique.insert(format!("{source:?}")) {
+                if !seen_sources.insert(format!("{source:?}")) {
                     self.error(path, "duplicate source: remove it");
                 }
             }
@@ -56,7 +56,7 @@ impl Validator<'_> {
                 }
                 self.check_port_and_weight(&path, file.port, file.weight);
             }
-            // Checked in the `etcd` module.
+            // `check_etcd` validates etcd sources together with the cluster settings.
             Source::Etcd(_) => {}
         }
     }

@@ -13,7 +13,7 @@ fn error_paths(discovery: &str, sources: &str) -> Vec<String> {
     paths.collect()
 }
 
-const NONE: [&str; 0] = [];
+const NO_ERRORS: [&str; 0] = [];
 
 #[test]
 fn valid_sources_are_accepted() {
@@ -22,7 +22,7 @@ fn valid_sources_are_accepted() {
         {dns: {name: app.internal., port: 80, resolvers: ['192.0.2.53', '[2001:db8::1]:5353']}},
         {dns: {name: _http._tcp.app, record: srv}},
         {docker: {}}, {file: {path: /etc/servers.json}}]";
-    assert_eq!(error_paths("{}", sources), NONE);
+    assert_eq!(error_paths("{}", sources), NO_ERRORS);
 }
 
 #[test]
