@@ -88,6 +88,7 @@ pub(crate) fn still_open(process: ProcessId, sockets: &[ListeningSocket]) -> boo
 
 /// The range of ephemeral ports for outgoing connections (ip(7)).
 const EPHEMERAL_PORTS_SYSCTL: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+const DEFAULT_EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
 /// Returns the number of established client connections of each of `processes`, in order. Connections to servers are
 /// excluded: their local port is ephemeral and has no listener.
@@ -99,7 +100,8 @@ pub(crate) fn client_connection_counts(processes: &[ProcessId]) -> Vec<u32> {
     let listening_ports: HashSet<_> = listeners.values().map(SocketAddr::port).collect();
     let ephemeral =
         parse_ephemeral_ports(&fs::read_to_string(EPHEMERAL_PORTS_SYSCTL).unwrap_or_default());
-    let is_client_connection = |port: &u16| listening_ports.contains(port) || !ephemeral.contains(port);
+    let is_client_connection =
+        |port: &u16| listening_ports.contains(port) || !ephemeral.contains(port);
     let established = sock_diag::established().unwrap_or_default().into_iter();
     let established = established.filter(|(_, port)| is_client_connection(port));
     let established: HashSet<_> = established.map(|(inode, _)| inode).collect();
@@ -116,7 +118,7 @@ fn parse_ephemeral_ports(range: &str) -> RangeInclusive<u16> {
     let mut bounds = range.split_whitespace().map(str::parse);
     match (bounds.next(), bounds.next()) {
         (Some(Ok(first)), Some(Ok(last))) => first..=last,
-        _ => 32_768..=60_999,
+        _ => DEFAULT_EPHEMERAL_PORTS,
     }
 }
 
@@ -152,7 +154,7 @@ pub(crate) fn foreign_listeners(managed: &[ProcessId]) -> Vec<ForeignListener> {
         .iter()
         .map(|process| socket_inodes(process.pid))
         .collect();
-    let Some(managed_inodes) = inodes_per_process.map(|inodes_per_process| inodes_per_process.concat()) else {
+    let Some(managed_inodes) = inodes_per_process.map(|lists| lists.concat()) else {
         return Vec::new();
     };
     local_listeners()
@@ -177,20 +179,21 @@ fn socket_owner(wanted_inodes: &[u64]) -> Option<String> {
     let mut pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
     let pid = pids.find(|pid| {
         let process_inodes = socket_inodes(*pid).unwrap_or_default();
-        process_inodes.iter().any(|inode| wanted_inodes.contains(inode))
+        process_inodes
+            .iter()
+            .any(|inode| wanted_inodes.contains(inode))
     })?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let name = format!("{} (process {pid})", name.trim());
     let agent_paths = ProcessId::of(pid).and_then(agent_start_paths);
-    Some(
-        match agent_paths.as_ref().and_then(|(config, _)| config.parent()) {
-            Some(dir) => format!(
-                "{name}, started by the agent whose files are in {}",
-                dir.display()
-            ),
-            None => name,
-        },
-    )
+    let agent_dir = agent_paths.as_ref().and_then(|(config, _)| config.parent());
+    Some(match agent_dir {
+        Some(dir) => format!(
+            "{name}, started by the agent whose files are in {}",
+            dir.display()
+        ),
+        None => name,
+    })
 }
 
 /// Returns all listening TCP sockets in this network namespace, by inode.
@@ -300,7 +303,8 @@ mod tests {
         let sockets_of_listener = |listener: &TcpListener| {
             let address = listener.local_addr().unwrap();
             let process_sockets = listening(process).unwrap();
-            process_sockets.into_iter()
+            process_sockets
+                .into_iter()
                 .filter(|socket| socket.address == address)
                 .collect::<Vec<_>>()
         };

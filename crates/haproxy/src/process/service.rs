@@ -16,6 +16,8 @@ use super::applied::shares_pid_namespace;
 use super::start::haproxy_environment;
 use crate::instances::config_arguments;
 
+const MAX_STDERR_BYTES: u64 = 4096;
+
 /// The mechanism that starts and reloads HAProxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ProcessMode {
@@ -209,7 +211,7 @@ pub(crate) async fn call(command_line: &[String], timeout: Duration) -> Result<(
     }
     let mut bytes = Vec::new();
     let _ = stderr_file.rewind();
-    let _ = stderr_file.take(4096).read_to_end(&mut bytes);
+    let _ = stderr_file.take(MAX_STDERR_BYTES).read_to_end(&mut bytes);
     let stderr = String::from_utf8_lossy(&bytes);
     Err(ServiceError::Failed {
         command,

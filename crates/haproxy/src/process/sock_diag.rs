@@ -13,41 +13,47 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use tokio::net::TcpStream;
 
-/// `SOCK_DIAG_BY_FAMILY`: the message type of requests and responses.
-const BY_FAMILY: u16 = 20;
+/// The message type of requests and responses.
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLMSG_ERROR: u16 = 2;
+const NLMSG_DONE: u16 = 3;
 /// `NLM_F_REQUEST`: requests a single socket.
 const REQUEST_ONE: u16 = 1;
 /// `NLM_F_REQUEST | NLM_F_DUMP`: requests all matching sockets.
 const REQUEST_DUMP: u16 = 0x301;
-/// `NLM_F_MULTI`: marks each message of a multipart response.
-const MULTIPART: u16 = 2;
-/// `NLMSG_ERROR`.
-const ERROR: u16 = 2;
-/// `NLMSG_DONE`.
-const DONE: u16 = 3;
-/// `1 << TCP_LISTEN`.
-const LISTEN: u32 = 1 << 10;
+/// The flag on each message of a multipart response.
+const NLM_F_MULTI: u16 = 2;
 /// The length of a `struct nlmsghdr`.
 const HEADER_LEN: usize = 16;
+const DIAG_REQUEST_LEN: usize = 56;
 
+const IPPROTO_TCP: u8 = 6;
 const TCP_ESTABLISHED: u8 = 1;
-/// `1 << TCP_ESTABLISHED`.
-const ESTABLISHED: u32 = 1 << 1;
-/// `ESTABLISHED` and the closing states that still have a socket: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT and LAST_ACK.
-const CONNECTED: u32 = ESTABLISHED | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9;
+const TCP_LISTEN: u8 = 10;
+const LISTEN_MASK: u32 = 1 << TCP_LISTEN;
+const ESTABLISHED_MASK: u32 = 1 << TCP_ESTABLISHED;
+/// Established, and the closing states that still have a socket: FIN_WAIT1, FIN_WAIT2, CLOSE_WAIT and LAST_ACK.
+const CONNECTED_MASK: u32 = ESTABLISHED_MASK | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9;
+const ANY_PORT: u16 = 0;
+const NO_EXTENSIONS: u8 = 0;
 /// `1 << (INET_DIAG_INFO - 1)`: requests a `struct tcp_info` in each response.
 const WITH_INFO: u8 = 1 << 1;
-/// `INET_DIAG_INFO`: the attribute that contains the `struct tcp_info`.
-const INFO: u16 = 2;
-/// The length of a `struct inet_diag_msg`.
-const DIAG_MSG_LEN: usize = 72;
+/// The type of the attribute that contains the `struct tcp_info`.
+const INET_DIAG_INFO: u16 = 2;
 
-/// The filter of a request.
+// The length and the field offsets of a `struct inet_diag_msg`, which describes one socket in a response.
+const DIAG_MSG_LEN: usize = 72;
+const STATE_OFFSET: usize = 1;
+const UID_OFFSET: usize = 64;
+const INODE_OFFSET: usize = 68;
+
 #[derive(Debug, Clone, Copy)]
 struct Query {
+    /// A mask with bit `1 << state` set for each TCP state to report.
     states: u32,
-    /// The local port, or 0 for any.
+    /// The local port, or [`ANY_PORT`].
     port: u16,
+    /// A mask of the optional attributes to include in each response, such as [`WITH_INFO`].
     extensions: u8,
 }
 
@@ -67,17 +73,16 @@ pub(super) fn connected_socket(
 ) -> io::Result<Option<HeldSocket>> {
     let mut result = None;
     send_request(&encode_single_request(local, remote), &mut |body| {
-        let address_at = |at| Some(canonical(read_address(body, at)?));
+        let address_at = |offsets| Some(canonical(read_address(body, offsets)?));
         // If the connection is gone, the kernel returns a listener on that port instead. It also reports an orphaned
         // socket as owned by root.
         let is_match = address_at(LOCAL_OFFSETS)? == canonical(local)
             && address_at(REMOTE_OFFSETS)? == canonical(remote);
-        // In a `struct inet_diag_msg`, the state is at offset 1 and the UID at offset 64.
         let socket = HeldSocket {
             inode: read_inode(body)?,
-            user: u32_at(body, 64)?,
+            user: u32_at(body, UID_OFFSET)?,
         };
-        let is_held = *body.get(1)? == TCP_ESTABLISHED && socket.inode != 0;
+        let is_held = *body.get(STATE_OFFSET)? == TCP_ESTABLISHED && socket.inode != 0;
         result = (is_match && is_held).then_some(socket);
         Some(())
     })?;
@@ -87,9 +92,9 @@ pub(super) fn connected_socket(
 /// Returns the inode and address of each listening socket. Fails if the kernel lacks sock_diag or denies access.
 pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
     let query = Query {
-        states: LISTEN,
-        port: 0,
-        extensions: 0,
+        states: LISTEN_MASK,
+        port: ANY_PORT,
+        extensions: NO_EXTENSIONS,
     };
     let mut sockets = Vec::new();
     dump(query, |body| {
@@ -102,9 +107,9 @@ pub(super) fn listening() -> io::Result<Vec<(u64, SocketAddr)>> {
 /// Returns the inode and local port of each established connection.
 pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
     let query = Query {
-        states: ESTABLISHED,
-        port: 0,
-        extensions: 0,
+        states: ESTABLISHED_MASK,
+        port: ANY_PORT,
+        extensions: NO_EXTENSIONS,
     };
     let mut connections = Vec::new();
     dump(query, |body| {
@@ -117,7 +122,7 @@ pub(super) fn established() -> io::Result<Vec<(u64, u16)>> {
 /// Returns the longest RTT estimate (smoothed RTT plus variance) of the connections on the local `port`, if any.
 pub(super) fn max_rtt(port: u16) -> io::Result<Option<Duration>> {
     let query = Query {
-        states: CONNECTED,
+        states: CONNECTED_MASK,
         port,
         extensions: WITH_INFO,
     };
@@ -165,7 +170,7 @@ fn encode_single_request(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
     let query = Query {
         states: 0,
         port: local.port(),
-        extensions: 0,
+        extensions: NO_EXTENSIONS,
     };
     let mut message = encode_request(family, query);
     let mut put =
@@ -191,16 +196,17 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Encodes a `struct nlmsghdr` and a `struct inet_diag_req_v2`.
 fn encode_request(family: AddressFamily, query: Query) -> Vec<u8> {
-    let mut message = vec![0_u8; HEADER_LEN + 56];
+    let mut message = vec![0_u8; HEADER_LEN + DIAG_REQUEST_LEN];
     let length = u32::try_from(message.len()).unwrap_or_default();
     let mut put =
         |offset: usize, bytes: &[u8]| message[offset..offset + bytes.len()].copy_from_slice(bytes);
+    // The header has the length, the message type and the flags.
     put(0, &length.to_ne_bytes());
-    put(4, &BY_FAMILY.to_ne_bytes());
+    put(4, &SOCK_DIAG_BY_FAMILY.to_ne_bytes());
     put(6, &REQUEST_DUMP.to_ne_bytes());
+    // The request has the address family, the protocol, the extensions, the states and the local port.
     put(HEADER_LEN, &family.as_raw().to_le_bytes()[..1]);
-    // The protocol (6 is `IPPROTO_TCP`) and the extensions, then the states and the local port.
-    put(HEADER_LEN + 1, &[6, query.extensions]);
+    put(HEADER_LEN + 1, &[IPPROTO_TCP, query.extensions]);
     put(HEADER_LEN + 4, &query.states.to_ne_bytes());
     put(HEADER_LEN + 8, &query.port.to_be_bytes());
     message
@@ -219,17 +225,19 @@ fn read_messages(
             .get(..length)
             .filter(|message| message.len() >= HEADER_LEN);
         let message = message.ok_or_else(malformed)?;
-        match u16::from_ne_bytes([message[4], message[5]]) {
-            DONE => return Ok(true),
-            ERROR => {
+        let message_type = u16::from_ne_bytes([message[4], message[5]]);
+        let flags = u16::from_ne_bytes([message[6], message[7]]);
+        match message_type {
+            NLMSG_DONE => return Ok(true),
+            NLMSG_ERROR => {
                 let code = u32_at(message, HEADER_LEN).unwrap_or_default();
                 let code = i32::from_ne_bytes(code.to_ne_bytes());
                 return Err(io::Error::from_raw_os_error(code.saturating_neg()));
             }
-            BY_FAMILY => on_socket(&message[HEADER_LEN..]).ok_or_else(malformed)?,
+            SOCK_DIAG_BY_FAMILY => on_socket(&message[HEADER_LEN..]).ok_or_else(malformed)?,
             _ => {}
         }
-        if u16::from_ne_bytes([message[6], message[7]]) & MULTIPART == 0 {
+        if flags & NLM_F_MULTI == 0 {
             return Ok(true);
         }
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -237,34 +245,41 @@ fn read_messages(
     Ok(false)
 }
 
-/// The offsets of the local and remote port and address in a `struct inet_diag_msg`.
-const LOCAL_OFFSETS: [usize; 2] = [4, 8];
-const REMOTE_OFFSETS: [usize; 2] = [6, 24];
+/// The byte offsets of one endpoint's port and IP address in a `struct inet_diag_msg`.
+#[derive(Clone, Copy)]
+struct EndpointOffsets {
+    port: usize,
+    ip: usize,
+}
+
+const LOCAL_OFFSETS: EndpointOffsets = EndpointOffsets { port: 4, ip: 8 };
+const REMOTE_OFFSETS: EndpointOffsets = EndpointOffsets { port: 6, ip: 24 };
 
 /// Reads an address from a `struct inet_diag_msg`, whose family is at offset 0.
-fn read_address(body: &[u8], [port, address]: [usize; 2]) -> Option<SocketAddr> {
+fn read_address(body: &[u8], offsets: EndpointOffsets) -> Option<SocketAddr> {
+    let EndpointOffsets { port, ip } = offsets;
     let port = u16::from_be_bytes([*body.get(port)?, *body.get(port + 1)?]);
     let family = u16::from(*body.first()?);
     let address: IpAddr = if family == AddressFamily::INET.as_raw() {
-        Ipv4Addr::from(<[u8; 4]>::try_from(body.get(address..address + 4)?).ok()?).into()
+        Ipv4Addr::from(<[u8; 4]>::try_from(body.get(ip..ip + 4)?).ok()?).into()
     } else {
-        Ipv6Addr::from(<[u8; 16]>::try_from(body.get(address..address + 16)?).ok()?).into()
+        Ipv6Addr::from(<[u8; 16]>::try_from(body.get(ip..ip + 16)?).ok()?).into()
     };
     Some(SocketAddr::new(address, port))
 }
 
-/// Reads the inode from a `struct inet_diag_msg`.
 fn read_inode(body: &[u8]) -> Option<u64> {
-    u32_at(body, 68).map(u64::from)
+    u32_at(body, INODE_OFFSET).map(u64::from)
 }
 
 /// Returns `tcpi_rtt` (offset 68) plus `tcpi_rttvar` (offset 72) from the `struct tcp_info` attribute. Both are in µs.
 fn read_rtt(body: &[u8]) -> Option<Duration> {
     let mut attributes = body.get(DIAG_MSG_LEN..)?;
+    // Each attribute has a 16-bit length, a 16-bit type and a value that is padded to 4 bytes.
     loop {
         let length = usize::from(u16_at(attributes, 0)?);
         let value = attributes.get(4..length)?;
-        if u16_at(attributes, 2)? == INFO {
+        if u16_at(attributes, 2)? == INET_DIAG_INFO {
             let micros = u64::from(u32_at(value, 68)?) + u64::from(u32_at(value, 72)?);
             return Some(Duration::from_micros(micros));
         }
@@ -316,12 +331,20 @@ mod tests {
             let address = listener.local_addr().unwrap();
             let listeners = listening().unwrap();
             assert_eq!(
-                listeners.iter().filter(|(_, at)| *at == address).count(),
+                listeners
+                    .iter()
+                    .filter(|(_, listed)| *listed == address)
+                    .count(),
                 1,
                 "{bind_address}"
             );
             drop(listener);
-            assert!(listening().unwrap().iter().all(|(_, at)| *at != address));
+            assert!(
+                listening()
+                    .unwrap()
+                    .iter()
+                    .all(|(_, listed)| *listed != address)
+            );
         }
     }
 
@@ -353,14 +376,14 @@ mod tests {
         #[test]
         fn arbitrary_response_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), length in 0_u32..200) {
             let mut framed = length.to_ne_bytes().to_vec();
-            framed.extend(BY_FAMILY.to_ne_bytes());
+            framed.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
             framed.extend(&bytes);
-            let mut each = |body: &[u8]| {
+            let mut on_socket = |body: &[u8]| {
                 let _ = (read_inode(body), read_rtt(body));
                 read_address(body, LOCAL_OFFSETS).and(read_address(body, REMOTE_OFFSETS)).map(|_| ())
             };
-            let _ = read_messages(&bytes, &mut each);
-            let _ = read_messages(&framed, &mut each);
+            let _ = read_messages(&bytes, &mut on_socket);
+            let _ = read_messages(&framed, &mut on_socket);
         }
     }
 

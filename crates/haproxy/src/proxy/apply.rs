@@ -234,6 +234,7 @@ impl Proxy {
         rendered: &RenderedConfig,
     ) -> Result<UnsyncedFiles, ApplyError> {
         let files = self.inspector.files();
+        // Attached files that have not changed are hard-linked from the previous configuration's directory.
         let previous_files = match rendered.spec_files().is_empty() {
             true => None,
             false => {
@@ -254,7 +255,9 @@ impl Proxy {
                 .as_ref()
                 .map(|current| current.generation),
         );
-        self.inspector.files().remove_stale_generations(&generations_in_use);
+        self.inspector
+            .files()
+            .remove_stale_generations(&generations_in_use);
     }
 
     /// Cleans up after an interrupted apply: restores the configuration file that is in effect, and soft-stops stray

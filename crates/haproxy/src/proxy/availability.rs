@@ -70,7 +70,9 @@ impl Inspector {
         let conflicts = new_listeners.iter().filter_map(|listener| {
             let mut foreign_sockets = foreign_sockets.iter();
             let foreign = foreign_sockets.find(|foreign| {
-                let mut same_bind_listeners = new_listeners.iter().filter(|other| is_same_bind(other, listener));
+                let mut same_bind_listeners = new_listeners
+                    .iter()
+                    .filter(|other| is_same_bind(other, listener));
                 same_bind_listeners.any(|other| other.overlaps(foreign.address))
             })?;
             let message = format!("port {} is taken by {}", listener.port, foreign.owner());
@@ -111,7 +113,7 @@ impl Inspector {
         };
         let unavailable = self.unavailable_binds(&text).messages();
         // Each message is `BIND: REASON`. Compare only the bind, because the reason contains a PID that may change.
-        let bind_of = |message: &str| message.split_once(": ").map(|(bind_of, _)| bind_of.to_owned());
+        let bind_of = |message: &str| message.split_once(": ").map(|(bind, _)| bind.to_owned());
         let mut omitted = current.omitted.iter();
         omitted.all(|recorded| {
             unavailable

@@ -122,20 +122,21 @@ impl Blocker {
         runtime_result
     }
 
-    /// Updates the active process's blocklist map to `desired`. Does nothing if HAProxy is not running.
+    /// Updates the active process's blocklist map to the text `desired`. Does nothing if HAProxy is not running.
     async fn update_runtime_map(&self, desired: &str) -> Result<(), BlockError> {
         let Some(current) = self.0.live_process() else {
             return Ok(());
         };
         let socket = RuntimeSocket::new(&current.socket);
-        let root = self.0.files().maps_root();
+        let maps_root = self.0.files().maps_root();
         let mut maps = socket.maps().await?.into_iter();
-        let map = maps.find(|map| map.path.starts_with(&root) && map.path.ends_with(BLOCKLIST_MAP));
+        let map =
+            maps.find(|map| map.path.starts_with(&maps_root) && map.path.ends_with(BLOCKLIST_MAP));
         let Some(map) = map else {
             // Without the map, only an empty blocklist can be enforced.
-            return match desired {
-                "" => Ok(()),
-                _ => Err(BlockError::NoBlockRule),
+            return match desired.is_empty() {
+                true => Ok(()),
+                false => Err(BlockError::NoBlockRule),
             };
         };
         let entries = socket.map(map.id).await?.into_iter();

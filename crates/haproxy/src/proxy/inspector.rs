@@ -240,7 +240,8 @@ impl Inspector {
             .borrow()
             .as_ref()
             .map(|current| current.socket.clone());
-        let socket = current.unwrap_or_else(|| self.shared.files.socket(1));
+        let first_generation = 1;
+        let socket = current.unwrap_or_else(|| self.shared.files.socket(first_generation));
         match self.prelude(rendered, &socket) {
             Ok(prelude) => rendered.preview(&prelude),
             Err(_) => rendered.body().to_owned(),
@@ -373,7 +374,7 @@ impl Inspector {
     /// Returns the warnings of the last validation if `rendered` is known to be valid, or `None` if it has to be
     /// validated.
     ///
-    /// In addition to the conditions of [`is_known_valid`], every server must have an IP address, because only a
+    /// In addition to the conditions of `is_known_valid`, every server must have an IP address, because only a
     /// validation shows whether a host name resolves.
     pub fn cached_warnings(&self, rendered: &RenderedConfig) -> Option<Vec<Diagnostic>> {
         let current = self.live_process()?;

@@ -288,7 +288,8 @@ impl Proxy {
             return report;
         }
         report.pid = Some(current.process.pid);
-        let serving_check = verify::check_serving(current.process, &current.socket, &current.sockets);
+        let serving_check =
+            verify::check_serving(current.process, &current.socket, &current.sockets);
         match serving_check.await {
             Ok(info) => {
                 report.health = DataPlaneHealth::Up;
@@ -376,7 +377,7 @@ async fn lock_directories(settings: &Settings) -> Result<files::Files, FileError
     loop {
         let (dir, runtime_dir) = (&settings.config_dir, &settings.runtime_dir);
         let result = match keep_symlinks {
-            true => files::Files::acquire(dir, runtime_dir, true),
+            true => files::Files::acquire(dir, runtime_dir, keep_symlinks),
             false => files::Files::open(dir, runtime_dir),
         };
         match result {

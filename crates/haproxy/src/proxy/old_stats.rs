@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hafleet_statistics::{Statistics, TrafficTotals};
+use hafleet_statistics::{RowKind, Statistics, TrafficTotals};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::RawStats;
@@ -121,10 +121,10 @@ impl OldStats {
         }
         // During a reload, the active process may already be soft-stopped and reject new connections to its runtime
         // socket. Its own sample is therefore used only if no session has provided one.
-        if let Some((process, active_sample)) =
+        if let Some((process, query_result)) =
             active_sample.filter(|(process, _)| !samples.contains_key(process))
         {
-            match active_sample {
+            match query_result {
                 Ok(counters) => samples.insert(process, counters),
                 Err(error) => return Some(Err(error)),
             };
@@ -182,9 +182,10 @@ async fn query_traffic(session: &mut Session) -> Option<TrafficTotals> {
 
 /// Queries `show stat` and `show info`. Returns `None` if the process has exited.
 async fn query_raw_stats(session: &mut Session) -> Option<RawStats> {
+    let row_mask = RowKind::Frontend.mask() | RowKind::Backend.mask() | RowKind::Server.mask();
     Some(RawStats {
         stat: session
-            .query(&Command::with_type_mask("show stat -1", 7))
+            .query(&Command::with_type_mask("show stat -1", row_mask))
             .await
             .ok()?,
         info: session

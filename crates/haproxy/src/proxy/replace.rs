@@ -162,8 +162,9 @@ impl Proxy {
         };
         // The new process could not inherit every socket, and `noreuseport` prevents it from binding its own. Retry
         // with a strategy that stops the old process first.
-        if let (Err(ApplyError::Start(StartError::Rejected(diagnostics))), Some(old), true) =
-            (&result, &old, may_fall_back)
+        if may_fall_back
+            && let Err(ApplyError::Start(StartError::Rejected(diagnostics))) = &result
+            && let Some(old) = &old
         {
             let reason = format!("the new process did not accept the sockets: {diagnostics}");
             result = match self.prepare_handover(old, &next.text, Some(reason)).await {
@@ -206,12 +207,13 @@ impl Proxy {
         };
         self.stopwatch.start("have the old process close its ports");
         let settle = self.inspector.settings().settle;
+        let max_window = settle + ARM_TTL + CLOSE_TIMEOUT;
         let close_result = handover::close_sockets(
             old.process,
             prepared.window.as_mut(),
             settle,
             CLOSE_TIMEOUT,
-            settle + ARM_TTL + CLOSE_TIMEOUT,
+            max_window,
         )
         .await;
         let window_result = prepared.close_window().await;
@@ -304,7 +306,9 @@ impl Proxy {
         rendered: &RenderedConfig,
     ) -> Result<Vec<(Listener, String)>, StartError> {
         let bound_listeners = self.current.borrow().clone();
-        let bound_listeners = bound_listeners.map(|current| current.listeners).unwrap_or_default();
+        let bound_listeners = bound_listeners
+            .map(|current| current.listeners)
+            .unwrap_or_default();
         let conflicts = self
             .inspector
             .conflicting_listeners(rendered.listeners(), &bound_listeners);
@@ -409,7 +413,7 @@ fn omitted_binds(text: &str, conflicts: &[(Listener, String)]) -> UnavailableBin
     unavailable
 }
 
-/// Describes a completed handover, including any errors during it.
+/// Describes a handover and its errors. `close_result` is `Ok(true)` if `old` closed its listeners in time.
 pub(super) fn describe_handover(
     prepared: &PreparedHandover,
     old: ProcessId,

@@ -163,8 +163,13 @@ impl Proxy {
             _ => None,
         });
         let replaced_certificates: Vec<_> = replaced_certificates.collect();
-        let runtime_state =
-            runtime_state::query(expected, rendered, self.inspector.files(), &replaced_certificates).await?;
+        let runtime_state = runtime_state::query(
+            expected,
+            rendered,
+            self.inspector.files(),
+            &replaced_certificates,
+        )
+        .await?;
         let new_plan = plan::plan(Some(&runtime_state), rendered);
         let mut outstanding = new_plan.steps.iter().filter(|step| match step {
             Step::RemoveServer(target) => !self.pending_removals.contains(target),
@@ -191,31 +196,41 @@ fn updated_config(current: &ActiveProcess, rendered: &RenderedConfig) -> Arc<App
 /// individually, and in servers whose health check and *form* HAProxy has already accepted in the same or an equivalent
 /// backend. The form of a server consists of the options that cannot change at runtime.
 pub(super) fn is_known_valid(current: &ActiveProcess, rendered: &RenderedConfig) -> bool {
-    current.applied.as_ref().is_some_and(|applied| {
-        plan::static_difference(applied, rendered).is_none()
-            && plan::backend_changes_are_valid(applied, rendered)
-            && rendered.backends().iter().all(|backend| {
-                let is_new = !applied.servers.has_backend(&backend.name);
-                is_new || applied.checks.get(&backend.name) == backend.check_digest.as_ref()
+    let Some(applied) = &current.applied else {
+        return false;
+    };
+    let health_checks_are_accepted = || {
+        rendered.backends().iter().all(|backend| {
+            let is_new = !applied.servers.has_backend(&backend.name);
+            is_new || applied.checks.get(&backend.name) == backend.check_digest.as_ref()
+        })
+    };
+    let attached_files_are_valid = || {
+        rendered.spec_files().iter().all(|file| {
+            // `given` has the digests of the attached files. Files without a `usage` can change only by a reload.
+            let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
+            file.usage().is_none() || file.is_known_valid() || is_unchanged
+        })
+    };
+    let server_forms_are_accepted = || {
+        rendered.backends().iter().all(|backend| {
+            let mut forms = backend.options();
+            forms.all(|form| {
+                let mut others = rendered.backends().iter();
+                applied.servers.has_form(&backend.name, form)
+                    || others.any(|other| {
+                        applied.servers.has_form(&other.name, form)
+                            && other.accepts_same_servers(backend)
+                    })
             })
-            && applied.has_accepted_options_of(rendered)
-            && rendered.spec_files().iter().all(|file| {
-                // `given` has the digests of the attached files. Files without a `usage` can change only by a reload.
-                let is_unchanged = applied.given.get(file.name()) == Some(&file.digest());
-                file.usage().is_none() || file.is_known_valid() || is_unchanged
-            })
-            && rendered.backends().iter().all(|backend| {
-                let mut forms = backend.options();
-                forms.all(|form| {
-                    let mut others = rendered.backends().iter();
-                    applied.servers.has_form(&backend.name, form)
-                        || others.any(|other| {
-                            applied.servers.has_form(&other.name, form)
-                                && other.accepts_same_servers(backend)
-                        })
-                })
-            })
-    })
+        })
+    };
+    plan::static_difference(applied, rendered).is_none()
+        && plan::backend_changes_are_valid(applied, rendered)
+        && health_checks_are_accepted()
+        && applied.has_accepted_options_of(rendered)
+        && attached_files_are_valid()
+        && server_forms_are_accepted()
 }
 
 /// Runs one step. The process has loaded its maps and attached files from below `maps_root`.

@@ -28,6 +28,7 @@ use crate::runtime::RuntimeSocket;
 
 /// The timeout for each query while polling a master or worker.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum size of a master's reply in bytes. The reply has one line per process.
 const MAX_REPLY: u64 = 64 * 1024;
@@ -100,10 +101,11 @@ impl Proxy {
         if old.process != process {
             self.retire(old.process, old.generation);
         }
+        let listeners_closed = Ok(true);
         Ok(Some(describe_handover(
             &prepared,
             old.process,
-            Ok(true),
+            listeners_closed,
             window_open_result.and(window_close_result),
         )))
     }
@@ -175,7 +177,7 @@ impl Proxy {
                     master: master_report,
                 });
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -213,7 +215,7 @@ impl Proxy {
             if responder.is_some_and(|process| process != old.process) {
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.refresh_service_process().await;
     }

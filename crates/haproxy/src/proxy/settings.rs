@@ -82,12 +82,9 @@ impl Settings {
     /// Returns the first problem found.
     pub fn validate(&self) -> Result<(), OpenError> {
         files::check_runtime_dir(&self.runtime_dir)?;
-        if let Some(fault) = self.process.validation_error() {
+        if let Some(reason) = self.process.validation_error() {
             let mode = self.process.as_str();
-            return Err(OpenError::Process {
-                mode,
-                reason: fault,
-            });
+            return Err(OpenError::Process { mode, reason });
         }
         if self.process.is_service() && self.config_file.is_none() {
             return Err(OpenError::Process {
