@@ -100,8 +100,9 @@ impl ExternalFiles {
 
 /// Collects the files that a configuration refers to.
 struct FileCollector {
-    /// The `crt-base` and `ca-base` directories, against which relative paths are resolved.
-    bases: [Option<PathBuf>; 2],
+    /// The directory against which relative certificate paths are resolved. `ca_base` does the same for CA files.
+    crt_base: Option<PathBuf>,
+    ca_base: Option<PathBuf>,
     fingerprints: BTreeMap<PathBuf, FileFingerprint>,
 }
 
@@ -114,17 +115,17 @@ impl FileCollector {
             })
         };
         Self {
-            bases: [base("crt-base"), base("ca-base")],
+            crt_base: base("crt-base"),
+            ca_base: base("ca-base"),
             fingerprints: BTreeMap::new(),
         }
     }
 
     /// Adds the file `name`, if it exists. For a certificate or CA directory or a `crt-list`, also adds its entries.
     fn add(&mut self, kind: FileKind, name: &str) {
-        let [certificates, authorities] = &self.bases;
         let base = match kind {
-            FileKind::Certificate | FileKind::CertificateList => certificates.as_ref(),
-            FileKind::Authority => authorities.as_ref(),
+            FileKind::Certificate | FileKind::CertificateList => self.crt_base.as_ref(),
+            FileKind::Authority => self.ca_base.as_ref(),
             _ => None,
         };
         // `join` leaves an absolute path unchanged.
@@ -181,7 +182,9 @@ mod tests {
     #[test]
     fn detects_changes_to_all_referenced_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (managed_dir, path_of) = (dir.path().join("own"), |name: &str| dir.path().join(name));
+        let (managed_dir, path_of) = (dir.path().join("managed"), |name: &str| {
+            dir.path().join(name)
+        });
         fs::create_dir(&managed_dir).unwrap();
         fs::create_dir(path_of("certs")).unwrap();
         let names = [
@@ -193,19 +196,22 @@ mod tests {
             "pid",
             "certs/c.pem",
         ];
-        for name in names.into_iter().chain(["own/held", "unnamed"]) {
+        for name in names.into_iter().chain(["managed/fleet.pem", "unused"]) {
             write(&path_of(name), "1", 60);
         }
         write(&path_of("list"), "b.pem [alpn h2] example.com\n", 60);
         let dir = dir.path().display();
         let text = format!(
             "global\n crt-base {dir}\n ca-base {dir}\n pidfile {dir}/pid\nlisten l\n bind :1 ssl crt a.pem crt {dir}/certs \
-             crt-list list ca-file ca.pem\n bind :2 ssl crt {dir}/own/held\n errorfile 503 \"{dir}/e.http\"\n \
-             # errorfile 500 {dir}/unnamed\n use_backend %[path,map({dir}/x.map,none)]\n"
+             crt-list list ca-file ca.pem\n bind :2 ssl crt {dir}/managed/fleet.pem\n errorfile 503 \"{dir}/e.http\"\n \
+             # errorfile 500 {dir}/unused\n use_backend %[path,map({dir}/x.map,none)]\n"
         );
         let scan = || ExternalFiles::scan(&RenderedConfig::from_text(&text, ""), &managed_dir);
-        let ignored = ["pid", "own/held", "unnamed"];
-        for name in names.into_iter().chain(["list", "own/held", "unnamed"]) {
+        let ignored = ["pid", "managed/fleet.pem", "unused"];
+        for name in names
+            .into_iter()
+            .chain(["list", "managed/fleet.pem", "unused"])
+        {
             let loaded = scan();
             assert!(loaded.changed().is_empty());
             write(&path_of(name), "2", 0);

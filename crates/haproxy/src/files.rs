@@ -88,7 +88,8 @@ pub fn is_in_use(dir: &Path) -> bool {
 impl Files {
     /// Creates and locks the directories, resolving symbolic links in their paths.
     pub(crate) fn open(dir: &Path, runtime_dir: &Path) -> Result<Self, FileError> {
-        Self::acquire(dir, runtime_dir, false)
+        let keep_symlinks = false;
+        Self::acquire(dir, runtime_dir, keep_symlinks)
     }
 
     /// Creates and locks the directories. With `keep_symlinks`, the paths are not canonicalized, because a
@@ -396,18 +397,18 @@ mod tests {
     fn service_config_keeps_its_permissions() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let config = dir.path().join("theirs.cfg");
-        fs::write(&config, "theirs\n").unwrap();
+        let config = dir.path().join("service.cfg");
+        fs::write(&config, "original\n").unwrap();
         fs::set_permissions(&config, fs::Permissions::from_mode(0o644)).unwrap();
-        let files = Files::open(&dir.path().join("own"), dir.path()).unwrap();
+        let files = Files::open(&dir.path().join("agent"), dir.path()).unwrap();
         let files = files.with_config(Some(&config));
         let mode = || fs::metadata(&config).unwrap().permissions().mode() & 0o777;
-        files.replace_config("ours\n").unwrap();
+        files.replace_config("replacement\n").unwrap();
         assert_eq!(mode(), 0o644);
         files.restore_config().unwrap();
         assert_eq!(
             (mode(), &*fs::read_to_string(&config).unwrap()),
-            (0o644, "theirs\n")
+            (0o644, "original\n")
         );
     }
 

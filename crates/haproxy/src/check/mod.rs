@@ -20,7 +20,7 @@ use crate::aux_files;
 use crate::binary::Binary;
 use crate::render::{Prelude, RenderedConfig, SPEC_FILES_DIR};
 use crate::sandbox::Sandbox;
-use crate::state_file::EMPTY;
+use crate::state_file::EMPTY as EMPTY_STATE_FILE;
 
 use hostnames::HostnameResolver;
 
@@ -31,6 +31,10 @@ pub(crate) use redact::redact_diagnostics;
 
 /// The maximum number of `haproxy -c` runs in which unresolved hostnames are replaced by addresses.
 const MAX_ROUNDS: usize = 3;
+
+// Arguments of `CheckInvocation::run`: how HAProxy treats server hostnames that it cannot resolve.
+const IGNORE_UNRESOLVED: bool = false;
+const REPORT_UNRESOLVED: bool = true;
 
 /// A failure to run the check. It is transient and says nothing about the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -159,7 +163,7 @@ impl Checker<'_> {
         // Write the candidate configuration and its auxiliary files to temporary paths.
         let aux_dir = temp_builder().tempdir_in(self.dir).map_err(write_error)?;
         let state_file = aux_dir.path().join("server-state");
-        aux_files::write_transient(&state_file, EMPTY).map_err(write_error)?;
+        aux_files::write_transient(&state_file, EMPTY_STATE_FILE).map_err(write_error)?;
         aux_files::write_aux_files(aux_dir.path(), rendered).map_err(write_error)?;
         let prelude = Prelude::new(self.socket, aux_dir.path(), &state_file).map_err(|error| {
             CheckError::Invalid(Diagnostics::from(Diagnostic::new("", error.to_string())))
@@ -184,7 +188,7 @@ impl Checker<'_> {
         let mut retries = 1..MAX_ROUNDS;
         let output = loop {
             aux_files::write_transient(candidate.path(), &text).map_err(write_error)?;
-            let output = invocation.run(false).await?;
+            let output = invocation.run(IGNORE_UNRESOLVED).await?;
             let file = candidate.path().display().to_string();
             let is_changed = resolver
                 .substitute_addresses(&mut text, &output.stderr, &file)
@@ -197,7 +201,7 @@ impl Checker<'_> {
         let failure = output.failure();
         let stderr = match failure.is_none() && !all_resolved {
             // `-dr` made HAProxy ignore unresolved servers. Rerun without it to learn whether they are tolerated.
-            true => invocation.run(true).await?.stderr,
+            true => invocation.run(REPORT_UNRESOLVED).await?.stderr,
             false => output.stderr,
         };
         // Refer to the spec's files by their names in the spec, not by their temporary paths.

@@ -30,6 +30,8 @@ const DEFAULT_CLIENT_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1))
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to wait for the log entry after the response. Responses that HAProxy sends before any rule have no entry.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
+const MAX_TCP_BYTES: u64 = 1 << 16;
+const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// HAProxy's log entry for one connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -122,20 +124,20 @@ impl Clients {
     }
 
     /// Sends the request of `test` over `self.sockets[socket_index]`, as if from `source_port` to `destination`.
-    /// Returns the response and the log entry, either of which may be missing. Fails if HAProxy does not respond in
-    /// time.
+    /// Returns the response and the log entry, either of which may be missing. Fails if the request times out.
     pub(super) async fn send(
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket_index, destination): (usize, Option<IpAddr>),
+        socket_index: usize,
+        destination: Option<IpAddr>,
         source_port: u16,
     ) -> Result<(Option<ResponseHead>, Option<LogEntry>), String> {
         let (sender, receiver) = oneshot::channel();
         self.waiting.lock().insert(source_port, sender);
         let response = timeout(
             RESPONSE_TIMEOUT,
-            self.exchange(test, target, (socket_index, destination), source_port),
+            self.exchange(test, target, socket_index, destination, source_port),
         )
         .await;
         let Ok(response) = response else {
@@ -153,7 +155,8 @@ impl Clients {
         &self,
         test: &RouteTest,
         target: &RequestTarget,
-        (socket_index, destination): (usize, Option<IpAddr>),
+        socket_index: usize,
+        destination: Option<IpAddr>,
         source_port: u16,
     ) -> Result<Option<ResponseHead>, Box<dyn std::error::Error + Send + Sync>> {
         let path = self
@@ -173,7 +176,10 @@ impl Clients {
             ClientProtocol::Tcp => {
                 stream.shutdown().await?;
                 let mut received = Vec::new();
-                stream.take(1 << 16).read_to_end(&mut received).await?;
+                stream
+                    .take(MAX_TCP_BYTES)
+                    .read_to_end(&mut received)
+                    .await?;
                 Ok(None)
             }
         }
@@ -231,7 +237,9 @@ async fn send_http_request(
     let response = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
         // HAProxy logs the request only after it has sent the whole response.
-        let _ = http_body_util::Limited::new(body, 1 << 20).collect().await;
+        let _ = http_body_util::Limited::new(body, MAX_BODY_BYTES)
+            .collect()
+            .await;
         drop(sender);
         Ok((head.status.as_u16(), head.headers))
     };

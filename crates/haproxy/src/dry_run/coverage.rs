@@ -80,34 +80,21 @@ pub fn uncovered_rules(
         // A `.routes` path denotes one map lookup that implements many routes. `mapped_routes` lists them singly.
         (!rule.path.ends_with(".routes")).then_some(rule)
     });
-    let routes = input
-        .frontends
-        .iter()
-        .enumerate()
-        .flat_map(|(frontend_index, frontend)| {
-            let mapped_routes = frontend.routes.iter().enumerate();
-            let mapped_routes =
-                mapped_routes.filter(|(_, route)| route.matches_only_host_and_path());
-            mapped_routes.map(move |(index, _)| {
-                Diagnostic::new(format!("frontends[{frontend_index}].routes[{index}]"), "")
-            })
-        });
-    let percentage_routes =
-        input
-            .frontends
-            .iter()
-            .enumerate()
-            .flat_map(|(frontend_index, frontend)| {
-                let percentage_routes = frontend.routes.iter().enumerate();
-                let percentage_routes =
-                    percentage_routes.filter(|(_, route)| route.share.is_some());
-                percentage_routes
-                    .map(move |(index, _)| format!("frontends[{frontend_index}].routes[{index}]"))
-            });
-    let percentage_routes: BTreeSet<_> = percentage_routes.collect();
+    let (mut mapped_routes, mut percentage_routes) = (Vec::new(), BTreeSet::new());
+    for (frontend_index, frontend) in input.frontends.iter().enumerate() {
+        for (route_index, route) in frontend.routes.iter().enumerate() {
+            let path = format!("frontends[{frontend_index}].routes[{route_index}]");
+            if route.matches_only_host_and_path() {
+                mapped_routes.push(Diagnostic::new(path.clone(), ""));
+            }
+            if route.share.is_some() {
+                percentage_routes.insert(path);
+            }
+        }
+    }
     let mut seen = BTreeSet::new();
-    let all = selection_rules.chain(routes);
-    let uncovered = all.filter(|rule| !covered.contains(&(&*rule.path, &*rule.message)));
+    let all_rules = selection_rules.chain(mapped_routes);
+    let uncovered = all_rules.filter(|rule| !covered.contains(&(&*rule.path, &*rule.message)));
     let uncovered = uncovered.filter(|rule| !percentage_routes.contains(&rule.path));
     uncovered
         .filter(|rule| seen.insert((rule.path.clone(), rule.message.clone())))

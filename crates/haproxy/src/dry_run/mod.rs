@@ -35,6 +35,8 @@ pub use hafleet_haproxy_config::dry_run::DryRunDifference;
 pub use trace::{RouteOutcome, RouteTrace};
 
 const MAX_CONCURRENT_REQUESTS: usize = 32;
+/// The termination state that HAProxy logs for a request that it handles locally.
+const LOCAL_RESPONSE_STATE: &str = "LR";
 
 /// The configuration to trace requests through.
 #[derive(Debug, Clone, Copy)]
@@ -189,7 +191,7 @@ impl Checker<'_> {
     }
 }
 
-/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration, using `original_lines`.
+/// Rewrites each `config:LINE` in `stderr` to the line number in the original configuration.
 fn restore_line_numbers(stderr: &str, config: &Path, original_lines: &[usize]) -> String {
     let marker = format!("{}:", config.display());
     let mut parts = stderr.split(&marker);
@@ -211,7 +213,7 @@ impl LogEntry {
     /// `monitor-uri`.
     fn unlogged(frontend: &str) -> Self {
         Self {
-            state: "LR".to_owned(),
+            state: LOCAL_RESPONSE_STATE.to_owned(),
             frontend: frontend.to_owned(),
             backend: frontend.to_owned(),
             has_server: false,
@@ -240,7 +242,7 @@ impl RouteTracer<'_> {
         let destination = test.to.or_else(|| target.host.parse().ok());
         let socket_index = self.run.socket_for(target.port, destination)?;
         let (response, entry) = clients
-            .send(test, &target, (socket_index, destination), source_port)
+            .send(test, &target, socket_index, destination, source_port)
             .await?;
         let bind = self.run.binds.get(socket_index);
         let frontend = bind.map(|bind| bind.frontend.as_str());

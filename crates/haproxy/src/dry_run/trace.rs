@@ -89,7 +89,9 @@ impl RouteTrace {
         for (name, value) in &test.response_headers {
             match self.header(name) {
                 Some(actual) if actual == value => {}
-                Some(actual) => unmet_expectations.push(format!("{name}: {value} (actual: {actual:?})")),
+                Some(actual) => {
+                    unmet_expectations.push(format!("{name}: {value} (actual: {actual:?})"))
+                }
                 None => unmet_expectations.push(format!("{name}: {value}")),
             }
         }

@@ -11,18 +11,29 @@ use std::time::Duration;
 use rustix::net::sockopt::{Timeout, set_socket_recv_buffer_size_force, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 
-/// `NFNL_SUBSYS_QUEUE << 8`, the high byte of each message type.
-const QUEUE: u16 = 3 << 8;
-/// `NFQNL_MSG_CONFIG`.
-const CONFIG: u16 = QUEUE | 2;
-/// `NFQNL_MSG_VERDICT_BATCH`: a verdict for all packets up to a given ID.
-const VERDICT_BATCH: u16 = QUEUE | 3;
-/// `NLM_F_REQUEST`.
-const REQUEST: u16 = 1;
-/// `NLM_F_REQUEST | NLM_F_ACK`.
-const REQUEST_WITH_ACK: u16 = 5;
-/// `NLMSG_ERROR`, which also carries the acknowledgement.
-const ERROR: u16 = 2;
+// These constants have the names and values of the kernel's headers.
+const NFNL_SUBSYS_QUEUE: u16 = 3;
+const NFQNL_MSG_CONFIG: u16 = 2;
+/// A verdict for all packets up to a given ID.
+const NFQNL_MSG_VERDICT_BATCH: u16 = 3;
+const NLM_F_REQUEST: u16 = 1;
+const NLM_F_ACK: u16 = 4;
+/// The message type of both errors and acknowledgements.
+const NLMSG_ERROR: u16 = 2;
+const NFQA_VERDICT_HDR: u16 = 2;
+const NFQA_CFG_CMD: u16 = 1;
+const NFQA_CFG_PARAMS: u16 = 2;
+const NFQA_CFG_QUEUE_MAXLEN: u16 = 3;
+const NFQA_CFG_MASK: u16 = 4;
+const NFQA_CFG_FLAGS: u16 = 5;
+/// Lets packets pass when the queue is full.
+const NFQA_CFG_F_FAIL_OPEN: u32 = 1;
+const NFQNL_CFG_CMD_BIND: u8 = 1;
+const NFQNL_COPY_META: u8 = 1;
+const NF_ACCEPT: u32 = 1;
+
+/// A packet ID above any that a short-lived queue has assigned.
+const MAX_PACKET_ID: u32 = 0x7fff_ffff;
 /// The queue length. Further packets pass without being held.
 const MAX_HELD_PACKETS: u32 = 65_536;
 /// Space for the notifications of a full queue, in bytes. The kernel may grant less.
@@ -78,10 +89,14 @@ impl SynQueue {
     /// Accepts all held packets.
     pub(super) fn release(&self) {
         self.drain();
-        // `struct nfqnl_msg_verdict_hdr`: NF_ACCEPT, and a packet ID above any that this short-lived queue has
-        // assigned.
-        let verdict = [1_u32.to_be_bytes(), 0x7fff_ffff_u32.to_be_bytes()].concat();
-        let message = encode_message(VERDICT_BATCH, REQUEST, self.number, &[(2, &verdict)]);
+        // `struct nfqnl_msg_verdict_hdr`.
+        let verdict = [NF_ACCEPT.to_be_bytes(), MAX_PACKET_ID.to_be_bytes()].concat();
+        let message = encode_message(
+            NFQNL_MSG_VERDICT_BATCH,
+            NLM_F_REQUEST,
+            self.number,
+            &[(NFQA_VERDICT_HDR, &verdict)],
+        );
         if let Err(error) = rustix::net::send(&self.socket, &message, SendFlags::empty()) {
             tracing::warn!(%error, "failed to release held SYNs; clients will retransmit them");
         }
@@ -115,16 +130,19 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
     )?;
     set_socket_timeout(&socket, Timeout::Recv, Some(Duration::from_secs(2)))?;
     let _ = set_socket_recv_buffer_size_force(&socket, RECEIVE_BUFFER_BYTES);
-    // `struct nfqnl_msg_config_cmd`: NFQNL_CFG_CMD_BIND.
-    configure(&socket, number, &[(1, &[1, 0, 0, 0])])?;
-    // `struct nfqnl_msg_config_params`: NFQNL_COPY_META, without payload. Then the maximum queue length, and the mask
-    // and flags for NFQA_CFG_F_FAIL_OPEN, which lets packets pass when the queue is full.
-    let fail_open = 1_u32.to_be_bytes();
+    // `struct nfqnl_msg_config_cmd`: the command, padding, and an unused protocol family.
+    configure(
+        &socket,
+        number,
+        &[(NFQA_CFG_CMD, &[NFQNL_CFG_CMD_BIND, 0, 0, 0])],
+    )?;
+    let fail_open = NFQA_CFG_F_FAIL_OPEN.to_be_bytes();
     let attributes: [(u16, &[u8]); 4] = [
-        (2, &[0, 0, 0, 0, 1]),
-        (3, &MAX_HELD_PACKETS.to_be_bytes()),
-        (4, &fail_open),
-        (5, &fail_open),
+        // `struct nfqnl_msg_config_params`: copy 0 bytes of payload, only metadata.
+        (NFQA_CFG_PARAMS, &[0, 0, 0, 0, NFQNL_COPY_META]),
+        (NFQA_CFG_QUEUE_MAXLEN, &MAX_HELD_PACKETS.to_be_bytes()),
+        (NFQA_CFG_MASK, &fail_open),
+        (NFQA_CFG_FLAGS, &fail_open),
     ];
     configure(&socket, number, &attributes)?;
     Ok(socket)
@@ -132,14 +150,19 @@ fn bind(number: u16) -> io::Result<OwnedFd> {
 
 /// Sends a configuration message and waits for the kernel's acknowledgement.
 fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::Result<()> {
-    let message = encode_message(CONFIG, REQUEST_WITH_ACK, number, attributes);
+    let message = encode_message(
+        NFQNL_MSG_CONFIG,
+        NLM_F_REQUEST | NLM_F_ACK,
+        number,
+        attributes,
+    );
     rustix::net::send(socket, &message, SendFlags::empty())?;
     let mut buffer = [0_u8; 4096];
     loop {
         let (_, length) = rustix::net::recv(socket, &mut buffer[..], RecvFlags::empty())?;
         let response = buffer.get(..length).unwrap_or_default();
         // Skip packet notifications. Bytes 4..6 are the message type, and an acknowledgement has its code at 16..20.
-        if response.get(4..6) != Some(&ERROR.to_ne_bytes()) {
+        if response.get(4..6) != Some(&NLMSG_ERROR.to_ne_bytes()) {
             continue;
         }
         let code = response.get(16..20).and_then(|word| word.try_into().ok());
@@ -151,17 +174,18 @@ fn configure(socket: &OwnedFd, number: u16, attributes: &[(u16, &[u8])]) -> io::
     }
 }
 
-/// Encodes a `struct nlmsghdr`, a `struct nfgenmsg` for the queue `number`, and `attributes`.
+/// Encodes a 16-byte `nlmsghdr`, a 4-byte `nfgenmsg` for the queue `number`, and `attributes` (types with values).
 fn encode_message(kind: u16, flags: u16, number: u16, attributes: &[(u16, &[u8])]) -> Vec<u8> {
     let mut bytes = vec![0_u8; 20];
-    bytes[4..6].copy_from_slice(&kind.to_ne_bytes());
+    let message_type = (NFNL_SUBSYS_QUEUE << 8) | kind;
+    bytes[4..6].copy_from_slice(&message_type.to_ne_bytes());
     bytes[6..8].copy_from_slice(&flags.to_ne_bytes());
     bytes[18..20].copy_from_slice(&number.to_be_bytes());
     // Each attribute has a 4-byte header (length and type) and is padded to a multiple of 4 bytes.
-    for (kind, value) in attributes {
+    for (attribute_type, value) in attributes {
         let length = u16::try_from(4 + value.len()).unwrap_or_default();
         bytes.extend(length.to_ne_bytes());
-        bytes.extend(kind.to_ne_bytes());
+        bytes.extend(attribute_type.to_ne_bytes());
         bytes.extend(*value);
         bytes.resize(bytes.len().next_multiple_of(4), 0);
     }
@@ -176,7 +200,12 @@ mod tests {
 
     #[test]
     fn length_fields_match_encoded_message() {
-        let bytes = encode_message(CONFIG, REQUEST, 7, &[(2, &[0, 0, 0, 0, 1])]);
+        let bytes = encode_message(
+            NFQNL_MSG_CONFIG,
+            NLM_F_REQUEST,
+            7,
+            &[(NFQA_CFG_PARAMS, &[0, 0, 0, 0, 1])],
+        );
         // 20 bytes of headers, then an attribute of 4 + 5 bytes that is padded to 12.
         assert_eq!(bytes.len(), 32);
         assert_eq!(bytes[..4], 32_u32.to_ne_bytes());

@@ -60,9 +60,8 @@ impl Window {
         })
     }
 
-    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. The kernel
-    /// disarms them after 2 s, and a handover on an overloaded machine can take longer. If arming fails, all packets
-    /// pass.
+    /// Arms the rules and keeps re-arming them until the window is closed, for at most `max_duration`. Each arming
+    /// lasts 2 s, and a handover on an overloaded machine can take longer. If arming fails, all packets pass.
     pub(crate) async fn open(&mut self, max_duration: Duration) -> Result<(), FirewallError> {
         if let Err(error) = self.firewall.arm().await {
             // The address families are armed one after the other, so IPv4 may already be armed.

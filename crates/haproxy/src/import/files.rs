@@ -66,7 +66,8 @@ impl ReferencedFile {
             };
             return Err(format!("it is {file_type}"));
         }
-        if audience == FileAudience::AllViewers && metadata.mode() & 0o004 == 0 {
+        let is_world_readable = metadata.mode() & 0o004 != 0;
+        if audience == FileAudience::AllViewers && !is_world_readable {
             return Err(
                 "it is not world-readable (`chmod o+r`), and every viewer of the fleet could read it in the spec"
                     .to_owned(),
@@ -254,7 +255,7 @@ mod tests {
         large.set_len(SpecFile::MAX_BYTES as u64 + 1).unwrap();
         let _socket = std::os::unix::net::UnixListener::bind(dir.path().join("socket")).unwrap();
         for (name, reason) in [
-            ("gone", "does not exist"),
+            ("missing", "does not exist"),
             (".", "a directory"),
             ("socket", "cannot be read"),
             ("key.pem", "certificate put"),

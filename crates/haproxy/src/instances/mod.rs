@@ -105,7 +105,9 @@ impl HaproxyInstance {
             .collect();
         // Without a master, reloads leave old processes that accept no new connections. Keep only the newest.
         let is_newest = |instance: &Self, candidates: &[Self]| {
-            let mut same_config = candidates.iter().filter(|other| other.files == instance.files);
+            let mut same_config = candidates
+                .iter()
+                .filter(|other| other.files == instance.files);
             same_config.all(|other| other.process.started <= instance.process.started)
         };
         let all_instances = instances.clone();
@@ -159,7 +161,6 @@ impl HaproxyInstance {
         self.listen_addresses.iter().map(SocketAddr::port).collect()
     }
 
-    /// Returns the environment that the instance was started with.
     pub fn environment(&self) -> Vec<(OsString, OsString)> {
         self.process.environment()
     }
@@ -240,7 +241,6 @@ impl HaproxyInstance {
         }
     }
 
-    /// Returns whether the instance is in hafleet's network namespace.
     fn shares_network(&self) -> bool {
         self.process.shares("net")
     }
@@ -329,7 +329,6 @@ fn option_value<'w>(arguments: &'w [OsString], option: &str) -> Option<&'w OsStr
 const TICKS_PER_SECOND: u64 = 100;
 
 impl ProcessId {
-    /// Returns the time since the process started.
     pub fn age(self) -> Option<Duration> {
         let text = fs::read_to_string("/proc/uptime").ok()?;
         let uptime: f64 = text.split_whitespace().next()?.parse().ok()?;

@@ -53,7 +53,8 @@ impl HaproxyInstance {
         if is_readonly || (self.container.is_none() && !is_same_file(&host_path, path)) {
             return Some(SocketDirProblem::NotShared);
         }
-        let has_access = self.user == 0 || metadata.uid() == self.user;
+        let is_root = self.user == 0;
+        let has_access = is_root || metadata.uid() == self.user;
         (!has_access).then(|| SocketDirProblem::OwnedBy(metadata.uid()))
     }
 }
@@ -80,7 +81,6 @@ fn mounts(pid_or_self: &str) -> Vec<Mount> {
     mounts.collect()
 }
 
-/// Returns whether both paths refer to the same file or directory.
 pub(super) fn is_same_file(first: &Path, second: &Path) -> bool {
     let identity = |path: &Path| {
         let metadata = fs::metadata(path).ok()?;
@@ -122,9 +122,8 @@ impl ProcessId {
         candidates.find(|candidate| is_same_file(candidate, &target))
     }
 
-    /// Translates the absolute `path`, as the process saw it at startup, into a path that hafleet can open. A process
-    /// in hafleet's mount namespace may have called `chroot` since, so `/proc/PID/root` is used only for other
-    /// namespaces.
+    /// Translates the absolute `path`, as the process saw it at startup, into a path that hafleet can open.
+    /// `/proc/PID/root` is used only across mount namespaces, because the process may have called `chroot` since.
     pub(crate) fn host_path(self, path: &Path) -> PathBuf {
         if self.shares("mnt") {
             return path.to_owned();

@@ -91,8 +91,7 @@ mod tests {
 
     #[test]
     fn only_plain_unscoped_stats_pages_are_found() {
-        // Expected to be skipped: the TLS bind, `three` (PROXY protocol), `four` (a backend), `five` (scoped) and `six`
-        // (no `stats` line).
+        // Skipped: the TLS bind, `three` (PROXY protocol), `four` (a backend), `five` (scoped) and `six` (no `stats`).
         let text = "global\n stats socket /run/a.sock\n stats timeout 30s\n\
                     defaults\n mode http\n stats auth ada:p:w\n\
                     listen one\n bind 192.0.2.1:9000\n bind :9001 ssl crt x\n stats uri /\n\

@@ -7,6 +7,9 @@ use std::path::Path;
 use super::option_value;
 use crate::process::{ProcessId, shares_pid_namespace};
 
+const INIT_PID: u32 = 1;
+const SHORT_CONTAINER_ID_LEN: usize = 12;
+
 /// The entity that started an HAProxy and would restart it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Supervisor {
@@ -32,7 +35,7 @@ pub(super) fn detect_supervisor(process: ProcessId, arguments: &[OsString]) -> S
     match parse_unit(&cgroups) {
         // A child process inherits its parent's cgroup, so the unit may be that of an agent, another supervisor or a
         // login session. The unit supervises HAProxy only if systemd is HAProxy's parent.
-        Some(unit) if process.parent() == Some(1) || is_main_process_of(&unit, process) => {
+        Some(unit) if process.parent() == Some(INIT_PID) || is_main_process_of(&unit, process) => {
             Supervisor::Unit(unit)
         }
         _ => Supervisor::Unknown,
@@ -80,7 +83,9 @@ fn parse_unit(cgroups: &str) -> Option<String> {
 fn parse_container_id(cgroups: &str) -> Option<String> {
     let mut parts = cgroups.split(['/', '-', '.', '\n']);
     let is_id = |part: &&str| part.len() == 64 && part.bytes().all(|byte| byte.is_ascii_hexdigit());
-    parts.find(is_id).map(|id| id.chars().take(12).collect())
+    parts
+        .find(is_id)
+        .map(|id| id.chars().take(SHORT_CONTAINER_ID_LEN).collect())
 }
 
 #[cfg(test)]
@@ -107,7 +112,10 @@ mod tests {
             format!("4:memory:/docker/{id}\n"),
             format!("0::/machine.slice/libpod-{id}.scope/container\n"),
         ] {
-            assert_eq!(parse_container_id(&cgroups).as_deref(), Some("0123456789ab"));
+            assert_eq!(
+                parse_container_id(&cgroups).as_deref(),
+                Some("0123456789ab")
+            );
         }
         assert_eq!(parse_container_id("0::/\n"), None);
     }

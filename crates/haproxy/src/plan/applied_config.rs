@@ -170,7 +170,6 @@ impl AppliedConfig {
         self.admin.get(&target.to_string()).copied()
     }
 
-    /// Returns the admin state that was requested for `server`.
     pub(crate) fn admin(&self, server: &RenderedServer) -> AdminState {
         if self.admin.is_empty() {
             return AdminState::Ready;
@@ -182,8 +181,7 @@ impl AppliedConfig {
     /// Returns the summary after this process has been updated to `rendered` at runtime.
     pub(crate) fn updated_to(&self, rendered: &RenderedConfig) -> Self {
         let mut loaded_checks = rendered.health_check_digests();
-        // Only a new backend loads a health check, from its template. An existing backend keeps the check it had
-        // loaded.
+        // A new backend loads its health check from its template. An existing backend keeps its loaded check.
         loaded_checks.retain(|name, _| !self.servers.has_backend(name));
         let retained = rendered.backends().iter().filter_map(|backend| {
             let loaded = self.loaded_checks.get(&backend.name)?;
@@ -200,7 +198,7 @@ impl AppliedConfig {
     }
 }
 
-/// Returns each backend that has a template, with that template.
+/// Returns the name and template of each backend that has a template.
 fn backend_templates(rendered: &RenderedConfig) -> impl Iterator<Item = (&str, &Arc<str>)> {
     let backends = rendered.backends().iter();
     backends.filter_map(|backend| Some((&*backend.name, backend.template.as_ref()?)))

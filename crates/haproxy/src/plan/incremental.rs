@@ -10,8 +10,7 @@ use std::sync::Arc;
 use super::{AppliedConfig, Plan, PlanBuilder, RunningMap, ServerRef, Step, backends, files, maps};
 use crate::render::{RenderedBackend, RenderedConfig, RenderedServer};
 
-/// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if HAProxy has to be
-/// queried for a full plan.
+/// Plans the change from `previous`, which `applied` summarizes, to `desired`. Returns `None` if a full plan is needed.
 ///
 /// `map_ids` holds the Runtime API ID of each map, by name. It is needed only if the maps differ.
 pub(crate) fn plan_incrementally(
@@ -28,6 +27,8 @@ pub(crate) fn plan_incrementally(
     if !is_compatible {
         return None;
     }
+    // Without HAProxy's state there is no drift to report, so the configuration always counts as changed.
+    let is_unchanged = false;
     let mut builder = PlanBuilder::default();
     for (name, limit) in desired.frontend_limits() {
         if previous.frontend_limits().get(name)? != limit {
@@ -38,7 +39,9 @@ pub(crate) fn plan_incrementally(
         }
     }
     let old_backends = previous.backends().iter();
-    let mut old_backends: BTreeMap<_, _> = old_backends.map(|backend| (&*backend.name, backend)).collect();
+    let mut old_backends: BTreeMap<_, _> = old_backends
+        .map(|backend| (&*backend.name, backend))
+        .collect();
     for desired_backend in desired.backends() {
         match old_backends.remove(&*desired_backend.name) {
             Some(previous_backend) => compare(&mut builder, previous_backend, desired_backend)?,
@@ -50,7 +53,7 @@ pub(crate) fn plan_incrementally(
             let (id, entries) = (*map_ids.get(&map.name)?, map.entries.clone());
             Some((map.name.clone(), RunningMap { id, entries }))
         });
-        maps::compare(&mut builder, &running_maps.collect(), desired, false).ok()?;
+        maps::compare(&mut builder, &running_maps.collect(), desired, is_unchanged).ok()?;
     }
     // The backends that are left in `old_backends` are no longer desired.
     for (name, removed) in old_backends {
@@ -72,7 +75,7 @@ pub(crate) fn plan_incrementally(
         previous.spec_files(),
         desired,
     );
-    Some(builder.ordered().ok()?.into_plan(false))
+    Some(builder.ordered().ok()?.into_plan(is_unchanged))
 }
 
 /// Adds the steps for the servers of one backend by walking both server lists, which are sorted by name. Returns `None`
@@ -95,7 +98,10 @@ fn compare(
     };
     for server in &desired.servers {
         // Fast path: rendering shares unchanged servers between configurations.
-        if old_servers.next_if(|old| Arc::ptr_eq(old, server)).is_some() {
+        if old_servers
+            .next_if(|old| Arc::ptr_eq(old, server))
+            .is_some()
+        {
             continue;
         }
         while let Some(removed) = old_servers.next_if(|old| old.name < server.name) {

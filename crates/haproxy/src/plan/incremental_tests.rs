@@ -11,11 +11,21 @@ use crate::runtime::{AdminState, ServersState};
 use crate::sandbox::Sandbox;
 
 /// Generated servers by number. Server 3 is named `s3`.
-type Servers = BTreeMap<u8, (u8, u16, bool)>;
+type Servers = BTreeMap<u8, TestServer>;
+
+#[derive(Debug, Clone, Copy)]
+struct TestServer {
+    last_octet: u8,
+    weight: u16,
+    is_draining: bool,
+}
 
 fn rendered(servers: &Servers, balance: &str) -> RenderedConfig {
-    let items = servers.iter().map(|(name, (host, weight, _))| {
-        format!("{{name: s{name}, address: 192.0.2.{host}, port: 80, weight: {weight}}}")
+    let items = servers.iter().map(|(number, server)| {
+        let TestServer {
+            last_octet, weight, ..
+        } = server;
+        format!("{{name: s{number}, address: 192.0.2.{last_octet}, port: 80, weight: {weight}}}")
     });
     let items: Vec<_> = items.collect();
     let text = format!(
@@ -24,8 +34,8 @@ fn rendered(servers: &Servers, balance: &str) -> RenderedConfig {
     );
     let spec = load(&text).unwrap().spec;
     let mut rendered = crate::render::render(&spec, &node(), &Sandbox::none()).unwrap();
-    for (name, _) in servers.iter().filter(|(_, (_, _, drains))| *drains) {
-        rendered.set_admin("app", &format!("s{name}"), AdminState::Drain);
+    for (number, _) in servers.iter().filter(|(_, server)| server.is_draining) {
+        rendered.set_admin("app", &format!("s{number}"), AdminState::Drain);
     }
     rendered
 }
@@ -35,11 +45,14 @@ fn running(servers: &Servers, rendered: &RenderedConfig) -> RuntimeState {
     let mut text =
         "1\n# be_name srv_name srv_addr srv_op_state srv_admin_state srv_uweight srv_port\n"
             .to_owned();
-    for (name, (host, weight, drains)) in servers {
+    for (number, server) in servers {
+        let TestServer {
+            last_octet, weight, ..
+        } = server;
         // In `srv_admin_state`, 8 means drain. The `srv_op_state` 2 means running.
-        let admin = if *drains { 8 } else { 0 };
+        let admin = if server.is_draining { 8 } else { 0 };
         text.push_str(&format!(
-            "app s{name} 192.0.2.{host} 2 {admin} {weight} 80\n"
+            "app s{number} 192.0.2.{last_octet} 2 {admin} {weight} 80\n"
         ));
     }
     RuntimeState {
@@ -49,7 +62,16 @@ fn running(servers: &Servers, rendered: &RenderedConfig) -> RuntimeState {
 }
 
 fn servers() -> impl Strategy<Value = Servers> {
-    proptest::collection::btree_map(0..9_u8, (1..3_u8, 1..3_u16, any::<bool>()), 1..7)
+    let server =
+        (1..3_u8, 1..3_u16, any::<bool>()).prop_map(|(last_octet, weight, is_draining)| {
+            TestServer {
+                last_octet,
+                weight,
+                is_draining,
+            }
+        });
+    let (number, count) = (0..9_u8, 1..7_usize);
+    proptest::collection::btree_map(number, server, count)
 }
 
 proptest! {
@@ -57,15 +79,15 @@ proptest! {
     fn incremental_plan_equals_full_plan(previous in servers(), desired in servers(), is_static in any::<bool>()) {
         let balance = if is_static { "source" } else { "roundrobin" };
         let (old, new) = (rendered(&previous, balance), rendered(&desired, balance));
-        let mut names = previous.keys().filter(|name| desired.contains_key(name));
-        let is_moved = names.any(|name| previous[name].0 != desired[name].0);
+        let mut retained = previous.keys().filter(|number| desired.contains_key(number));
+        let has_address_change = retained.any(|number| previous[number].last_octet != desired[number].last_octet);
         let incremental = plan_incrementally(&old, &new, &AppliedConfig::new(&old), &BTreeMap::new());
         if let Some(incremental) = &incremental {
             let full = plan(Some(&running(&previous, &old)), &new);
             prop_assert_eq!((incremental.change, &incremental.steps), (full.change, &full.steps));
         } else {
             // Only an address change or a static balancing algorithm may need the full planner.
-            prop_assert!(is_moved || is_static);
+            prop_assert!(has_address_change || is_static);
         }
     }
 }

@@ -130,7 +130,6 @@ pub struct RunningMap {
 /// The actions needed to apply a configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The kind of change: none, runtime, reload or start.
     pub change: ApplyMethod,
     /// The runtime steps. This is empty unless `change` is [`ApplyMethod::Runtime`].
     pub steps: Vec<Step>,
@@ -248,8 +247,7 @@ impl PlanBuilder {
                 "HAProxy is already in the desired state".to_owned(),
             ),
             (steps, _) => {
-                // A new override, such as a drain, also produces steps for an unchanged configuration, but is not
-                // drift.
+                // An override, such as a drain, can add steps to an unchanged configuration, but is not drift.
                 let is_drift = is_unchanged && !self.drift.is_empty();
                 (ApplyMethod::Runtime, summarize(steps, is_drift))
             }

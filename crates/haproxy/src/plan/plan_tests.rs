@@ -12,8 +12,19 @@ fn rendered(servers: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
+const NO_DRIFT: [&str; 0] = [];
 const VERSION_2_6: Version = DYNAMIC_SERVERS;
 const SERVER_A: &str = "{name: a, address: 192.0.2.1, port: 80, weight: 10}";
+
+// Values of `srv_check_state`.
+const NO_CHECK: u8 = 0;
+const CHECK_DISABLED: u8 = 2;
+const CHECK_ENABLED: u8 = 6;
+
+// Values of `srv_admin_state`. `CONFIGURED_MAINT` results from `disabled` on the server line.
+const READY: u32 = 0;
+const CONFIGURED_MAINT: u32 = 5;
+const DRAIN: u32 = 8;
 
 /// Returns the state of a process that was started with `servers` and reports `rows` in `show servers state`. A row has
 /// the backend's ID and name, the server's ID, name and address, the operational state (0 down, 2 up), the admin state
@@ -121,7 +132,7 @@ fn servers_are_added_and_removed_at_runtime() {
     let two_servers = format!("{SERVER_A}, {{name: b, address: 192.0.2.2, port: 80, maxconn: 9}}");
     let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&two_servers));
     assert_eq!(result.change, ApplyMethod::Runtime, "{result:?}");
-    assert_eq!(result.drift, [""; 0]);
+    assert_eq!(result.drift, NO_DRIFT);
     let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
     assert_eq!(steps, ["add server app/b", "set state of app/b to ready"]);
     assert_eq!(
@@ -209,9 +220,12 @@ fn rendered_with_check(check: &str) -> RenderedConfig {
     crate::render::render(&load(&text).unwrap().spec, &node(), &Sandbox::none()).unwrap()
 }
 
-/// Returns the state of a process that was started with `loaded` and then updated to `current`. Its server reports
-/// `check_state`.
-fn running_with_check(loaded: &RenderedConfig, current: &RenderedConfig, check_state: u8) -> RuntimeState {
+/// Returns the state of a process that was started with `loaded` and then updated to `current`.
+fn running_with_check(
+    loaded: &RenderedConfig,
+    current: &RenderedConfig,
+    check_state: u8,
+) -> RuntimeState {
     RuntimeState {
         applied: Some(AppliedConfig::new(loaded).updated_to(current).into()),
         ..running(
@@ -230,7 +244,7 @@ fn loaded_checks_are_toggled_at_runtime() {
     let other_check = rendered_with_check(", health_check: {type: http, path: /x}");
     let outcome = |running: &RuntimeState, desired: &RenderedConfig| {
         let result = plan(Some(running), desired);
-        assert_eq!(result.drift, [""; 0]);
+        assert_eq!(result.drift, NO_DRIFT);
         let steps: Vec<_> = result.steps.iter().map(ToString::to_string).collect();
         match result.change {
             ApplyMethod::Reload => result.reason,
@@ -240,20 +254,62 @@ fn loaded_checks_are_toggled_at_runtime() {
     let disable = "disable health check of app/a";
     let enable = "enable health check of app/a";
     let unloaded = "HAProxy has not loaded the health check of";
-    assert_eq!(outcome(&running_with_check(&checked, &checked, 6), &unchecked), disable);
-    assert_eq!(outcome(&running_with_check(&checked, &unchecked, 2), &unchecked), "");
-    assert_eq!(outcome(&running_with_check(&checked, &unchecked, 2), &checked), enable);
-    assert!(outcome(&running_with_check(&checked, &unchecked, 2), &other_check).contains(unloaded));
-    assert!(outcome(&running_with_check(&checked, &checked, 6), &other_check).contains(unloaded));
-    assert!(outcome(&running_with_check(&unchecked, &unchecked, 0), &checked).contains(unloaded));
+    assert_eq!(
+        outcome(
+            &running_with_check(&checked, &checked, CHECK_ENABLED),
+            &unchecked
+        ),
+        disable
+    );
+    assert_eq!(
+        outcome(
+            &running_with_check(&checked, &unchecked, CHECK_DISABLED),
+            &unchecked
+        ),
+        ""
+    );
+    assert_eq!(
+        outcome(
+            &running_with_check(&checked, &unchecked, CHECK_DISABLED),
+            &checked
+        ),
+        enable
+    );
+    assert!(
+        outcome(
+            &running_with_check(&checked, &unchecked, CHECK_DISABLED),
+            &other_check
+        )
+        .contains(unloaded)
+    );
+    assert!(
+        outcome(
+            &running_with_check(&checked, &checked, CHECK_ENABLED),
+            &other_check
+        )
+        .contains(unloaded)
+    );
+    assert!(
+        outcome(
+            &running_with_check(&unchecked, &unchecked, NO_CHECK),
+            &checked
+        )
+        .contains(unloaded)
+    );
     // The server was added while checks were disabled.
-    assert!(outcome(&running_with_check(&checked, &unchecked, 0), &checked).contains(unloaded));
+    assert!(
+        outcome(
+            &running_with_check(&checked, &unchecked, NO_CHECK),
+            &checked
+        )
+        .contains(unloaded)
+    );
 }
 
 #[test]
 fn unchecked_server_is_marked_up() {
     let unchecked = rendered_with_check("");
-    let mut down = running_with_check(&unchecked, &unchecked, 0);
+    let mut down = running_with_check(&unchecked, &unchecked, NO_CHECK);
     down.servers = running(SERVER_A, &["1 app 1 a 192.0.2.1 0 0 10 - 80 0"]).servers;
     let result = plan(Some(&down), &unchecked);
     assert_eq!(result.steps[0].to_string(), "mark app/a as up");
@@ -318,7 +374,10 @@ fn other_changes_reload_with_a_reason() {
     assert_eq!(result.reason, expected);
 
     let with_unix_server = format!("{SERVER_A}, {{name: b, address: /run/app.sock}}");
-    let result = plan(Some(&running(SERVER_A, &rows)), &rendered(&with_unix_server));
+    let result = plan(
+        Some(&running(SERVER_A, &rows)),
+        &rendered(&with_unix_server),
+    );
     assert_eq!(result.reason, "backend app changed");
 
     let unknown = RuntimeState {
@@ -380,7 +439,7 @@ fn loaded_certificate_is_replaced_at_runtime() {
         ),
         (
             "new chain",
-            with_certificate("one and more", "aa"),
+            with_certificate("one with a new chain", "aa"),
             Some(Some("AA")),
         ),
         ("replaced manually", previous.clone(), Some(Some("CC"))),
@@ -410,9 +469,12 @@ fn raw_config(overrides: &[(&str, AdminState)]) -> RenderedConfig {
     rendered
 }
 
-/// Plans the change from `previous` to `desired`, with `admin_states` as the reported states of the servers `a` and
-/// `b`.
-fn plan_raw_servers(previous: &RenderedConfig, admin_states: [u32; 2], desired: &RenderedConfig) -> Plan {
+/// Plans the change from `previous` to `desired`, while the servers `a` and `b` report `admin_states`.
+fn plan_raw_servers(
+    previous: &RenderedConfig,
+    admin_states: [u32; 2],
+    desired: &RenderedConfig,
+) -> Plan {
     let [a, b] = admin_states;
     let rows = [
         format!("1 app 1 a 192.0.2.1 2 {a} 1 - 80"),
@@ -433,25 +495,25 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
     let cases = [
         (
             &no_override,
-            [0, 5],
+            [READY, CONFIGURED_MAINT],
             &drained,
             vec!["set server app/a state drain"],
         ),
-        (&drained, [8, 5], &drained, vec![]),
+        (&drained, [DRAIN, CONFIGURED_MAINT], &drained, vec![]),
         (
             &drained,
-            [8, 5],
+            [DRAIN, CONFIGURED_MAINT],
             &no_override,
             vec!["set server app/a state ready"],
         ),
         (
             &drained,
-            [8, 5],
+            [DRAIN, CONFIGURED_MAINT],
             &maint,
             vec!["set server app/a state maint"],
         ),
         // Without an override, external changes to a raw server are left alone.
-        (&no_override, [8, 0], &no_override, vec![]),
+        (&no_override, [DRAIN, READY], &no_override, vec![]),
     ];
     for (previous, admin_states, desired, commands) in cases {
         let result = plan_raw_servers(previous, admin_states, desired);
@@ -468,12 +530,12 @@ fn raw_server_overrides_apply_and_revert_at_runtime() {
 #[test]
 fn externally_reverted_override_is_drift() {
     let drained = raw_config(&[("a", AdminState::Drain)]);
-    let result = plan_raw_servers(&drained, [0, 5], &drained);
+    let result = plan_raw_servers(&drained, [READY, CONFIGURED_MAINT], &drained);
     assert_eq!(result.drift, ["app/a is in state ready"]);
     assert_eq!(result.steps.len(), 1);
     // The server line has `disabled`, so lifting the override restores maintenance mode.
     let overridden = raw_config(&[("b", AdminState::Drain)]);
-    let result = plan_raw_servers(&overridden, [0, 8], &raw_config(&[]));
+    let result = plan_raw_servers(&overridden, [READY, DRAIN], &raw_config(&[]));
     assert!(
         matches!(
             &result.steps[..],

@@ -50,8 +50,9 @@ pub(super) fn compare(
                     return Err(format!("server {target} already exists"));
                 }
                 None => {
-                    let admin_override = raw_server().and_then(|raw_server| raw_server.admin_override);
-                    add(builder, running, backend, target, (server, admin_override))?;
+                    let admin_override =
+                        raw_server().and_then(|raw_server| raw_server.admin_override);
+                    add(builder, running, backend, target, server, admin_override)?;
                 }
             }
         }
@@ -59,7 +60,7 @@ pub(super) fn compare(
             let target = ServerRef::new(backend_name, server).to_string();
             previous_servers.contains_key(server) || applied.leaving.contains(&target)
         };
-        remove(builder, running, (backend_name, backend), was_applied)?;
+        remove(builder, running, backend_name, backend, was_applied)?;
     }
     Ok(())
 }
@@ -105,7 +106,8 @@ fn add(
     running: &RuntimeState,
     backend: &TextBackend,
     target: ServerRef,
-    (server, admin_override): (&TextServer, Option<AdminState>),
+    server: &TextServer,
+    admin_override: Option<AdminState>,
 ) -> Result<(), String> {
     if !backend.is_dynamic || running.version < DYNAMIC_SERVERS {
         return Err(format!("server {target} cannot be added at runtime"));
@@ -118,7 +120,8 @@ fn add(
 fn remove(
     builder: &mut PlanBuilder,
     running: &RuntimeState,
-    (backend_name, backend): (&str, &TextBackend),
+    backend_name: &str,
+    backend: &TextBackend,
     was_applied: impl Fn(&str) -> bool,
 ) -> Result<(), String> {
     for state in running.servers.in_backend(backend_name) {

@@ -27,7 +27,8 @@ pub(super) fn compare(
                 None => add(builder, running, server, applied_form.is_some())?,
                 // An unchanged configuration needs no form comparison: an older agent may have spelled it differently.
                 Some(state)
-                    if applied_form == Some(&*server.fixed_options) || (is_unchanged && applied_form.is_some()) =>
+                    if applied_form == Some(&*server.fixed_options)
+                        || (is_unchanged && applied_form.is_some()) =>
                 {
                     let history = ServerHistory {
                         is_unchanged,
@@ -96,12 +97,9 @@ fn compare_raw_override(
     let previous_override = applied.raw_server_override(server);
     // The server or its backend may be inside an `.if` block whose condition is false on this node.
     let state = running.servers.get(&server.backend, &server.name);
-    let (Some(state), Some(desired)) = (
-        state,
-        server
-            .admin_override
-            .or(previous_override.map(|_| server.configured_state)),
-    ) else {
+    let state_after_lifting = previous_override.map(|_| server.configured_state);
+    let desired = server.admin_override.or(state_after_lifting);
+    let (Some(state), Some(desired)) = (state, desired) else {
         return;
     };
     let actual = state.admin();

@@ -129,10 +129,7 @@ pub enum Step {
     /// Removes a route from a map (`del map`).
     RemoveEntry { map: MapRef, key: String },
     /// Atomically replaces a map whose order is significant (`prepare map`, `commit map`).
-    ReplaceMap {
-        map: MapRef,
-        entries: Vec<MapEntry>,
-    },
+    ReplaceMap { map: MapRef, entries: Vec<MapEntry> },
     /// Updates a map or list attached to the spec (`add map`, `set map`, `del map` or their ACL equivalents).
     EditFile { name: String, edit: PatternEdit },
     /// Re-enables a frontend (`enable frontend`).

@@ -103,6 +103,7 @@ impl ProcessId {
     pub(crate) fn user(self) -> Option<u32> {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid)).ok()?;
         let line = status.lines().find_map(|line| line.strip_prefix("Uid:"))?;
+        // The line lists the real UID first and the effective UID second.
         let uid = line.split_whitespace().nth(1)?.parse().ok()?;
         self.is_alive().then_some(uid)
     }

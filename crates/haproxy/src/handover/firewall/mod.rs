@@ -29,6 +29,8 @@ pub(crate) const ARM_TTL: Duration = Duration::from_secs(2);
 
 /// The time limit for one run of `iptables` or `nft`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_STDERR_CHARS: usize = 500;
+const QUEUE_RANGE_START: u16 = 0x6000;
 
 /// The program that installs the firewall rules.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,8 +90,9 @@ impl FirewallChoice {
                 .into_iter()
                 .find(|name| !is_installed(name))
         });
-        let first = missing.next()??;
-        missing.all(|name| name.is_some()).then_some(first)
+        let missing_from_preferred = missing.next()??;
+        let are_fallbacks_incomplete = missing.all(|name| name.is_some());
+        are_fallbacks_incomplete.then_some(missing_from_preferred)
     }
 }
 
@@ -141,7 +144,7 @@ pub(crate) fn chain_name(node: &NodeId) -> String {
 pub(crate) fn first_queue(chain: &str) -> u16 {
     let digits = chain.rsplit('-').next().and_then(|text| text.get(..3));
     let number = digits.and_then(|text| u16::from_str_radix(text, 16).ok());
-    0x6000 + number.unwrap_or(0)
+    QUEUE_RANGE_START + number.unwrap_or(0)
 }
 
 fn fingerprint(node: &NodeId) -> String {
@@ -187,8 +190,7 @@ impl Firewall {
         }
     }
 
-    /// Removes the node's rules from the firewall `kind`, including those of earlier agent runs, and returns whether
-    /// none are left.
+    /// Removes the node's rules from the firewall `kind`, even those of earlier runs, and returns whether all are gone.
     ///
     /// Missing rules are not an error. Rules that remain, for example while another program holds the xtables lock, are
     /// unarmed and block nothing.
@@ -232,7 +234,7 @@ async fn run_command(
     Err(FirewallError::Failed {
         program,
         arguments: arguments.join(" "),
-        stderr: stderr.trim().chars().take(500).collect(),
+        stderr: stderr.trim().chars().take(MAX_STDERR_CHARS).collect(),
         status: output.status.code(),
     })
 }

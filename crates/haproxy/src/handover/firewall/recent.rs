@@ -1,6 +1,5 @@
 //! The iptables firewall. Rules match only while a list of the `recent` module has a fresh entry
-//! (iptables-extensions(8)). *Arming* the rules adds that entry with one write to `/proc/net/xt_recent`, which takes
-//! microseconds.
+//! (iptables-extensions(8)). *Arming* adds that entry with a write to `/proc/net/xt_recent`, which takes microseconds.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
