@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use Eligibility::{Drained, Failing, InService, Unreachable};
 
 type Hosts = BTreeMap<NodeId, FailoverHost<u8>>;
 
@@ -8,8 +9,7 @@ fn id(number: usize) -> NodeId {
     NodeId::new(format!("lb{number}")).unwrap()
 }
 
-/// Returns the nodes lb1, lb2, …, one per entry of `eligibility`. Each node can hold all of the addresses
-/// `0..address_count`.
+/// Returns lb1, lb2, …, one node per entry of `eligibility`. Each can hold all of the addresses `0..address_count`.
 fn hosts(eligibility: &[Eligibility], address_count: u8) -> Hosts {
     let hosts = eligibility.iter().enumerate().map(|(index, eligibility)| {
         let host = FailoverHost {
@@ -30,16 +30,13 @@ fn holders_of(plan: &BTreeMap<u8, FailoverOrder>) -> BTreeMap<u8, NodeId> {
     holders.collect()
 }
 
-/// Returns the failover order of `address` as node numbers (`"312"` is lb3, lb1, lb2), and why it moves (empty if it
-/// stays).
+/// Returns the failover order of `address` (`"312"` is lb3, lb1, lb2), and why it moves (empty if it stays).
 fn describe(plan: &BTreeMap<u8, FailoverOrder>, address: u8) -> (String, String) {
     let order = &plan[&address];
     let nodes: String = order.nodes.iter().map(|id| &id.as_str()[2..]).collect();
     let cause = order.cause.as_ref().map(ToString::to_string);
     (nodes, cause.unwrap_or_default())
 }
-
-use Eligibility::{Drained, Failing, InService, Unreachable};
 
 #[test]
 fn address_stays_until_holder_is_ineligible() {
@@ -84,7 +81,9 @@ fn address_stays_until_holder_is_ineligible() {
 #[test]
 fn addresses_are_balanced_across_nodes() {
     let initial = plan(&hosts(&[InService; 3], 6), &BTreeMap::new());
-    let orders: Vec<_> = (0..6).map(|address| describe(&initial, address).0).collect();
+    let orders: Vec<_> = (0..6)
+        .map(|address| describe(&initial, address).0)
+        .collect();
     assert_eq!(orders, ["123", "213", "312", "132", "231", "321"]);
     // A recovered node gets addresses again, but an imbalance of one moves nothing.
     let without_third = holders_of(&plan(
@@ -129,28 +128,28 @@ proptest! {
     #[test]
     fn plan_is_stable_and_predicts_failover(
         eligibility in prop::collection::vec(any_eligibility(), 1..6),
-        held in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
+        initial_holders in prop::collection::btree_map(0u8..8, 1usize..7, 0..8),
         failed_node in 1usize..6,
     ) {
-        let mut all = hosts(&eligibility, 8);
-        let held = held.into_iter().map(|(address, number)| (address, id(number)));
-        let before = plan(&all, &held.collect());
+        let mut nodes = hosts(&eligibility, 8);
+        let initial_holders = initial_holders.into_iter().map(|(address, number)| (address, id(number)));
+        let before = plan(&nodes, &initial_holders.collect());
         let holders = holders_of(&before);
-        let again = plan(&all, &holders);
-        prop_assert_eq!(holders_of(&again), holders.clone());
-        prop_assert!(again.values().all(|order| order.cause.is_none()));
-        let counts = |plan: &BTreeMap<u8, NodeId>| {
+        let replanned = plan(&nodes, &holders);
+        prop_assert_eq!(holders_of(&replanned), holders.clone());
+        prop_assert!(replanned.values().all(|order| order.cause.is_none()));
+        let addresses_per_best_node = |holders: &BTreeMap<u8, NodeId>| {
             let best = eligibility.iter().min();
             let best_nodes = (1..=eligibility.len()).filter(|number| eligibility.get(number - 1) == best);
-            let counts = best_nodes.map(|number| plan.values().filter(|node| **node == id(number)).count());
+            let counts = best_nodes.map(|number| holders.values().filter(|node| **node == id(number)).count());
             counts.collect::<Vec<_>>()
         };
-        let counted = counts(&holders);
-        prop_assert!(counted.iter().max().unwrap() - counted.iter().min().unwrap() <= 1);
+        let counts = addresses_per_best_node(&holders);
+        prop_assert!(counts.iter().max().unwrap() - counts.iter().min().unwrap() <= 1);
         // The first standby gets the address, whether or not the plan is recomputed.
-        if let Some(dead) = all.get_mut(&id(failed_node)) {
+        if let Some(dead) = nodes.get_mut(&id(failed_node)) {
             dead.eligibility = Unreachable;
-            let after_failure = holders_of(&plan(&all, &holders));
+            let after_failure = holders_of(&plan(&nodes, &holders));
             for (address, order) in before {
                 if order.nodes.first() == Some(&id(failed_node)) {
                     prop_assert_eq!(order.nodes.get(1), after_failure.get(&address));

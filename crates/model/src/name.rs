@@ -9,6 +9,8 @@ use schemars::JsonSchema;
 /// The maximum length of a fleet name or node ID, in bytes (that of a DNS label, RFC 1035 section 2.3.4).
 pub const MAX_NAME_LEN: usize = 63;
 
+const MAX_CHARS_IN_ERROR: usize = 80;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{kind} {found:?} is not allowed: use 1 to {MAX_NAME_LEN} characters from {allowed}, starting \
@@ -36,7 +38,7 @@ fn validate_name(
     Err(NameError {
         kind,
         allowed,
-        found: text.chars().take(80).collect(),
+        found: text.chars().take(MAX_CHARS_IN_ERROR).collect(),
     })
 }
 

@@ -28,8 +28,7 @@ pub const MAX_OVERRIDES: usize = 10_000;
 /// a node returns after its entry was evicted, it counts as a new node.
 pub const MAX_RETAINED: usize = 1_000;
 
-/// The JSON keys of the last promotion, the current rollout and the last rollback. `tried` is the released name for a
-/// rollback.
+/// The JSON keys of the last promotion, the current rollout and the last rollback (released as `tried`).
 const PROMOTION_KEY: &str = "promotion";
 const ROLLOUT_KEY: &str = "rollout";
 const ROLLBACK_KEY: &str = "tried";
@@ -269,7 +268,6 @@ impl Overrides {
         }
     }
 
-    /// Records that a conflict needs no further action.
     pub fn dismiss(&mut self, dismissal: Dismissal) {
         self.dismissed.push(dismissal);
         let excess = self.dismissed.len().saturating_sub(MAX_RETAINED);
@@ -323,8 +321,7 @@ impl Overrides {
         self
     }
 
-    /// Converts the timestamps of expiring entries to a clock that is `offset_ms` ahead, which preserves their
-    /// remaining time.
+    /// Converts expiring entries to a clock that is `offset_ms` ahead, so that their remaining time stays the same.
     pub fn with_clock_offset(mut self, offset_ms: i64) -> Self {
         let nodes = self.nodes.values_mut().map(|drain| &mut drain.provenance);
         let servers = self.servers.values_mut();
@@ -477,13 +474,13 @@ mod tests {
     #[test]
     fn unknown_fields_are_preserved() {
         let rollout = r#""rollout":{"waves":[1,2]}"#;
-        let body = format!(r#"{{"version":1,"dreams":{{"of":[1,null]}},{rollout}}}"#);
+        let body = format!(r#"{{"version":1,"future":{{"of":[1,null]}},{rollout}}}"#);
         let mut overrides = Overrides::parse(&body).unwrap();
         assert_eq!(overrides.rollout, None);
         overrides.nodes = self::overrides().nodes;
         let rewritten = overrides.body();
         assert!(
-            rewritten.contains(r#""dreams":{"of":[1,null]}"#),
+            rewritten.contains(r#""future":{"of":[1,null]}"#),
             "{rewritten}"
         );
         assert!(rewritten.contains(rollout), "{rewritten}");

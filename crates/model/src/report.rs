@@ -25,9 +25,8 @@ crate::serde_as_text!(InstanceName);
 pub use capability::Capability;
 pub use traffic::{BackendPerformance, ChangeReport, ProxyFailures, TrafficAlarm, TrafficFailures};
 
-/// The state that one node publishes about itself. Timestamps are in Unix milliseconds. The field names are part of the
-/// released format, so several use older terms: `origin` is the fleet ID, `issuer` an intermediate CA, and `tries` the
-/// canary state.
+/// The state that one node publishes about itself. Timestamps are in Unix milliseconds. Released field names cannot change,
+/// so some use older terms: `origin` is the fleet ID, and an `issuer` is an intermediate CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     pub id: NodeId,
@@ -43,7 +42,6 @@ pub struct NodeReport {
     /// The node's weight in weighted DNS records, 0 to 255.
     #[serde(default = "NodeReport::default_weight")]
     pub weight: u8,
-    /// The configured availability zone.
     pub zone: Option<String>,
     pub version: String,
     /// Whether the node is a witness: it runs no HAProxy and is never in service, but counts toward the quorum and can
@@ -58,16 +56,14 @@ pub struct NodeReport {
     pub sealing_key: Option<String>,
     /// Why the node cannot lead; `None` if it can.
     pub unfit: Option<String>,
-    /// For each external resource that the leader cannot access, whether this node can. Keyed by resource digest.
-    /// Absent before 0.4.0.
+    /// Whether this node can access each resource that the leader cannot, by resource digest. Absent before 0.4.0.
     #[serde(default)]
     pub access: Option<BTreeMap<String, bool>>,
     /// Whether the node is still discovering its peers after a start or a stall, and so does not replace a lost leader.
     #[serde(default)]
     pub is_settling: bool,
-    /// Whether the node is not yet confirmed as a member: it has not reached a majority of its seeds (the configured
-    /// peer addresses), and no established leader has counted it in a quorum. A new node leads only if no other node
-    /// can.
+    /// Whether the node is not yet a confirmed member: it has not reached a majority of its seeds, and no established
+    /// leader has counted it in a quorum. A new node leads only if no other node can.
     #[serde(default)]
     pub is_new: bool,
     /// Whether HAProxy is about to stop together with the agent, so that clients must be sent to other nodes.
@@ -163,9 +159,8 @@ pub struct NodeReport {
     pub troubles: BTreeMap<NodeCondition, String>,
 }
 
-/// A fault that a node reports: either a fault of its machine or, on the leader, a part of the spec that cannot be
-/// fulfilled. The variant names are part of the released format, so they cannot change; the comment on each variant
-/// gives its meaning.
+/// A fault of a node's machine or, on the leader, a part of the spec that cannot be fulfilled. The variant names are part
+/// of the released format and cannot change, so each has a comment that gives its meaning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NodeCondition {
@@ -562,7 +557,6 @@ pub struct NodeContext {
     pub id: NodeId,
     /// The address at which clients reach HAProxy. A bind with `address: node` listens on it.
     pub address: IpAddr,
-    /// The configured availability zone.
     pub zone: Option<String>,
     /// The directory with the certificates that binds refer to.
     pub certificate_dir: String,

@@ -1,9 +1,8 @@
 //! The replicated state of a canary rollout.
 //!
 //! During a rollout, the spec document keeps the current spec. A [`Rollout`] in the overrides describes the *candidate*
-//! spec, the *canary* nodes that run it, and its deadline. Each node derives what to run from its documents and its
-//! clock alone ([`desired_config`]). An *automatic* rollout advances in waves under a [`RolloutPlan`]; a *manual
-//! canary* has no plan.
+//! spec, the *canary* nodes that run it, and its deadline. Each node derives what to run from its documents and its clock
+//! alone ([`desired_config`]). An *automatic* rollout has a [`RolloutPlan`]; a *manual canary* has none.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -40,8 +39,7 @@ impl fmt::Debug for SpecPatch {
 }
 
 impl SpecPatch {
-    /// The maximum size of the replacement text. It is limited because every write of the overrides sends it to all
-    /// nodes.
+    /// The maximum size of the replacement text, which is sent to all nodes with every write of the overrides.
     pub const MAX_BYTES: usize = 1024 * 1024;
 
     /// Computes the patch that turns `old` into `new`.
@@ -80,12 +78,10 @@ fn common_prefix_len(left: impl Iterator<Item = char>, right: impl Iterator<Item
 /// A rollout in progress: a candidate spec, the nodes that run it, and its deadline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
-    /// The patches that produce the candidate. After an edit of the spec, there is one for the old spec text and one
-    /// for the new.
+    /// The patches that produce the candidate. After an edit, there is one each for the old and the new spec text.
     pub changes: Vec<SpecPatch>,
     /// The digest of the candidate as submitted. It identifies the rollout even after edits have changed the candidate.
     pub given: Digest,
-    /// The canary nodes.
     pub nodes: BTreeSet<NodeId>,
     /// The state of an automatic rollout; `None` for a manual canary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,8 +99,7 @@ pub struct RolloutPlan {
     /// Frontends and backends whose regressions do not cause a rollback.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub accept: BTreeSet<String>,
-    /// The critical problems, by ID and subject, that existed before the rollout. A new critical problem stops the
-    /// rollout from advancing.
+    /// The critical problems (by ID and subject) that predate the rollout. A new one stops the rollout from advancing.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub known: BTreeSet<String>,
     /// The index of the current wave in `rules.waves`.
@@ -112,8 +107,7 @@ pub struct RolloutPlan {
     /// Why the rollout is waiting for a user; `None` while it advances automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<String>,
-    /// The spec revision that the candidate was promoted to. Once set, there are no canaries, and the leader only
-    /// monitors that revision.
+    /// The spec revision that the candidate became. Once set, there are no canaries, and the revision is only monitored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted: Option<Revision>,
     /// The verdict of the current wave if it has caused a pause, or of the wave that led to the promotion.
@@ -177,7 +171,6 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const DEADLINE_MARGIN: Duration = Duration::from_secs(60);
 
 impl RolloutPlan {
-    /// Creates a plan that starts at the first wave.
     pub fn new(rules: RolloutRules) -> Self {
         Self {
             rules,
@@ -192,11 +185,12 @@ impl RolloutPlan {
 
     /// Returns how long the rollout remains active if the leader does not renew it.
     fn ttl(&self) -> Duration {
-        let (settle, patience) = (self.rules.settle, self.rules.patience);
+        let min_analysis = self.rules.settle;
+        let max_analysis = min_analysis.max(self.rules.patience);
         match self.paused {
             Some(_) => PAUSE_TIMEOUT,
-            None if self.promoted.is_some() => settle.duration() + DEADLINE_MARGIN,
-            None => settle.max(patience).duration() + DEADLINE_MARGIN,
+            None if self.promoted.is_some() => min_analysis.duration() + DEADLINE_MARGIN,
+            None => max_analysis.duration() + DEADLINE_MARGIN,
         }
     }
 }
@@ -258,8 +252,7 @@ impl Rollout {
         self.changes.is_empty()
     }
 
-    /// Returns the patch for the spec text with `spec_digest`, or `None` if there is no such patch or the candidate was
-    /// promoted.
+    /// Returns the patch for the spec text with `spec_digest`, if there is one and the candidate is not yet promoted.
     pub fn patch_for(&self, spec_digest: Digest) -> Option<&SpecPatch> {
         if self.promoted().is_some() {
             return None;
@@ -272,7 +265,9 @@ impl Rollout {
     pub fn with_edit(&self, (old_spec, new_spec): (&str, &str), candidate: &str) -> Self {
         let old_patch = self.patch_for(Digest::of(old_spec.as_bytes())).cloned();
         let new_patch = SpecPatch::between(new_spec, candidate);
-        let retained_patch = old_patch.filter(|old_patch| old_patch.of != new_patch.of).into_iter();
+        let retained_patch = old_patch
+            .filter(|old_patch| old_patch.of != new_patch.of)
+            .into_iter();
         Self {
             changes: retained_patch.chain([new_patch]).collect(),
             ..self.clone()
@@ -301,7 +296,6 @@ pub struct RollbackRecord {
     pub provenance: Provenance,
 }
 
-/// The configuration that a node should run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DesiredConfig<'a> {
     Local,

@@ -5,6 +5,9 @@ use super::*;
 const OLD: &str = "version: 1\nbackends: [{name: app}]\n";
 const NEW: &str = "version: 1\nbackends: [{name: api}, {name: app}]\n";
 
+const DEADLINE_MS: i64 = 10;
+const BEFORE_DEADLINE_MS: i64 = DEADLINE_MS - 1;
+
 fn node(name: &str) -> NodeId {
     NodeId::new(name).unwrap()
 }
@@ -43,21 +46,37 @@ fn desired_text(node_id: &str, spec: &str, overrides: &Overrides, now_ms: i64) -
 
 #[test]
 fn canary_runs_candidate_until_deadline() {
-    let overrides = canary_until(10);
-    assert_eq!(desired_text("lb3", OLD, &overrides, 9), NEW);
-    assert_eq!(desired_text("lb3", OLD, &overrides, 10), OLD);
-    assert_eq!(desired_text("lb1", OLD, &overrides, 9), OLD);
+    let overrides = canary_until(DEADLINE_MS);
     assert_eq!(
-        desired_config(true, digest(OLD), &overrides, 9, &node("lb3")),
+        desired_text("lb3", OLD, &overrides, BEFORE_DEADLINE_MS),
+        NEW
+    );
+    assert_eq!(desired_text("lb3", OLD, &overrides, DEADLINE_MS), OLD);
+    assert_eq!(
+        desired_text("lb1", OLD, &overrides, BEFORE_DEADLINE_MS),
+        OLD
+    );
+    let has_local_config = true;
+    assert_eq!(
+        desired_config(
+            has_local_config,
+            digest(OLD),
+            &overrides,
+            BEFORE_DEADLINE_MS,
+            &node("lb3")
+        ),
         DesiredConfig::Local
     );
 }
 
 #[test]
 fn rollout_does_not_apply_to_another_spec() {
-    let overrides = canary_until(10);
+    let overrides = canary_until(DEADLINE_MS);
     for other in ["version: 1\n", NEW] {
-        assert_eq!(desired_text("lb3", other, &overrides, 9), other);
+        assert_eq!(
+            desired_text("lb3", other, &overrides, BEFORE_DEADLINE_MS),
+            other
+        );
     }
 }
 
@@ -69,12 +88,18 @@ fn spec_edit_is_applied_to_candidate() {
         rollout: Some(Arc::new(rollout)),
         ..Overrides::default()
     };
-    let before = canary_until(10).rollout.unwrap();
+    let before = canary_until(DEADLINE_MS).rollout.unwrap();
     let after = overrides_with(before.with_edit((OLD, &edited), &candidate));
     // A node may store the overrides and the edited spec in either order.
-    assert_eq!(desired_text("lb3", OLD, &after, 9), NEW);
-    assert_eq!(desired_text("lb3", &edited, &after, 9), candidate);
-    assert_eq!(desired_text("lb1", &edited, &after, 9), edited);
+    assert_eq!(desired_text("lb3", OLD, &after, BEFORE_DEADLINE_MS), NEW);
+    assert_eq!(
+        desired_text("lb3", &edited, &after, BEFORE_DEADLINE_MS),
+        candidate
+    );
+    assert_eq!(
+        desired_text("lb1", &edited, &after, BEFORE_DEADLINE_MS),
+        edited
+    );
     let rollout = after.rollout.unwrap();
     assert!(rollout.has_candidate(digest(NEW)) && rollout.has_candidate(digest(&candidate)));
     assert_eq!(rollout.given, digest(NEW));
@@ -83,12 +108,20 @@ fn spec_edit_is_applied_to_candidate() {
     let edited_twice = rollout.with_edit((&edited, &edit(&edited)), &edit(&candidate));
     assert_eq!(edited_twice.changes.len(), 2);
     assert_eq!(
-        desired_text("lb3", &edited, &overrides_with(edited_twice), 9),
+        desired_text(
+            "lb3",
+            &edited,
+            &overrides_with(edited_twice),
+            BEFORE_DEADLINE_MS
+        ),
         candidate
     );
     // The spec already contained the edit, so only the candidate changes.
     let candidate_only = overrides_with(before.with_edit((OLD, OLD), &candidate));
-    assert_eq!(desired_text("lb3", OLD, &candidate_only, 9), candidate);
+    assert_eq!(
+        desired_text("lb3", OLD, &candidate_only, BEFORE_DEADLINE_MS),
+        candidate
+    );
 }
 
 #[test]
@@ -157,7 +190,7 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             let rollout = Rollout {
                 changes: vec![SpecPatch::between(&state.spec, &candidate)],
                 given: digest(&candidate),
-                ..Rollout::clone(canary_until(10).rollout.as_ref().unwrap())
+                ..Rollout::clone(canary_until(DEADLINE_MS).rollout.as_ref().unwrap())
             };
             state.overrides.rollout = Some(Arc::new(rollout));
             state.started_by = Some(index);
@@ -174,7 +207,9 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
             history.push(state);
         }
         (Operation::Abort, Some(_)) => {
-            state.overrides.roll_back("the rollout was aborted".into(), 9);
+            state
+                .overrides
+                .roll_back("the rollout was aborted".into(), BEFORE_DEADLINE_MS);
             state.started_by = None;
             history.push(state);
         }
@@ -185,8 +220,11 @@ fn perform(history: &mut Vec<Snapshot>, index: usize, operation: Operation) {
         (Operation::Abort | Operation::Promote, None) => {}
         (Operation::Revert, _) => {
             let next_spec = history[0].spec.clone();
-            if next_spec != state.spec && state.overrides.rollout_for(digest(&next_spec)).is_some() {
-                state.overrides.roll_back("the spec was replaced".into(), 9);
+            if next_spec != state.spec && state.overrides.rollout_for(digest(&next_spec)).is_some()
+            {
+                state
+                    .overrides
+                    .roll_back("the spec was replaced".into(), BEFORE_DEADLINE_MS);
                 state.started_by = None;
                 history.push(state.clone());
             }
@@ -216,18 +254,21 @@ fn desired_config_is_correct_in_any_delivery_order() {
         }
         // With any pair of revisions, the canary lb3 loses no edit of its spec, and lb1 runs the spec unchanged.
         for spec in history.iter().map(|snapshot| &snapshot.spec) {
-            for snapshot_of_overrides in &history {
-                let text = desired_text("lb3", spec, &snapshot_of_overrides.overrides, 9);
+            for snapshot in &history {
+                let text = desired_text("lb3", spec, &snapshot.overrides, BEFORE_DEADLINE_MS);
                 let contains = |edit: &&str| text.lines().any(|line| line == *edit);
                 let edits = spec.lines().filter(|line| line.starts_with("edit "));
                 let lost: Vec<_> = edits.filter(|edit| !contains(edit)).collect();
                 assert!(lost.is_empty(), "{operations:?}: {text} lacks {lost:?}");
-                assert_eq!(desired_text("lb1", spec, &snapshot_of_overrides.overrides, 9), *spec);
+                assert_eq!(
+                    desired_text("lb1", spec, &snapshot.overrides, BEFORE_DEADLINE_MS),
+                    *spec
+                );
             }
         }
         // A node that misses no write runs the candidate exactly as long as the rollout is active.
         for state in &history {
-            let text = desired_text("lb3", &state.spec, &state.overrides, 9);
+            let text = desired_text("lb3", &state.spec, &state.overrides, BEFORE_DEADLINE_MS);
             let running = text.lines().rfind(|line| line.starts_with("candidate "));
             let running = running.filter(|_| text != state.spec);
             let expected = state
@@ -240,7 +281,7 @@ fn desired_config_is_correct_in_any_delivery_order() {
 
 #[test]
 fn promoted_rollout_has_no_canaries() {
-    let mut rollout = Rollout::clone(canary_until(10).rollout.as_deref().unwrap());
+    let mut rollout = Rollout::clone(canary_until(DEADLINE_MS).rollout.as_deref().unwrap());
     let revision_id = |sequence, text: &str| RevisionId {
         revision: Revision::new(crate::Term(1), sequence),
         digest: digest(text),
@@ -260,8 +301,8 @@ fn promoted_rollout_has_no_canaries() {
     assert!(!rollout.is_promoted_to(revision_id(3, NEW)));
     // Even if the previous spec becomes current again, no node runs the candidate.
     assert_eq!(rollout.patch_for(digest(OLD)), None);
-    let mut overrides = canary_until(10);
+    let mut overrides = canary_until(DEADLINE_MS);
     overrides.rollout = Some(Arc::new(rollout));
-    overrides.roll_back("the rollout was aborted".into(), 9);
+    overrides.roll_back("the rollout was aborted".into(), BEFORE_DEADLINE_MS);
     assert_eq!((overrides.rollout, overrides.tried), (None, None));
 }

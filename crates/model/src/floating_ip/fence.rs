@@ -14,8 +14,7 @@ const FOREIGN_MOVE_HOLD: Duration = Duration::from_secs(10);
 /// How long EC2 may report the association from before a move (Amazon EC2 Developer Guide, "Eventual consistency").
 const MAX_STALENESS: Duration = Duration::from_secs(10);
 
-/// The Elastic IP associations that a leader has observed during its term. `A` identifies an address's link to an
-/// instance.
+/// The Elastic IP associations (links to instances, identified by `A`) that a leader has observed during its term.
 #[derive(Debug)]
 pub struct Fence<A> {
     addresses: BTreeMap<String, Observation<A>>,
@@ -133,7 +132,8 @@ impl<A: Clone + Eq> Fence<A> {
             return Some(HoldReason::Rival);
         }
         let time_without_quorum = now.saturating_duration_since(quorum_lost_at);
-        (time_since_change.min(time_without_quorum) < lease_ttl).then_some(HoldReason::LeaseRunning(lease_ttl))
+        (time_since_change.min(time_without_quorum) < lease_ttl)
+            .then_some(HoldReason::LeaseRunning(lease_ttl))
     }
 }
 
@@ -154,51 +154,67 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(60);
     const EPSILON: Duration = Duration::from_millis(1);
+    const ADDRESS: &str = "eipalloc-1";
+    const QUORUM: bool = true;
+    const NO_QUORUM: bool = false;
 
-    fn hold(fence: &Fence<u8>, now: Instant) -> Option<HoldReason> {
-        fence.hold_reason("a", true, TTL, now)
+    fn hold_reason_at(fence: &Fence<u8>, now: Instant) -> Option<HoldReason> {
+        let holds_dns = true;
+        fence.hold_reason(ADDRESS, holds_dns, TTL, now)
     }
 
     #[test]
     fn leader_with_quorum_waits_only_after_a_foreign_move() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        fence.observe("a", &mut Some(1), true, start);
-        assert_eq!(hold(&fence, start), None);
-        fence.observe("a", &mut None, true, start);
-        assert_eq!(hold(&fence, start), None, "the instance was terminated");
-        fence.observe("a", &mut Some(2), true, start);
+        fence.observe(ADDRESS, &mut Some(1), QUORUM, start);
+        assert_eq!(hold_reason_at(&fence, start), None);
+        fence.observe(ADDRESS, &mut None, QUORUM, start);
+        assert_eq!(
+            hold_reason_at(&fence, start),
+            None,
+            "the instance was terminated"
+        );
+        fence.observe(ADDRESS, &mut Some(2), QUORUM, start);
         let just_before_expiry = start + (FOREIGN_MOVE_HOLD - EPSILON);
-        assert_eq!(hold(&fence, just_before_expiry), Some(HoldReason::RecentlyMoved));
-        assert_eq!(hold(&fence, start + FOREIGN_MOVE_HOLD), None);
+        assert_eq!(
+            hold_reason_at(&fence, just_before_expiry),
+            Some(HoldReason::RecentlyMoved)
+        );
+        assert_eq!(hold_reason_at(&fence, start + FOREIGN_MOVE_HOLD), None);
     }
 
     #[test]
     fn leader_without_quorum_yields_to_a_rival() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        fence.set_quorum(false, start);
-        fence.observe("a", &mut Some(1), false, start);
-        assert!(hold(&fence, start + (TTL - EPSILON)).is_some());
-        assert_eq!(hold(&fence, start + TTL), None);
-        fence.observe("a", &mut Some(2), false, start + TTL);
-        assert_eq!(hold(&fence, start + TTL * 9), Some(HoldReason::Rival));
-        fence.observe("a", &mut Some(2), true, start + TTL * 9);
-        fence.set_quorum(true, start + TTL * 9);
-        assert_eq!(hold(&fence, start + TTL * 9), None);
+        fence.set_quorum(NO_QUORUM, start);
+        fence.observe(ADDRESS, &mut Some(1), NO_QUORUM, start);
+        assert!(hold_reason_at(&fence, start + (TTL - EPSILON)).is_some());
+        assert_eq!(hold_reason_at(&fence, start + TTL), None);
+        fence.observe(ADDRESS, &mut Some(2), NO_QUORUM, start + TTL);
+        let much_later = start + TTL * 9;
+        assert_eq!(hold_reason_at(&fence, much_later), Some(HoldReason::Rival));
+        fence.observe(ADDRESS, &mut Some(2), QUORUM, much_later);
+        fence.set_quorum(QUORUM, much_later);
+        assert_eq!(hold_reason_at(&fence, much_later), None);
     }
 
     #[test]
     fn wait_counts_from_the_loss_of_the_quorum() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        fence.observe("a", &mut Some(1), true, start);
+        fence.observe(ADDRESS, &mut Some(1), QUORUM, start);
         let quorum_lost_at = start + TTL * 9;
-        fence.set_quorum(false, quorum_lost_at);
-        fence.set_quorum(false, quorum_lost_at + TTL / 2);
+        fence.set_quorum(NO_QUORUM, quorum_lost_at);
+        fence.set_quorum(NO_QUORUM, quorum_lost_at + TTL / 2);
         let just_before_expiry = quorum_lost_at + (TTL - EPSILON);
-        assert_eq!(hold(&fence, just_before_expiry), Some(HoldReason::LeaseRunning(TTL)));
-        assert_eq!(hold(&fence, quorum_lost_at + TTL), None);
-        let later = quorum_lost_at + TTL * 9;
         assert_eq!(
-            fence.hold_reason("a", false, TTL, later),
+            hold_reason_at(&fence, just_before_expiry),
+            Some(HoldReason::LeaseRunning(TTL))
+        );
+        assert_eq!(hold_reason_at(&fence, quorum_lost_at + TTL), None);
+        let later = quorum_lost_at + TTL * 9;
+        let holds_dns = false;
+        assert_eq!(
+            fence.hold_reason(ADDRESS, holds_dns, TTL, later),
             Some(HoldReason::DnsNotHeld)
         );
     }
@@ -206,19 +222,27 @@ mod tests {
     #[test]
     fn stale_report_after_own_move_is_corrected() {
         let (mut fence, start) = (Fence::default(), Instant::now());
-        fence.observe("a", &mut Some(1), true, start);
-        fence.record_move("a", Some(1), 2, start);
+        fence.observe(ADDRESS, &mut Some(1), QUORUM, start);
+        fence.record_move(ADDRESS, Some(1), 2, start);
         for mut stale in [Some(1), None] {
-            fence.observe("a", &mut stale, true, start + (MAX_STALENESS - EPSILON));
+            fence.observe(
+                ADDRESS,
+                &mut stale,
+                QUORUM,
+                start + (MAX_STALENESS - EPSILON),
+            );
             assert_eq!(stale, Some(2));
         }
         let mut newer = Some(3);
-        fence.observe("a", &mut newer, true, start);
+        fence.observe(ADDRESS, &mut newer, QUORUM, start);
         assert_eq!(newer, Some(3));
-        assert_eq!(hold(&fence, start), Some(HoldReason::RecentlyMoved));
-        fence.record_move("a", Some(3), 4, start);
+        assert_eq!(
+            hold_reason_at(&fence, start),
+            Some(HoldReason::RecentlyMoved)
+        );
+        fence.record_move(ADDRESS, Some(3), 4, start);
         let mut released = None;
-        fence.observe("a", &mut released, true, start + MAX_STALENESS);
+        fence.observe(ADDRESS, &mut released, QUORUM, start + MAX_STALENESS);
         assert_eq!(released, None);
     }
 }

@@ -27,13 +27,11 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// The capabilities that this version lists in `NodeReport::capabilities`. Older capabilities are gossiped as
-    /// `knows_*` flags instead.
+    /// The capabilities that this version gossips as a list. Older capabilities are gossiped as `knows_*` flags.
     pub const SUPPORTED: [Self; 2] = [Self::UnlimitedAliases, Self::TrafficAnalysis];
 
-    /// The spec fields that require each capability. An entry is a path such as `.backends[].proto`, which also covers
-    /// all fields below it. The suffix `: object` or `: "literal"` restricts the entry to such values, as in
-    /// `tests/released/*/spec.txt`.
+    /// The spec fields that require each capability, as in `tests/released/*/spec.txt`. A path such as `.backends[].proto`
+    /// covers all fields below it. The suffix `: object` or `: "literal"` restricts an entry to such values.
     pub const SPEC_FIELDS: &[(Self, &[&str])] =
         &[(Self::Spec02, FIELDS_0_2), (Self::Spec03, FIELDS_0_3)];
 
@@ -56,9 +54,8 @@ impl Capability {
 }
 
 impl NodeReport {
-    /// Returns whether the node's agent has `capability`. Version numbers are unreliable for this, because 0.3.0
-    /// reports itself as 0.2.0. The two spec capabilities are inferred from flags that first appeared in the same
-    /// release.
+    /// Returns whether the node's agent has `capability`. Version numbers are unreliable (0.3.0 reports itself as 0.2.0),
+    /// so the two spec capabilities are inferred from flags of the same release.
     pub fn supports(&self, capability: Capability) -> bool {
         match capability {
             Capability::Spec02 => self.knows_origins,

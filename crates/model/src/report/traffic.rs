@@ -60,8 +60,7 @@ pub struct TrafficAlarm {
 
 /// The connection failures and latency of one backend, as seen by one HAProxy.
 ///
-/// A node reports a backend that is degraded on that node. It also reports a backend that another node has reported, so
-/// that the two can be compared.
+/// A node reports a backend that is degraded locally, or that another node has reported and needs to compare.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendPerformance {
     pub backend: String,

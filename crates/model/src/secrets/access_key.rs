@@ -1,5 +1,4 @@
-//! Access keys, with which API clients sign their requests. They are stored as JSON among the PEM certificates of the
-//! secrets.
+//! Access keys, with which API clients sign their requests. The secrets store them as JSON, next to PEM certificates.
 
 use serde::{Deserialize, Serialize};
 

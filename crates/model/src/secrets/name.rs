@@ -6,9 +6,10 @@ use std::str::FromStr;
 /// The maximum length of a name, in bytes.
 const MAX_LEN: usize = 128;
 
-/// The extensions of the extra files that HAProxy automatically loads next to a certificate (Configuration Manual,
-/// section 5.1, `crt`, and section 3.1, `ssl-load-extra-files`). HAProxy would mistake a certificate named `a.key` for
-/// the key of certificate `a`.
+const MAX_CHARS_IN_ERROR: usize = 80;
+
+/// The extensions of extra files that HAProxy loads next to a certificate (Configuration Manual, section 5.1, `crt`, and
+/// section 3.1, `ssl-load-extra-files`). It would mistake a certificate named `a.key` for the key of `a`.
 const RESERVED_EXTENSIONS: [&str; 4] = [".issuer", ".key", ".ocsp", ".sctl"];
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,7 +45,7 @@ impl CertificateName {
             return Ok(Self(text));
         }
         Err(CertificateNameError {
-            found: text.chars().take(80).collect(),
+            found: text.chars().take(MAX_CHARS_IN_ERROR).collect(),
         })
     }
 

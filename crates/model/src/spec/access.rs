@@ -64,6 +64,7 @@ pub struct PasswordHashError;
 impl PasswordHash {
     /// The prefixes of the schemes that crypt(3) supports on Linux: SHA-512, SHA-256, bcrypt and yescrypt.
     const SCHEME_PREFIXES: [&'static str; 6] = ["$6$", "$5$", "$2b$", "$2a$", "$2y$", "$y$"];
+    const MAX_BYTES: usize = 256;
 
     pub fn as_str(&self) -> &str {
         &self.0
@@ -87,7 +88,7 @@ impl TryFrom<String> for PasswordHash {
             .iter()
             .any(|prefix| text.starts_with(prefix))
             && parts.count() >= 3
-            && text.len() <= 256
+            && text.len() <= Self::MAX_BYTES
             && text.chars().all(is_hash_char);
         if is_hash {
             return Ok(Self(text));

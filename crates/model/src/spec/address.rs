@@ -34,8 +34,7 @@ impl MovingAddress {
     /// The maximum number of VIPs. It is limited because a node reports all of its VIPs in a single gossip message.
     pub const MAX_VIPS: usize = 12;
 
-    /// Returns the VIP and its VRRP virtual router ID, or `None` for an Elastic IP. The ID is never 0 in a validated
-    /// spec.
+    /// Returns the VIP and its VRRP virtual router ID (never 0 in a valid spec), or `None` for an Elastic IP.
     pub fn virtual_router(&self) -> Option<(IpAddr, u8)> {
         let ip = self.ip?;
         let last_byte = match ip {

@@ -71,7 +71,6 @@ impl Backend {
         "hash",
     ];
 
-    /// The algorithms that choose a server by hashing.
     pub const HASH_ALGORITHMS: [&'static str; 6] =
         ["source", "uri", "url_param", "hdr", "rdp-cookie", "hash"];
 

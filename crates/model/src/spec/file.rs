@@ -35,11 +35,9 @@ pub struct KeptFile {
 }
 
 impl SpecFile {
-    /// The maximum size of a file's content.
     pub const MAX_BYTES: usize = 32 * 1024 * 1024;
     pub const MAX_NAME_BYTES: usize = 100;
 
-    /// Returns the content if it is inline.
     pub fn text(&self) -> Option<&Arc<str>> {
         match self {
             Self::Text(text) => Some(text),
@@ -47,8 +45,7 @@ impl SpecFile {
         }
     }
 
-    /// Returns the digest of the content if the file is an attachment, which is replicated separately from the spec
-    /// text.
+    /// Returns the digest of the content if the file is an attachment, which is replicated separately from the spec.
     pub fn attachment_digest(&self) -> Option<Digest> {
         match self {
             Self::Text(_) => None,

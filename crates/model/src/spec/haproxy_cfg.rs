@@ -84,8 +84,7 @@ fn yaml_header(sections: &[(&str, Value)]) -> String {
 
 fn to_yaml(configuration: &str, sections: &[(&str, Value)]) -> String {
     let mut text = yaml_header(sections);
-    // `|` starts a block scalar. `2` sets its indentation, in case the first line is indented, and `+` keeps trailing
-    // blank lines.
+    // In `|2+`, `2` sets the indentation in case the first line is indented, and `+` keeps trailing blank lines.
     text.push_str("haproxy_cfg: |2+\n");
     for line in configuration.lines() {
         match line {

@@ -1,8 +1,7 @@
 //! Incremental parsing of a spec that differs little from one that is already loaded.
 //!
-//! There are two fast paths. `with_changed_servers` applies if only some servers of one backend changed, and parses
-//! only their lines. Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the
-//! rest.
+//! There are two fast paths. If only some servers of one backend changed, `with_changed_servers` parses only their lines.
+//! Otherwise, `with_reused_backends` reuses the backends whose text is unchanged, and parses the rest.
 //!
 //! Both require block-style YAML lists, in which each *item* starts on a new line with `- `. If neither applies, the
 //! whole text is parsed. A *value count* is a number of YAML nodes, which `MAX_SPEC_VALUES` limits.
@@ -23,7 +22,7 @@ pub fn load_incremental(text: &str, previous: &LoadedSpec) -> Result<LoadedSpec,
         Some((spec, value_count)) => Ok(LoadedSpec {
             spec,
             text: text.into(),
-            value_count: value_count,
+            value_count,
             positions: OnceLock::new(),
         }),
         None => load(text),
@@ -55,8 +54,7 @@ pub fn server_line_range(
     Some(first.start..last.end)
 }
 
-/// Returns the line indices of the `items` of the block-style list under the top-level key `list`, excluding comments
-/// above them.
+/// Returns the line indices of `items` in the block-style top-level `list`, excluding comments above the items.
 pub fn item_line_range(text: &str, list: &str, items: Range<usize>) -> Option<Range<usize>> {
     find_items(&text.lines().collect::<Vec<_>>(), list, items)
 }
@@ -158,8 +156,7 @@ fn with_changed_servers(text: &str, previous: &LoadedSpec) -> Option<(Spec, usiz
         return None;
     }
     backend_servers.splice(old_range, new_servers);
-    // Leave errors to the full parse, which gives them line numbers. An empty block list is an error too: it parses as
-    // null.
+    // Only a full parse gives errors their line numbers. An empty block list is an error too: it parses as null.
     if backend_servers.is_empty() || !validate::servers_are_valid(backend_servers, new_range) {
         return None;
     }
@@ -186,9 +183,8 @@ fn parse_servers(lines: &[&str], indent: usize) -> Option<(Vec<Arc<Server>>, usi
 /// Reuses the backends whose text is unchanged. Returns the spec and an upper bound on its value count, or `None` if
 /// this fast path does not apply.
 ///
-/// Before parsing, each run of consecutive unchanged backends is replaced by one placeholder backend. If every
-/// placeholder appears in the parsed list, the replaced lines are still backends, and have not become part of another
-/// value such as a quoted string.
+/// Before parsing, each run of unchanged backends is replaced by one placeholder backend. If every placeholder appears in
+/// the parsed list, the replaced lines are still backends, and not part of another value such as a string.
 fn with_reused_backends(text: &str, previous: &LoadedSpec) -> Option<(Spec, usize)> {
     const PLACEHOLDER: &str = "(left out)";
     // Without anchors, a backend's meaning does not depend on other lines.
@@ -323,8 +319,7 @@ impl ServerList {
     }
 }
 
-/// Counts the consecutive list items with `indent` at the end of `range`. Returns the count and the index of the line
-/// above them.
+/// Returns the number of list items with `indent` at the end of `range`, and the index of the line above them.
 fn items_before(lines: &[&str], range: Range<usize>, indent: usize) -> Option<(usize, usize)> {
     let mut items = 0;
     for line_index in range.rev() {

@@ -16,7 +16,7 @@ backends:
     http-request set-header x y
   servers:
   - {name: a, address: 10.0.0.1, port: 80}
-  # the spare one
+  # the backup server
   - {name: b, address: 10.0.0.2, port: 80, backup: true}
 - name: blocks
   servers:
@@ -51,15 +51,27 @@ fn changed_servers_use_fast_path() {
     let flow_style_server = "  - {name: c, address: 10.0.0.3, port: 80}\n";
     let block_style_server = "    - name: c\n      address: 10.0.0.3\n      port: 80\n";
     for (from, to) in [
-        ("backup: true}\n", format!("backup: true}}\n{flow_style_server}")),
-        ("  # the spare one\n", format!("{flow_style_server}  # the spare one\n")),
+        (
+            "backup: true}\n",
+            format!("backup: true}}\n{flow_style_server}"),
+        ),
+        (
+            "  # the backup server\n",
+            format!("{flow_style_server}  # the backup server\n"),
+        ),
         ("backup: true", "backup: false, weight: 3".to_owned()),
         (
             "  - {name: b, address: 10.0.0.2, port: 80, backup: true}\n",
             String::new(),
         ),
-        ("    - name: b\n", format!("{block_style_server}    - name: b\n")),
-        ("      weight: 7\n", format!("      weight: 7\n{block_style_server}")),
+        (
+            "    - name: b\n",
+            format!("{block_style_server}    - name: b\n"),
+        ),
+        (
+            "      weight: 7\n",
+            format!("      weight: 7\n{block_style_server}"),
+        ),
         ("      weight: 7\n", "      weight: 9\n".to_owned()),
         (
             "\n      port: 80\n    - name: b",
@@ -70,7 +82,9 @@ fn changed_servers_use_fast_path() {
         assert_ne!(text, TEXT);
         assert!(assert_matches_full_load(&text), "{text}");
     }
-    assert!(assert_matches_full_load(&format!("{TEXT}{flow_style_server}")));
+    assert!(assert_matches_full_load(&format!(
+        "{TEXT}{flow_style_server}"
+    )));
 }
 
 #[test]
@@ -100,7 +114,8 @@ fn other_changes_match_full_load() {
 #[test]
 fn unchanged_backends_are_reused() {
     let previous = load(TEXT).unwrap();
-    let server_of_last_backend = |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
+    let server_of_last_backend =
+        |spec: &Spec| Arc::clone(&spec.backends.last().unwrap().servers[0]);
     for (from, to, expect_reuse) in [
         ("- name: blocks", "- {name: more}\n- name: blocks", true),
         ("leastconn", "roundrobin", true),
@@ -113,8 +128,12 @@ fn unchanged_backends_are_reused() {
         let text = TEXT.replacen(from, to, 1);
         assert_matches_full_load(&text);
         let result = with_reused_backends(&text, &previous);
-        let is_reused =
-            result.is_some_and(|(spec, _)| Arc::ptr_eq(&server_of_last_backend(&spec), &server_of_last_backend(&previous.spec)));
+        let is_reused = result.is_some_and(|(spec, _)| {
+            Arc::ptr_eq(
+                &server_of_last_backend(&spec),
+                &server_of_last_backend(&previous.spec),
+            )
+        });
         assert_eq!(is_reused, expect_reuse, "{text}");
     }
 }
@@ -129,7 +148,7 @@ fn server_line_ranges_are_found() {
     let server_b = "  - {name: b, address: 10.0.0.2, port: 80, backup: true}";
     assert_eq!(lines(0, 1..2).as_deref(), Some(server_b));
     let server_a = "  - {name: a, address: 10.0.0.1, port: 80}";
-    let both = format!("{server_a}\n  # the spare one\n{server_b}");
+    let both = format!("{server_a}\n  # the backup server\n{server_b}");
     assert_eq!(lines(0, 0..2), Some(both));
     let block_style_server_a = "    - name: a\n      address: 10.0.0.1\n\n      port: 80";
     assert_eq!(lines(1, 0..1).as_deref(), Some(block_style_server_a));
@@ -141,7 +160,7 @@ fn server_line_ranges_are_found() {
 #[test]
 fn diagnostics_are_located_after_incremental_load() {
     let text = TEXT.replacen(
-        "  # the spare one\n",
+        "  # the backup server\n",
         "  - {name: c, address: 10.0.0.3, port: 80}\n",
         1,
     );

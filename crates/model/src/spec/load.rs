@@ -92,7 +92,7 @@ pub fn load(text: &str) -> Result<LoadedSpec, Diagnostics> {
         return Ok(LoadedSpec {
             spec,
             text: text.into(),
-            value_count: value_count,
+            value_count,
             positions: OnceLock::new(),
         });
     }
@@ -143,8 +143,7 @@ fn paste_artifact(text: &str) -> Option<Diagnostics> {
 /// # Errors
 /// Returns the first syntax error or exceeded limit.
 pub fn parse_yaml(text: &str, max_values: usize) -> Result<Value, Diagnostics> {
-    // Tracking positions doubles the parsing time, so the text is parsed with positions only after a syntax error, to
-    // locate it.
+    // Tracking positions doubles the parsing time, so it is done only to locate a syntax error.
     deserialize(text, budget(max_values)).or_else(|error| {
         match exceeded_limit(&error, max_values) {
             Some(_) => Err(syntax_diagnostic(&error, max_values).into()),
@@ -182,8 +181,7 @@ fn parse_with_positions(text: &str, max_values: usize) -> Result<Spanned<Node>, 
         .map_err(|error| syntax_diagnostic(&error, max_values).into())
 }
 
-/// Returns the parser's limits. The alias limits are effectively disabled, because every value that an alias expands to
-/// is counted.
+/// Returns the parser's limits. Aliases need no separate limit, because every value that they expand to is counted.
 fn budget(max_values: usize) -> Budget {
     let mut budget = Budget::default();
     budget.max_nodes = max_values;

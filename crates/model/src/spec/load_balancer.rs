@@ -344,7 +344,6 @@ impl LoadBalancer {
             || zone.is_some_and(|zone| self.except_zones.contains(zone))
     }
 
-    /// Returns the name of the backend for the listener on `port`.
     pub fn backend_name(&self, port: u16) -> String {
         format!("elb-{}-{port}", self.name)
     }

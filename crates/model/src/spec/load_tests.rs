@@ -177,6 +177,7 @@ fn later_diagnostics_are_located() {
 
 #[test]
 fn position_tracking_does_not_change_values() {
+    // Unusual keys, scalars, tags and merge keys, which the two parsers could interpret differently.
     let text = "503: a\ntrue: yes\n1.50: 1.50\nk: &k {a: ~, b: 0x1f, c: '7', d: !!str 8, e: 1e3, f: -0, g: }\nm: {<<: *k, b: [no, null]}\nt: |+\n  x\n\n";
     let without_positions: Value = deserialize(text, budget(100)).unwrap();
     assert_eq!(
@@ -203,7 +204,10 @@ fn anchor_can_be_used_any_number_of_times() {
     // Older agents allow about 100 aliases of a single anchor.
     for (aliases, rejected_by_older_agents) in [(99, false), (101, true), (60_000, true)] {
         load(&spec(aliases)).unwrap();
-        assert_eq!(needs_unlimited_aliases(&spec(aliases)), rejected_by_older_agents);
+        assert_eq!(
+            needs_unlimited_aliases(&spec(aliases)),
+            rejected_by_older_agents
+        );
     }
 }
 
@@ -236,6 +240,7 @@ fn thousands_of_errors_are_summarised() {
         "version: 1\nbackends: [{{name: app}}]\nfrontends: [{{name: web, binds: [{{port: 80}}], routes: [{routes}]}}]\n"
     ));
     assert_eq!(diagnostics.len(), Diagnostics::MAX + 1);
+    // Only the first errors get a spelling suggestion.
     assert!(
         diagnostics[0].message.contains("did you mean")
             && !diagnostics[50].message.contains("did you mean")

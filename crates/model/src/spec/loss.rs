@@ -39,7 +39,11 @@ fn listening_ports(spec: &Spec) -> Option<BTreeSet<u16>> {
     let frontend_raw = spec.frontends.iter().flat_map(|frontend| &frontend.raw);
     let raw_texts = frontend_raw.chain(&spec.raw).chain(&spec.haproxy_cfg);
     let binds_in_raw_text = raw_texts.flat_map(|text| raw_binds(text));
-    Some(structured_ports.chain(binds_in_raw_text.flat_map(|bind| bind.ports)).collect())
+    Some(
+        structured_ports
+            .chain(binds_in_raw_text.flat_map(|bind| bind.ports))
+            .collect(),
+    )
 }
 
 fn dns_names(spec: &Spec) -> BTreeSet<&str> {
@@ -154,7 +158,9 @@ backends:
 dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop.example.com}]}]}
 ";
 
-    fn lost(after: &str) -> Vec<String> {
+    const NONE: [&str; 0] = [];
+
+    fn losses(after: &str) -> Vec<String> {
         let spec = |text| load(text).unwrap().spec;
         service_losses(&spec(BASE_SPEC), &spec(after))
     }
@@ -162,7 +168,7 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
     #[test]
     fn removed_ports_backends_and_names_are_losses() {
         assert_eq!(
-            lost("version: 1"),
+            losses("version: 1"),
             [
                 "port 80",
                 "port 443",
@@ -173,32 +179,39 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
             ]
         );
         let weightless = BASE_SPEC.replace("192.0.2.1, port: 80", "192.0.2.1, port: 80, weight: 0");
-        assert_eq!(lost(&weightless), ["the servers of app"]);
+        assert_eq!(losses(&weightless), ["the servers of app"]);
         let route = "routes: [{path_prefix: /api, backend: api}], ";
-        assert_eq!(lost(&BASE_SPEC.replace(route, "")), ["the servers of api"]);
+        assert_eq!(
+            losses(&BASE_SPEC.replace(route, "")),
+            ["the servers of api"]
+        );
     }
 
     #[test]
     fn renamed_or_rewritten_parts_are_not_losses() {
-        assert_eq!(lost(BASE_SPEC), [""; 0]);
+        assert_eq!(losses(BASE_SPEC), NONE);
         let renamed = BASE_SPEC.replace("name: api,", "name: api2,");
         assert_eq!(
-            lost(&renamed.replace("backend: api}", "backend: api2}")),
-            [""; 0]
+            losses(&renamed.replace("backend: api}", "backend: api2}")),
+            NONE
         );
         let spare = BASE_SPEC.find("- {name: spare").unwrap()..BASE_SPEC.find("dns:").unwrap();
-        assert_eq!(lost(&BASE_SPEC.replace(&BASE_SPEC[spare], "")), [""; 0]);
+        assert_eq!(losses(&BASE_SPEC.replace(&BASE_SPEC[spare], "")), NONE);
         let raw_server = "raw: [server s1 192.0.2.1:80]";
         let structured_server = "servers: [{name: s1, address: 192.0.2.1, port: 80}]";
-        assert_eq!(lost(&BASE_SPEC.replace(structured_server, raw_server)), [""; 0]);
-        let extra_port = BASE_SPEC.replace("port: 443}", "port: 443}, {port: 8080}");
-        assert_eq!(lost(&extra_port), [""; 0]);
-        let dns_section = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
-        let haproxy_cfg = |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{dns_section}\n");
-        let both_binds = "frontend web\\n bind :80\\n bind :443\\n";
-        assert_eq!(lost(&haproxy_cfg(both_binds)), [""; 0]);
         assert_eq!(
-            lost(&haproxy_cfg("frontend web\\n bind :80\\n")),
+            losses(&BASE_SPEC.replace(structured_server, raw_server)),
+            NONE
+        );
+        let extra_port = BASE_SPEC.replace("port: 443}", "port: 443}, {port: 8080}");
+        assert_eq!(losses(&extra_port), NONE);
+        let dns_section = "dns: {records: [{zone: example.com, name: www.example.com}, {zone: example.com, name: shop.example.com}]}";
+        let haproxy_cfg =
+            |text: &str| format!("version: 1\nhaproxy_cfg: \"{text}\"\n{dns_section}\n");
+        let both_binds = "frontend web\\n bind :80\\n bind :443\\n";
+        assert_eq!(losses(&haproxy_cfg(both_binds)), NONE);
+        assert_eq!(
+            losses(&haproxy_cfg("frontend web\\n bind :80\\n")),
             ["port 443"]
         );
     }
@@ -212,10 +225,7 @@ dns: {records: [{zone: example.com, name: www.example.com, aliases: [{name: shop
         };
         let second_server = ", {name: s2, address: 192.0.2.3, port: 80}";
         assert_eq!(removed(&BASE_SPEC.replace(second_server, "")), ["api/s2"]);
-        assert_eq!(
-            removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")),
-            [""; 0]
-        );
-        assert_eq!(removed("version: 1"), [""; 0]);
+        assert_eq!(removed(&BASE_SPEC.replace("192.0.2.3", "192.0.2.5")), NONE);
+        assert_eq!(removed("version: 1"), NONE);
     }
 }

@@ -11,6 +11,8 @@ use crate::ParseValueError;
 
 crate::serde_as_text!(Network);
 
+const IPV4_MAPPED_PREFIX_LEN: u8 = 96;
+
 /// An IP address or CIDR: `192.0.2.7`, `10.0.0.0/8` or `2001:db8::/32`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(
@@ -52,14 +54,15 @@ impl Network {
     /// (`::ffff:0:0/96`), against which HAProxy also matches IPv4 clients.
     pub fn contains_all_of_ipv4(&self) -> bool {
         let first_and_last = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
-        first_and_last.iter().all(|end| self.contains((*end).into()))
+        first_and_last
+            .iter()
+            .all(|end| self.contains((*end).into()))
             || first_and_last
                 .iter()
                 .all(|end| self.contains(end.to_ipv6_mapped().into()))
     }
 
-    /// Widens an IPv6 address to its /64, because a client can usually pick any address in that subnet. Wider networks
-    /// and IPv4 are unchanged.
+    /// Widens an IPv6 address to its /64, because a client can usually pick any address in that subnet.
     #[must_use]
     pub fn widen_to_client(self) -> Self {
         match self.0 {
@@ -77,7 +80,7 @@ impl From<IpNet> for Network {
     fn from(net: IpNet) -> Self {
         if let IpNet::V6(net) = net
             && let Some(address) = net.addr().to_ipv4_mapped()
-            && let Some(length) = net.prefix_len().checked_sub(96)
+            && let Some(length) = net.prefix_len().checked_sub(IPV4_MAPPED_PREFIX_LEN)
             && let Ok(mapped) = IpNet::new(address.into(), length)
         {
             return Self(mapped.trunc());

@@ -1,4 +1,4 @@
-//! The parser for address lists, in the formats in which feeds publish them.
+//! The parser for address lists, in the formats that public blocklists (*feeds*) use.
 //!
 //! | format | example |
 //! |---|---|
@@ -19,21 +19,19 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use super::{Network, SpecFile};
 use crate::ParseValueError;
 
-/// The smallest list for which losing more than half of its networks causes a warning, because the feed is then
-/// probably broken.
+/// If a list with at least this many networks loses more than half of them, its feed is probably broken.
 const MIN_SIZE_FOR_SHRINK_CHECK: usize = 10;
 /// The number of problems that a message describes in full.
 const MAX_REPORTED: usize = 3;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
 const INVALID: &str = "is not an address, CIDR or range";
 
-/// A parsed address list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkList {
     /// The list in the format that HAProxy reads.
     pub text: String,
-    /// Descriptions of the first [`MAX_REPORTED`] lines that were not accepted in full. `problem_count` counts all such
-    /// lines.
+    /// Descriptions of the first few lines that were not accepted in full. `problem_count` counts all such lines.
     problems: Vec<String>,
     problem_count: usize,
 }
@@ -117,7 +115,7 @@ impl NetworkList {
     /// Names the lines that are not understood completely.
     pub fn convert(text: &str) -> Result<Option<String>, String> {
         let mut list = Self::default();
-        let mut is_haproxy_readable = !text.starts_with('\u{feff}');
+        let mut is_haproxy_readable = !text.starts_with(BYTE_ORDER_MARK);
         for (number, line) in numbered_lines(text) {
             let unindented = line.trim_start_matches([' ', '\t']);
             if let Ok(network) = unindented.parse::<Network>()
@@ -247,7 +245,7 @@ fn size_limit_message() -> String {
 
 /// Splits `text` at LF, CRLF or a lone CR, and drops a byte order mark.
 fn numbered_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let lines = text.trim_start_matches('\u{feff}').lines();
+    let lines = text.trim_start_matches(BYTE_ORDER_MARK).lines();
     (1..).zip(lines.flat_map(|line| line.split('\r')))
 }
 
@@ -299,14 +297,12 @@ fn parse_netmask(address: &str, mask: &str) -> Option<Vec<Network>> {
     (network.prefix_len() >= 8).then(|| vec![IpNet::V4(network).into()])
 }
 
-/// Parses a range written as two columns. It must span exactly one CIDR, because otherwise the columns may be two
-/// unrelated addresses.
+/// Parses a range in two columns. It must span exactly one CIDR, or the columns might be two unrelated addresses.
 fn parse_unhyphenated_range(start: &str, end: &str) -> Option<Vec<Network>> {
     range_to_cidrs(start.parse().ok()?, end.parse().ok()?).filter(|networks| networks.len() == 1)
 }
 
-/// Parses the start, end and prefix length columns of the DShield feed, whose octets may be zero-padded. All three must
-/// describe the same network.
+/// Parses the three columns of the DShield feed, which must describe the same network. Octets may be zero-padded.
 fn parse_dshield_columns(start: &str, end: &str, length: &str) -> Option<Vec<Network>> {
     let address = |text: &str| {
         let octets: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();

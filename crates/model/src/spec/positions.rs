@@ -15,8 +15,7 @@ pub(super) type Position = (u64, u64);
 /// The source position of each field path.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Positions {
-    /// The position of each path's value. For a field whose value is a list or a mapping, this is the position of the
-    /// field's key.
+    /// The position of each path's value, or of the field's key if the value is a list or a mapping.
     values: BTreeMap<String, Position>,
     keys: BTreeMap<String, Position>,
 }

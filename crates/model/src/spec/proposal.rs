@@ -141,8 +141,7 @@ fn is_valid_host(host: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_label)
 }
 
-/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field name, text)`, such as
-/// `("global", "daemon")`.
+/// A text that HAProxy or the template engine evaluates verbatim, as `(section or field name, text)`.
 pub(super) type Verbatim<'a> = (&'static str, &'a str);
 
 /// Returns all verbatim texts of `spec`, each preceded by its field path.
@@ -283,8 +282,7 @@ pub fn check_evaluated_files(
     }
 }
 
-/// Finds private keys in new or changed files, even if indented or quoted. `load` accepts such keys, because stored
-/// specs may contain them.
+/// Finds indented or quoted private keys in new or changed files. `load` accepts them, as stored specs may have them.
 fn embedded_keys(spec: &Spec, newest: Option<&Spec>) -> Vec<Diagnostic> {
     changed_files(spec, newest)
         .filter_map(|(name, file)| {
@@ -307,8 +305,7 @@ fn changed_files<'a>(
 /// The number of characters of a verbatim text that a diagnostic quotes.
 const MAX_EXCERPT_CHARS: usize = 60;
 
-/// Reports the first section that differs from `newest` and is a template variable, because the template can turn it
-/// into directives.
+/// Reports the first template variable that differs from `newest`, because the template can turn it into directives.
 fn changed_template_input(spec: &Spec, newest: Option<&Spec>) -> Option<Diagnostic> {
     let newest = newest?;
     let variables = [
