@@ -192,7 +192,7 @@ fn check_response(name: &str, bytes: &[u8]) -> bool {
         }
         "refusal" => {
             let details = bytes::Bytes::copy_from_slice(bytes);
-            let status = Status::with_details(Code::InvalidArgument, "no", details);
+            let status = Status::with_details(Code::InvalidArgument, "rejected", details);
             let _ = (
                 failure::diagnostics(&status),
                 failure::is_no_leader(&status),

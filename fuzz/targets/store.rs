@@ -187,7 +187,7 @@ fn document(sequence: u64, body: &str) -> Document {
         stamp: revision_id(sequence, body),
         parent: None,
         author: "ada (admin)".to_owned(),
-        comment: "more".to_owned(),
+        comment: "sample revision".to_owned(),
         written_at_ms: 7,
         origin: None,
         kept: Vec::new(),

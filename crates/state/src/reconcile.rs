@@ -243,7 +243,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failures_back_off_exponentially_up_to_the_maximum() {
-        let failed = || Outcome::Failed("no".into());
+        let failed = || Outcome::Failed("injected failure".into());
         let (mut rounds, _change, _stop) = spawn_loop(vec![failed(), failed(), failed(), failed()]);
         let mut last = rounds.recv().await.unwrap().1;
         for delay in [5, 10, 12, 12] {
@@ -274,7 +274,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn change_interrupts_and_resets_the_backoff() {
-        let failed = || Outcome::Failed("no".into());
+        let failed = || Outcome::Failed("injected failure".into());
         let (mut rounds, change, _stop) = spawn_loop(vec![failed(), failed()]);
         let start = rounds.recv().await.unwrap().1;
         change.notify_one();

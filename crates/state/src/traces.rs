@@ -176,7 +176,7 @@ mod tests {
             started_at: UNIX_EPOCH + Duration::from_millis(1_500),
             duration: Duration::from_millis(20),
         };
-        for error in [Some("no"), None] {
+        for error in [Some("reload failed"), None] {
             traces.record(
                 &header("1.2"),
                 Work::Apply,
