@@ -32,8 +32,8 @@ mod netrc;
 
 use identity::{ProcessId, all};
 
-/// A stand-in for the production type. This and the following stand-ins satisfy the imports of the included source
-/// files.
+/// A stand-in for the production type. The files included above are private to their crates, and the items from here to
+/// `mod files` exist only to satisfy their imports.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 struct ListeningSocket {
     address: std::net::SocketAddr,
@@ -41,7 +41,6 @@ struct ListeningSocket {
     inode: u64,
 }
 
-/// A stub, because this target inspects no processes.
 fn listening(_: ProcessId) -> std::io::Result<Vec<ListeningSocket>> {
     Ok(Vec::new())
 }

@@ -170,7 +170,7 @@ impl Harness {
     }
 }
 
-/// Decodes `bytes` as the response type `name` and converts it back. Returns false for an unknown name.
+/// Decodes `bytes` as the response type `name` and exercises its conversions. Returns false for an unknown name.
 fn check_response(name: &str, bytes: &[u8]) -> bool {
     match name {
         "NodePart" => {

@@ -82,13 +82,13 @@ impl TestPki {
         else {
             return;
         };
-        let facts = certificate::parse_pem(&pem).expect("failed to parse the issued certificate");
+        let certificate_info = certificate::parse_pem(&pem).expect("failed to parse the issued certificate");
         assert_eq!(
-            facts.identity.as_ref().and_then(Identity::node_id),
+            certificate_info.identity.as_ref().and_then(Identity::node_id),
             Some(&node)
         );
-        assert_eq!(facts.addresses, [address]);
-        assert!(!facts.is_ca, "a CSR produced a CA certificate");
+        assert_eq!(certificate_info.addresses, [address]);
+        assert!(!certificate_info.is_ca, "a CSR produced a CA certificate");
     }
 }
 

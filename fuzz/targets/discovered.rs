@@ -13,7 +13,8 @@ use hickory_resolver::proto::rr::RData;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
 
-// The source files are included directly, because the crate depends on a whole cloud SDK that the parsers do not need.
+// The source files are included directly, because their crate depends on a cloud SDK that the parsers do not need. This
+// alias and the re-exports below let their imports resolve.
 extern crate self as hafleet_discovery;
 
 pub use response::{

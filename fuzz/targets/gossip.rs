@@ -1,4 +1,5 @@
-//! Fuzzes gossip. A frame must either be rejected before it reaches chitchat or be safe for chitchat's decoder. Facts
+//! Fuzzes gossip. A frame must either be rejected before it reaches the gossip library, chitchat, or be safe for its
+//! decoder. A text input is also parsed as a node's *facts*: the node ID, then one `key=value` pair per line. Facts
 //! that parse must re-encode within the size limits and parse again.
 
 #![no_main]

@@ -63,7 +63,7 @@ impl Harness {
 
     /// Sends `command` through the real client and serves `reply` in response.
     async fn exchange(&self, command: &[u8], reply: &[u8]) -> Corpus {
-        // In an interactive session, the prompt terminates a reply.
+        // An empty line terminates a reply, except in an interactive (`prompt`) session, where the prompt does.
         let is_terminated = reply == b"\n" || reply.ends_with(b"\n\n") || command == b"prompt";
         let is_complete = is_terminated && reply.len() <= MAX_REPLY_LEN;
         let socket = &self.socket;

@@ -18,7 +18,7 @@ fuzz_target!(|text: &str| {
     let Ok(loaded) = load(text) else {
         return;
     };
-    // The ELB load balancers of the spec must expand or be rejected, without a panic.
+    // Expanding the spec's ELB load balancers may fail, but must not panic.
     let _ = hafleet_haproxy::elb::check_conflicts(&loaded);
     let node = NODE.get_or_init(node);
     let first = hafleet_haproxy::render(&loaded.spec, node, &Sandbox::none());

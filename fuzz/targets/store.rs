@@ -197,6 +197,7 @@ fn document(sequence: u64, body: &str) -> Document {
 
 /// Inserts `record` into `table` under a key that an agent reads. Returns `None` for an unknown table.
 fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
+    // Document keys are (kind, term, sequence[, digest]), where kind 1 is the spec. "line" is the history table.
     const LINE: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
         TableDefinition::new("conflicts");

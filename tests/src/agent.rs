@@ -36,7 +36,6 @@ pub struct AgentSettings {
     pub extra_sections: Vec<String>,
     /// A wrapper command, with arguments, that launches the binary. If empty, the binary is run directly.
     pub launcher: Vec<String>,
-    /// Additional environment variables.
     pub environment: BTreeMap<String, String>,
 }
 
@@ -193,6 +192,7 @@ pub fn log_tail(log: &Path, lines: usize) -> String {
     all_lines[all_lines.len().saturating_sub(lines)..].join("\n")
 }
 
+/// Returns whether the process is in state `T` (stopped). The state follows the parenthesized command name.
 fn is_stopped(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ")

@@ -17,7 +17,7 @@ pub struct Features {
 }
 
 impl Features {
-    /// Returns the constructor of EC2 clients. Without the feature, every call to such a client fails.
+    /// Returns the constructor of EC2 clients. Without the `ec2` feature, it builds a stub client whose calls all fail.
     pub fn ec2_factory(self) -> Ec2Factory {
         self.ec2.unwrap_or(DisabledEc2::connect)
     }

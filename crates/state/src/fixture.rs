@@ -35,10 +35,10 @@ pub(crate) async fn start_cluster(directory: &Path) -> Cluster {
     };
     let store = Store::open(directory.join("state.redb")).unwrap();
     let incoming = Incoming::new(listener, &credentials).unwrap();
-    let (cluster, peers) = Cluster::start(config, store, credentials).await.unwrap();
+    let (cluster, peer_service) = Cluster::start(config, store, credentials).await.unwrap();
     tokio::spawn(
         tonic::transport::Server::builder()
-            .add_service(peers)
+            .add_service(peer_service)
             .serve_with_incoming(incoming),
     );
     let mut view = cluster.view();

@@ -22,10 +22,11 @@ pub trait LeaderTask: Send {
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
     fn changed(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Marks the inputs as seen. Every round starts with this call, on followers too.
+    /// Marks the task's inputs as seen, so that `changed` does not report them again. Runs in every round, even on
+    /// followers.
     fn observe(&mut self, view: &View);
 
-    /// Returns the reason why the task must step down although this node leads.
+    /// Returns a reason to deactivate the task even though this node is the leader, or `None` to keep the task active.
     fn step_down_reason(&self, _view: &View) -> Option<&'static str> {
         None
     }
@@ -87,7 +88,7 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
                 self.task.step_down();
                 Outcome::Idle(reason)
             }
-            // With an outdated spec, the task would remove what the newer one has added.
+            // With an outdated spec, the task would remove whatever the newer spec has added.
             (Ok(_), Some(delay)) if self.is_behind(&view) => {
                 Outcome::defer(delay, "waiting for a newer spec from another node")
             }

@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// The maximum wait for a permit.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for parsing a proposed spec. The largest valid one takes a few seconds.
 const PARSE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -102,7 +101,8 @@ impl Permits {
         permit.ok_or_else(busy)
     }
 
-    /// Returns a permit to validate a spec for `caller`. A caller who may apply specs needs none.
+    /// Waits for a permit to validate a spec. Returns `None` for a caller who may apply specs, because the limit
+    /// applies only to previews.
     pub async fn acquire_for_validation(&self, caller: &Caller) -> Result<Option<Permit>, Failure> {
         match access::spec_permission(caller) {
             SpecPermission::Apply => Ok(None),

@@ -124,7 +124,6 @@ impl Schedule {
 pub struct RoundCounts {
     /// Rounds that did not fail.
     pub done: u64,
-    /// Rounds that ended with [`Outcome::Failed`].
     pub failed: u64,
 }
 
@@ -151,7 +150,7 @@ pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Schedule, stop: Canc
         if !matches!(outcome, Outcome::Failed(_)) {
             backoff.reset();
         }
-        let (wake_at, next) = match &outcome {
+        let (wake_at, timeout_activation) = match &outcome {
             Outcome::Idle(_) | Outcome::Done => {
                 (Instant::now() + schedule.interval, Activation::Timer)
             }
@@ -162,7 +161,7 @@ pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Schedule, stop: Canc
         activation = tokio::select! {
             () = stop.cancelled() => break,
             () = reconciler.changed() => Activation::Change,
-            () = tokio::time::sleep_until(wake_at) => next,
+            () = tokio::time::sleep_until(wake_at) => timeout_activation,
         };
         if activation == Activation::Change {
             backoff.reset();
@@ -171,6 +170,7 @@ pub async fn run<R: Reconcile>(mut reconciler: R, schedule: Schedule, stop: Canc
     reconciler.shutdown().await;
 }
 
+/// Logs `outcome` unless the previous round had the same outcome.
 fn log_change(name: &str, outcome: &Outcome, last: Option<&Outcome>) {
     if last == Some(outcome) {
         return;
@@ -210,7 +210,8 @@ mod tests {
 
     const SCHEDULE: Schedule = Schedule::every_ms(1_000).backoff_ms(5_000, 12_000);
 
-    /// Runs a loop that returns `outcomes`. Returns its rounds, a trigger for input changes, and its stop token.
+    /// Runs a loop that returns `outcomes`. Returns each round's activation and start time, a trigger for input
+    /// changes, and the stop token.
     fn spawn_loop(
         outcomes: Vec<Outcome>,
     ) -> (
@@ -247,12 +248,12 @@ mod tests {
         let (mut rounds, _change, _stop) = spawn_loop(vec![failed(), failed(), failed(), failed()]);
         let mut last = rounds.recv().await.unwrap().1;
         for delay in [5, 10, 12, 12] {
-            let (activation, at) = rounds.recv().await.unwrap();
+            let (activation, started_at) = rounds.recv().await.unwrap();
             assert_eq!(
-                (activation, (at - last).as_secs()),
+                (activation, (started_at - last).as_secs()),
                 (Activation::Retry, delay)
             );
-            last = at;
+            last = started_at;
         }
         assert_eq!(rounds.recv().await.unwrap().0, Activation::Timer);
     }
@@ -278,8 +279,8 @@ mod tests {
         let (mut rounds, change, _stop) = spawn_loop(vec![failed(), failed()]);
         let start = rounds.recv().await.unwrap().1;
         change.notify_one();
-        let (activation, at) = rounds.recv().await.unwrap();
-        assert_eq!((activation, at), (Activation::Change, start));
-        assert_eq!((rounds.recv().await.unwrap().1 - at).as_secs(), 5);
+        let (activation, started_at) = rounds.recv().await.unwrap();
+        assert_eq!((activation, started_at), (Activation::Change, start));
+        assert_eq!((rounds.recv().await.unwrap().1 - started_at).as_secs(), 5);
     }
 }

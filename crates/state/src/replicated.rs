@@ -27,7 +27,7 @@ pub trait Content: Clone + Default {
 #[derive(Clone)]
 pub struct Replicated<T> {
     pub(crate) cluster: Cluster,
-    /// The newest revision that was loaded, and the newest readable content.
+    /// The parsed content, and the revision from which it was last loaded.
     cache: Arc<Mutex<(Option<RevisionId>, T)>>,
     lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -78,7 +78,6 @@ pub enum UpdateError {
     /// The document has a newer format, or would exceed a limit.
     #[error(transparent)]
     Document(#[from] BodyError),
-    /// The cluster rejected the write.
     #[error(transparent)]
     Write(#[from] WriteError),
     /// Every attempt conflicted with a concurrent write.
@@ -127,7 +126,7 @@ impl<T: Content> Replicated<T> {
         if std::mem::replace(&mut cache.0, newest) != newest {
             match document {
                 Some(document) => cache.1.load(&document, &self.cluster),
-                // The previous revisions belonged to another fleet.
+                // A document disappears only when this node switches to another fleet, so discard the old content.
                 None => cache.1 = T::default(),
             }
         }

@@ -32,7 +32,8 @@ pub struct SealingLoop {
     secrets: watch::Receiver<Option<Arc<Document>>>,
     /// The cluster state in the last round.
     last_inputs: SealingInputs,
-    /// The number of conflicts when the store was last verified to contain no plaintext revision.
+    /// The number of conflicts when the store last had no plaintext revision. A new conflict may be plaintext, so a
+    /// different number triggers another erasure pass.
     conflicts_when_clean: Option<usize>,
 }
 

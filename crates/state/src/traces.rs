@@ -14,7 +14,6 @@ use hafleet_model::{Digest, Header, NodeId, Revision};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
-/// The maximum number of records kept in memory.
 const MAX_RECORDS: usize = 100;
 /// The capacity of the export queue. Further records are dropped.
 const EXPORT_QUEUE_CAPACITY: usize = 1_000;
@@ -48,8 +47,8 @@ impl TraceId {
         Self(Digest::of(text.as_bytes()))
     }
 
-    /// Returns the ID of the root span, which belongs to the leader: the 16 digest digits that follow the 32 of the
-    /// trace ID.
+    /// Returns the ID of the leader's span, which is the root of the trace. It comes from the 16 hexadecimal digits of
+    /// the digest that follow the trace ID's 32 digits.
     pub fn root_span_id(self) -> [u8; 8] {
         self.hex_slice(32, 16).to_be_bytes()[8..]
             .try_into()

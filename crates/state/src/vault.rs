@@ -1,8 +1,9 @@
 //! Encryption of the secrets document, which only the fleet's nodes can read.
 //!
-//! The document is sealed before it is passed to the cluster, so the plaintext is never stored or transmitted.
-//! Plaintext documents from earlier versions remain readable; [`crate::SealingLoop`] seals them and erases the
-//! plaintext revisions.
+//! To *seal* the document is to encrypt it with a shared *fleet key*, which is in turn encrypted for each node's public
+//! key (a *recipient*). Sealing happens before the document is passed to the cluster, so the plaintext is never stored
+//! or transmitted. Plaintext documents from earlier versions remain readable; [`crate::SealingLoop`] seals them and
+//! erases the plaintext revisions.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -19,7 +20,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-/// An error reading or writing the secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
     /// Encryption or decryption failed.
@@ -147,7 +147,8 @@ impl Vault {
         let sealed = current.filter(|body| SealedText::is_sealed(body));
         let sealed = sealed.map(SealedText::parse).transpose()?;
         let key = match (&sealed, choice) {
-            // The keys of the intermediate CA and of the ACME account are never stored in plaintext.
+            // Keep plaintext for older agents, unless the secrets include the key of the intermediate CA or of the ACME
+            // account. Those keys are never stored in plaintext.
             (None, _)
                 if !all_support_sealing(view)
                     && secrets.intermediate_ca().is_none()

@@ -14,6 +14,7 @@ use crate::traces::TraceId;
 /// The maximum wait for confirmation that a quorum has stored an existing revision. Gossip may lag.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A written revision and its replication status, from which the responses of write RPCs are built.
 #[derive(Debug, Clone)]
 pub struct WriteResult {
     pub header: Header,

@@ -52,10 +52,9 @@ impl RowKind {
 /// An error from parsing a statistics page. Row numbers start at 1 and exclude the header.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StatisticsError {
-    /// The text does not start with the header. The string is its actual start.
+    /// The text does not start with the header. Contains the first characters of the text.
     #[error("expected HAProxy's statistics header `# pxname,svname,`, but found {0:?}")]
     NoHeader(String),
-    /// A required column is missing.
     #[error("missing column {0}")]
     MissingColumn(&'static str),
     /// A row has fewer columns than the header.
@@ -82,7 +81,6 @@ pub struct Selection {
     pub proxies: Option<BTreeSet<String>>,
 }
 
-/// A set of column names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Columns {
     Some(BTreeSet<String>),
@@ -132,7 +130,7 @@ fn index_columns(header: &StringRecord) -> BTreeMap<Box<str>, usize> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statistics {
     header: StringRecord,
-    /// An index by name, because HAProxy has about 200 columns.
+    /// Maps column names to indexes. HAProxy has about 200 columns, so a linear search would be slow.
     columns: BTreeMap<Box<str>, usize>,
     /// The index of each of [`KEY_COLUMNS`].
     key_indexes: [usize; 3],

@@ -27,6 +27,7 @@ pub struct TrafficTotals {
 }
 
 impl TrafficTotals {
+    /// The kinds of rows from which the totals are computed.
     pub const KINDS: [RowKind; 2] = [RowKind::Frontend, RowKind::Backend];
 
     /// Computes the totals of a page, which must include the rows in [`Self::KINDS`].

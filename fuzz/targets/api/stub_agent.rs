@@ -112,7 +112,8 @@ impl QueryHandler for StubAgent {
     }
 }
 
-/// Implements `Admin` with methods that fail. Override requests are fully parsed before they are rejected.
+/// Implements `Admin`. The methods in the first list reject every request. Those under `overrides` first parse the
+/// request with the named constructor of `OverrideWrite`.
 macro_rules! stub_admin {
     (
         { $($call:ident($request:ident) -> $response:ident;)* }

@@ -23,8 +23,8 @@ fn repair_until_stable(nodes: &mut [Node]) -> bool {
                     continue;
                 }
                 let has_fetched = node.repair(index, peer, other).is_some();
-                let has_gathered = node.gather(other).unwrap_or_default();
-                is_stable &= !has_fetched && !has_gathered;
+                let has_copied_conflicts = node.gather(other).unwrap_or_default();
+                is_stable &= !has_fetched && !has_copied_conflicts;
                 if let Some(slot) = nodes.get_mut(index) {
                     *slot = node;
                 }

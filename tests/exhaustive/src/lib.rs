@@ -6,7 +6,7 @@
 //! delayed arbitrarily or lost. A leader may crash between any two steps and keeps only what it has stored.
 //!
 //! The production code keeps all its state in storage. A [`State`] therefore consists of the disk contents, the leaders
-//! and the writes in progress, and each step loads the code from a copy of a disk.
+//! and the writes in progress, and each step runs the production code on a copy of one node's disk.
 
 mod convergence;
 mod explore;

@@ -1,4 +1,5 @@
-//! The stateright model: the steps that are enabled in each state, and the properties to check.
+//! The stateright model: the steps that are enabled in each state, and the properties to check. A node's *head* is its
+//! newest revision, which a leader collects from a quorum before its first write in a term.
 
 use std::fmt;
 
@@ -13,11 +14,8 @@ use crate::state::{Phase, State, WriteState};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     pub nodes: usize,
-    /// The maximum number of leadership claims.
     pub claims: usize,
-    /// The maximum number of writes.
     pub writes: usize,
-    /// The maximum number of leader crashes.
     pub crashes: usize,
     /// The maximum number of attempts to take over from an unreachable leader.
     pub successions: usize,

@@ -97,6 +97,7 @@ impl Node {
         self.disk.highest_term().unwrap_or_default()
     }
 
+    /// Returns the ID of the newest revision.
     pub(crate) fn head(&self) -> Option<RevisionId> {
         self.inspect(|documents| documents.newest(KIND).map(|newest| newest.revision_id()))?
     }
@@ -121,7 +122,8 @@ impl Node {
         lineage.unwrap_or_default()
     }
 
-    /// Fetches one revision from `other`, whose index is `peer`. Returns `None` if there is nothing to repair.
+    /// Makes this node, `index`, fetch one revision from `other`, whose index is `peer`. Returns `None` if nothing is
+    /// fetched.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let view = view_of(index, None, [(peer, other.head())])?;
         let mut repair_state = RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1));

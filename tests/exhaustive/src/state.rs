@@ -21,7 +21,8 @@ pub(crate) enum Phase {
     Finished(Option<RevisionId>),
 }
 
-/// A peer's reply to a request for heads: its newest revision, or a later term.
+/// A peer's reply to a request for heads: `Ok` with its newest revision, or `Err` with a later term that it has
+/// promised.
 pub(crate) type Heads = Result<Option<RevisionId>, Term>;
 
 /// A write that has started, and the delivery state of its messages.
@@ -48,7 +49,7 @@ pub(crate) struct WriteState {
 /// An attempt to take over from an unreachable leader, with the promise of one peer that cannot reach it either.
 #[derive(Debug, Clone)]
 pub(crate) struct Election {
-    /// Determined by the other fields, and therefore not compared or hashed.
+    /// The production state machine. The other fields determine its state, so it is neither compared nor hashed.
     pub(crate) machine: Succession,
     pub(crate) candidate: usize,
     pub(crate) peer: usize,
@@ -98,7 +99,7 @@ pub struct State {
 }
 
 impl WriteState {
-    /// Recreates the write's state machine in its initial state.
+    /// Recreates the write's production state machine for a fleet of `nodes` nodes, and returns it with its first step.
     pub(crate) fn machine(
         &self,
         nodes: usize,

@@ -1,4 +1,4 @@
-//! Executes each [`WriteStep`] by driving the production state machines as an agent would.
+//! Executes each [`Step`] of the model by driving the production state machines as an agent would.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -64,6 +64,7 @@ impl FleetModel {
         let peers = (0..self.bounds.nodes).filter(|node| *node != candidate);
         let view = view_of(candidate, None, peers.map(|node| (node, None)))?;
         let mut machine = Succession::begin(&id(candidate)?, &view);
+        // `Ok(None)` is the peer's response that it cannot reach a leader either.
         let SuccessionAction::RequestPromises(_) = machine.on_leader_response(&id(peer)?, Ok(None))
         else {
             return None;
@@ -178,6 +179,7 @@ impl FleetModel {
     fn advance_write(&self, state: &mut State, write: usize, step: write::WriteStep) -> Option<()> {
         let leader_index = state.writes.get(write)?.leader;
         match step {
+            // Later `DeliverHeadsRequest` steps deliver the requests.
             write::WriteStep::RequestHeads { .. } => Some(()),
             write::WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
@@ -203,7 +205,7 @@ impl FleetModel {
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader.prepared_term = Some(write_state.term);
         let leader_term = leader.leader_term;
-        // Real leaders draw distinct random origins; deriving the value from the term keeps the model deterministic.
+        // Real leaders draw distinct random fleet IDs. Deriving the value from the term keeps the model deterministic.
         let entropy = u128::from(write_state.term.0) << 64;
         let appended = leader.update(|documents| {
             let document = machine
@@ -250,6 +252,7 @@ impl FleetModel {
         let origin = state.nodes.get(leader_index)?.inspect(Documents::origin)?;
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
+        // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
         let term = match self.keeps_promises {
             true => write_state.term,
             false => write_state.term.max(peer_node.highest_term()),

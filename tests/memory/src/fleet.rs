@@ -93,7 +93,7 @@ impl MemoryFleet {
     /// Starts node `number`, reusing its store if it has run before.
     pub async fn start_node(&mut self, number: usize) {
         let (id, address) = (id(number), address(number));
-        // Close the connections that a lost machine at this address still holds.
+        // If the node was stopped with `lose_machine`, its old connections are still open. Reset them.
         self.network.kill(address);
         let name = FleetName::new("shop").expect("invalid fleet name");
         let identity = Identity::node(name.clone(), id.clone());
@@ -115,11 +115,11 @@ impl MemoryFleet {
             },
         );
         let store = store.await;
-        let (cluster, peers) = Cluster::start_on(config, store, port)
+        let (cluster, peer_service) = Cluster::start_on(config, store, port)
             .await
             .expect("failed to start the node");
         let server_task = tokio::spawn(async move {
-            let server = tonic::transport::Server::builder().add_service(peers);
+            let server = tonic::transport::Server::builder().add_service(peer_service);
             // The server stops when the port is closed.
             let _ = server.serve_with_incoming(incoming).await;
         });
@@ -156,7 +156,7 @@ impl MemoryFleet {
     /// Simulates the loss of the machine of node `number`. Its peers get no resets, only timeouts.
     pub fn lose_machine(&mut self, number: usize) -> NodeId {
         let node = self.running.remove(&number).expect("node is not running");
-        // No running node is on this side of the partition.
+        // Isolate the address on a side of the partition that no running node uses.
         self.network.partition(&[node.address], usize::MAX);
         node.server_task.abort();
         node.id

@@ -94,8 +94,8 @@ impl Path {
 }
 
 impl MemoryNetwork {
-    /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the process's outbound port
-    /// and its incoming connections.
+    /// Binds `address` to a process with `identity`, replacing any earlier binding. Returns the handle through which
+    /// the process opens connections, and its incoming connections.
     pub fn listen(&self, identity: Identity, address: SocketAddr) -> (Arc<MemoryPort>, Incoming) {
         let (incoming, streams) = mpsc::unbounded_channel();
         let host = Arc::new(Host {

@@ -1,4 +1,5 @@
-//! Lists more instances than moto can in reasonable time, by replicating moto's response for one instance.
+//! A mock EC2 endpoint with thousands of instances. moto, the mock AWS server, is too slow for that many, so this
+//! server copies moto's response for a single instance.
 
 use std::io::{self, BufReader};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -40,8 +41,8 @@ impl BulkInstanceServer {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let (shutdown, shutdown_receiver) = mpsc::channel::<()>();
         let stop_flag = is_stopped.clone();
-        // Wake the listener from this thread, because the thread that drops the server may be in another network
-        // namespace.
+        // After shutdown, this thread connects once to unblock `accept`. `drop` cannot do that itself, because it may
+        // run in another network namespace.
         std::thread::spawn(move || {
             let _ = shutdown_receiver.recv();
             stop_flag.store(true, Ordering::Relaxed);
@@ -109,13 +110,13 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     let (reservations, after) = rest
         .split_once("</reservationSet>")
         .expect("response should be complete");
-    let first = |name: &str| {
+    let first_text = |name: &str| {
         let mut elements = element_texts(reservations, name).into_iter();
         elements
             .next()
             .unwrap_or_else(|| panic!("no {name} in {template}"))
     };
-    let originals = ["instanceId", "reservationId", "privateIpAddress"].map(first);
+    let originals = ["instanceId", "reservationId", "privateIpAddress"].map(first_text);
     let [instance, reservation, address] = originals.each_ref().map(String::as_str);
     let render_instance = |number: usize| {
         let [_, high, middle, low] = u32::try_from(number)
@@ -128,16 +129,16 @@ fn render_pages(count: usize, template: &str) -> Vec<String> {
     };
     let numbers: Vec<_> = (1..=count).collect();
     let last_page = count.div_ceil(PAGE_SIZE);
-    let page = |(number, chunk): (usize, &[usize])| {
+    let render_page = |(number, chunk): (usize, &[usize])| {
         let items: String = chunk
             .iter()
             .map(|number| render_instance(*number))
             .collect();
-        let next = match number == last_page {
+        let next_token = match number == last_page {
             true => String::new(),
             false => format!("<nextToken>page{number}</nextToken>"),
         };
-        format!("{before}<reservationSet>{items}</reservationSet>{next}{after}")
+        format!("{before}<reservationSet>{items}</reservationSet>{next_token}{after}")
     };
-    (1..).zip(numbers.chunks(PAGE_SIZE)).map(page).collect()
+    (1..).zip(numbers.chunks(PAGE_SIZE)).map(render_page).collect()
 }

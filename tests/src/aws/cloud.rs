@@ -1,4 +1,4 @@
-//! A moto server behind a fault proxy, with helpers for common EC2 and Auto Scaling operations.
+//! moto (a mock AWS server) behind a fault proxy, with helpers for common EC2 and Auto Scaling operations.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -101,7 +101,6 @@ impl MockAws {
         self.add_security_group_in(REGION, name)
     }
 
-    /// Creates a security group in `region` and returns its ID.
     pub fn add_security_group_in(&self, region: &str, name: &str) -> String {
         let parameters = [
             ("Action", "CreateSecurityGroup"),

@@ -237,8 +237,8 @@ fn close_all(state: &mut State) {
     }
 }
 
-/// Accepts connections until the proxy is stopped. The loop polls, because its network namespace may be gone by then,
-/// so that no connection could wake it.
+/// Accepts connections until the proxy is stopped. The loop polls instead of blocking, because the listener's network
+/// namespace may be gone at shutdown, and then no connection could unblock it.
 fn accept(listener: &TcpListener, shared: &Arc<Shared>) {
     loop {
         let accepted = listener.accept();

@@ -29,7 +29,7 @@ impl Fleet {
         }
     }
 
-    /// Fails unless all agents can parse the valid spec `text`. The text is examined only if an agent lacks a capability.
+    /// Fails unless all agents can parse the valid spec `text`. Parses `text` only if some agent lacks a capability.
     pub fn require_for_spec(&self, text: &str) -> Result<(), Failure> {
         // The newest capability comes first, so that the error names all nodes that need an upgrade.
         for &(capability, _) in Capability::SPEC_FIELDS.iter().rev() {
@@ -69,6 +69,7 @@ mod tests {
             capabilities.map(|capability| report.supports(capability)),
             [false, false, false]
         );
+        // Released agents advertise `knows_*` flags instead of a list of capabilities.
         report.knows_origins = true;
         assert_eq!(
             capabilities.map(|capability| report.supports(capability)),

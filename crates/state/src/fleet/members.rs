@@ -71,19 +71,20 @@ impl Fleet {
         peers.map(|member| member.report.id.clone()).collect()
     }
 
+    /// Returns the route for a call to `node`: local, direct, or relayed through peers if the direct link is down.
     fn destination(&self, node: &NodeId) -> Result<CallDestination, Failure> {
         if *node == self.node {
             return Ok(CallDestination::Local);
         }
         let view = self.view();
         // A node that has just crashed also looks partitioned for a moment, so wait before relaying.
-        let is_cut_off = |member: &Member| {
+        let needs_relay = |member: &Member| {
             member
                 .unreachable_for()
                 .is_some_and(|downtime| downtime > RELAY_AFTER)
         };
-        if view.member(node).is_some_and(is_cut_off) {
-            let peers = view.live_peers().filter(|member| !is_cut_off(member));
+        if view.member(node).is_some_and(needs_relay) {
+            let peers = view.live_peers().filter(|member| !needs_relay(member));
             let peers = peers.filter(|member| member.link == Some(LinkState::Connected));
             let relays = peers.filter_map(|member| self.cluster.channel(&member.report.id).ok());
             return Ok(CallDestination::Indirect(

@@ -32,7 +32,6 @@ pub struct Fleet {
     pub endpoints: EndpointsCache,
     /// The overrides and the current rollout.
     pub overrides: OverridesCache,
-    /// Certificates and keys.
     pub secrets: SecretStore,
     pub blocks: BlocksCache,
 }

@@ -1,5 +1,5 @@
-//! A client for the RPCs that this agent sends to other agents. `hafleet_api::Relay` forwards incoming requests
-//! instead.
+//! A client for the RPCs that this agent itself sends to other agents. Requests that are only forwarded go through
+//! `hafleet_api::Relay` instead.
 
 mod trust;
 
@@ -16,7 +16,7 @@ use hafleet_query::{Part, PartRequest};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-/// The timeout for publishing discovery results to the leader, and for listing a peer's blocks.
+/// The timeout for publishing discovery results, and for fetching a peer's DNS or blocklist status.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for exchanging rate limit counters with the leader.
 const COUNTS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub(crate) fn channel(cluster: &Cluster, node: &NodeId) -> Result<Channel, Failu
     })
 }
 
-/// The reason why a node did not return its part of a fleet-wide query.
+/// The reason why a node did not return its *part*, the data that it contributes to a fleet-wide query.
 #[derive(Debug)]
 pub struct PartError {
     pub message: String,
@@ -54,7 +54,6 @@ pub struct PartError {
 }
 
 impl PartError {
-    /// Returns an error that the node reported itself.
     pub fn reported(message: String) -> Self {
         Self {
             message,
@@ -83,8 +82,8 @@ impl Peer {
         })
     }
 
-    /// Requests a plan for `spec` from `node`, sending `files` in case it lacks them. Failures appear in the plan's
-    /// `error`.
+    /// Asks `node` how it would apply `spec`, and sends the attachments `files` in case the node lacks them. A failure
+    /// is returned in the plan's `error` field.
     pub async fn plan(
         cluster: &Cluster,
         node: NodeId,
@@ -144,7 +143,8 @@ impl Peer {
         }
     }
 
-    /// Sends the discovery results of this node's container engine to the peer, which must be the leader.
+    /// Sends the discovery results of this node's container engine to the peer, which must be the leader. `Said` is the
+    /// released protobuf name for such a report.
     pub async fn publish(
         mut self,
         report: v1::publish_found_request::Said,
@@ -278,7 +278,7 @@ fn default_request<T>(message: T) -> Request<T> {
 /// Returns whether the connection failed or the call timed out, which leaves its outcome unknown.
 fn is_transport_failure(status: &Status) -> bool {
     use tonic::Code;
-    // Errors that an agent returns itself carry details.
+    // An error that the peer's agent returned deliberately always has details, unlike an error from the transport.
     let has_details = !status.details().is_empty();
     matches!(
         status.code(),

@@ -21,7 +21,7 @@ impl Peer {
         }
     }
 
-    /// Fetches the record of admissions from `node`.
+    /// Fetches the *admissions* of `node`: its records of the certificates that the fleet has issued.
     pub async fn admissions(
         cluster: &Cluster,
         node: &NodeId,
