@@ -19,8 +19,8 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     (63, "the same bug as seed 3647, where it was first found"),
     (
         2009058,
-        "a gap was abandoned because one peer did not have the revision yet and the other was \
-         disconnected and never queried",
+        "a missing ancestor was never fetched, because one peer did not have it yet and the other \
+         was disconnected and never queried",
     ),
     (
         2009558,
@@ -58,7 +58,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
     (
         3103937589,
-        "the same, after the stalled leader acknowledged a write late",
+        "the same bug as seed 3103927444, after the stalled leader acknowledged a write late",
     ),
     (
         2333731554,
@@ -70,7 +70,7 @@ const REGRESSION_SEEDS: &[(u64, &str)] = &[
     ),
     (
         2333761150,
-        "the same, in a fleet whose only write was forced",
+        "the same bug as seed 2333737583, in a fleet whose only write was forced",
     ),
     (
         573002346,

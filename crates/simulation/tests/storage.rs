@@ -130,7 +130,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
         storage.apply(KIND, &change).unwrap();
         assert!(
             storage.conflicts(KIND).unwrap().is_empty(),
-            "the limit is 0"
+            "a conflict limit of 0 evicts all conflicts"
         );
         assert_eq!(storage.history(KIND).unwrap().len(), 2);
         assert_eq!(storage.body(KIND, first.revision_id()).unwrap(), None);

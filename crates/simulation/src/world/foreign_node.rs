@@ -65,7 +65,7 @@ fn document(
     parent: Option<RevisionId>,
     fleet_id: FleetId,
 ) -> Option<Document> {
-    let body = format!("tried alone, {sequence}");
+    let body = format!("foreign revision {sequence}");
     let header = Header {
         kind,
         stamp: RevisionId {

@@ -12,7 +12,7 @@ use crate::plan::{MAX_NODES, Millis};
 const REVOKED_NODE: usize = MAX_NODES;
 const PUSH_INTERVAL: Millis = 70;
 const PUSH_DURATION: Millis = 20_000;
-const BODY: &str = "what somebody wants whom the fleet has thrown out";
+const BODY: &str = "spec pushed by a revoked node";
 
 pub(crate) fn pushed_revision_id() -> RevisionId {
     RevisionId {
