@@ -1,4 +1,5 @@
-//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation.
+//! Checks the invariants of ARCHITECTURE.md after each step and at the end of a simulation. A write is *acknowledged*
+//! when the client receives a success response, and *committed* if a quorum had stored it by then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -69,7 +70,6 @@ impl InvariantChecker {
         }
     }
 
-    /// Returns the numbers of acknowledged and of committed writes.
     pub(crate) fn write_counts(&self) -> (usize, usize) {
         let committed = self.acknowledged.iter().filter(|write| write.is_committed);
         (self.acknowledged.len(), committed.count())
@@ -148,7 +148,7 @@ impl InvariantChecker {
         Ok(())
     }
 
-    /// Checks that `node` did not win a succession while a majority of the fleet could reach a leader (I20).
+    /// Checks that `node` did not replace the leader while a majority of the fleet could still reach a leader (I20).
     pub(crate) fn check_election(
         &self,
         node: usize,
@@ -212,8 +212,8 @@ impl InvariantChecker {
         let mut committed = committed.map(|write| write.revision_id);
         let lost = committed
             .find(|revision_id| previous.contains(revision_id) && !lineage.contains(revision_id));
-        // A foreign revision that was already in the lineage is legitimate: the node adopted it before the fleet had an
-        // ID.
+        // A foreign revision that was already in the lineage is legitimate, because the fleet had no ID when it was
+        // adopted.
         let mut adopted = lineage.intersection(foreign_revisions);
         match (lost, adopted.find(|foreign| !previous.contains(foreign))) {
             (Some(lost), Some(foreign)) if node != *foreign_node => Err((
@@ -226,20 +226,20 @@ impl InvariantChecker {
         }
     }
 
-    pub(crate) fn record_write_start(&mut self, id: u64) {
-        self.pending_writes.insert(id, self.acknowledged.len());
+    pub(crate) fn record_write_start(&mut self, write_id: u64) {
+        self.pending_writes.insert(write_id, self.acknowledged.len());
     }
 
     /// Records an acknowledged write, and checks that it descends from all writes committed before it started (I4).
     pub(crate) fn check_write(
         &mut self,
-        (id, now): (u64, Millis),
+        (write_id, now): (u64, Millis),
         node: usize,
         process: &NodeProcess,
         receipt: &WriteReceipt,
     ) -> CheckResult {
         let (kind, revision_id) = (receipt.header.kind, receipt.header.stamp);
-        let earlier_count = self.pending_writes.remove(&id).unwrap_or_default();
+        let earlier_count = self.pending_writes.remove(&write_id).unwrap_or_default();
         if receipt.committed && !self.has_forced_write && !kind.is_observed() {
             let ancestry: BTreeSet<_> = process
                 .documents
@@ -259,7 +259,7 @@ impl InvariantChecker {
             }
         }
         if self.has_rollouts {
-            self.rollouts.check_write(id, process, receipt, now)?;
+            self.rollouts.check_write(write_id, process, receipt, now)?;
         }
         self.acknowledged.push(AcknowledgedWrite {
             kind,
@@ -300,15 +300,15 @@ impl InvariantChecker {
         }
         self.check_quorum(processes)?;
         for kind in KINDS {
-            let head = |process: &NodeProcess| {
+            let newest_revision = |process: &NodeProcess| {
                 process
                     .documents
                     .newest(kind)
                     .map(|newest| newest.revision_id())
             };
-            let expected = head(first);
-            if let Some(process) = processes.iter().find(|process| head(process) != expected) {
-                let actual = head(process);
+            let expected = newest_revision(first);
+            if let Some(process) = processes.iter().find(|process| newest_revision(process) != expected) {
+                let actual = newest_revision(process);
                 let message = format!(
                     "{} has {kind} {actual:?}, but {} has {expected:?}",
                     process.id, first.id

@@ -183,7 +183,7 @@ fn transaction_error(reason: &str) -> StoreError {
 }
 
 impl DocumentTables {
-    /// Applies `change` as the real store does. `stamp` is the stored name of a revision ID, `origin` of a fleet ID.
+    /// Applies `change` as the real store does. In headers, `stamp` is the revision ID and `origin` is the fleet ID.
     fn apply(&mut self, change: &StoreChange) {
         // Revisions on the losing branch of a fork become conflicts.
         for (revision_id, reason) in &change.lost {
@@ -449,7 +449,7 @@ enum UnsyncedWrite {
 }
 
 impl BlockDevice {
-    /// Arms `faults`. On this device, `power_fails_in` counts syncs rather than writes.
+    /// Arms `faults`. On this device, `writes_until_power_loss` counts syncs rather than writes.
     pub fn set_faults(&self, faults: DiskFaults) {
         self.state.lock().faults = faults;
     }

@@ -17,7 +17,7 @@ impl ElasticIp {
         self.association
     }
 
-    /// Moves the address to `node` and returns the new association, unless another client has replaced `expected`.
+    /// Moves the address to `node` and returns the new association, or `None` if the current one is not `expected`.
     pub(crate) fn move_to(
         &mut self,
         expected: Option<Association>,

@@ -1,7 +1,7 @@
 //! Deliberate bugs for mutation testing of the simulation.
 //!
-//! The production state machines are never modified. A flaw changes their inputs or the code that executes their
-//! decisions: for example, a disk loses an acknowledged write, or a driver skips a step. Each flaw must cause a
+//! The production state machines are never modified. A *flaw* changes their inputs, or the *driver* code that executes
+//! their decisions: for example, a disk loses an acknowledged write, or a driver skips a step. Each flaw must cause a
 //! violation of one of the invariants in [`Flaw::expected_violations`].
 
 use std::sync::Arc;
@@ -159,8 +159,8 @@ impl FlawInjector {
         Arc::new(view)
     }
 
-    /// Returns the term for which the leader of `term` considers the document up to date, so that it need not request
-    /// heads.
+    /// Returns the term in which the leader last read the newest revisions from a quorum. The flaw returns the current
+    /// `term`, which makes the leader skip that read.
     pub(crate) fn prepared_term(self, prepared: Option<Term>, term: Term) -> Option<Term> {
         match self.injects(Flaw::HeadsNotAsked) {
             true => Some(term),
@@ -168,7 +168,7 @@ impl FlawInjector {
         }
     }
 
-    /// Returns the ancestry that is stored with a fetched revision.
+    /// Returns the ancestry to store with a fetched revision.
     pub(crate) fn ancestry(self, ancestry: &[RevisionId]) -> &[RevisionId] {
         match self.injects(Flaw::AncestryNotFetched) {
             true => &[],
@@ -176,11 +176,12 @@ impl FlawInjector {
         }
     }
 
+    /// Returns whether a missing revision is left unfetched. A *gap* is a revision that is known only by its ID.
     pub(crate) fn skips_repair(self, is_gap: bool) -> bool {
         self.injects(Flaw::NothingRepaired) || (is_gap && self.injects(Flaw::GapsLeft))
     }
 
-    /// Returns whether gossip uses a generation of a node. `is_oldest` is true for the node's oldest known generation.
+    /// Returns whether gossip uses one generation of a peer. The flaw ignores all but the oldest known generation.
     pub(crate) fn accepts_generation(self, is_oldest: bool) -> bool {
         is_oldest || !self.injects(Flaw::OldestRunBelieved)
     }
@@ -200,7 +201,7 @@ impl FlawInjector {
         facts
     }
 
-    /// Returns the leader that a peer reports as reachable during a succession.
+    /// Returns the leader that a peer reports as reachable during an election. The flaw hides that leader.
     pub(crate) fn reported_leader(self, leader: Option<NodeId>) -> Option<NodeId> {
         leader.filter(|_| !self.injects(Flaw::OthersNotHeard))
     }
@@ -250,7 +251,7 @@ impl FlawInjector {
         !self.injects(Flaw::TrialNotWatched)
     }
 
-    /// Returns whether a leader starts to observe a rollout that it finds at `wave`.
+    /// Returns whether a leader takes charge of a rollout that is at `wave`. The flaw only handles the first wave.
     pub(crate) fn resumes_rollout(self, wave: usize) -> bool {
         wave == 0 || !self.injects(Flaw::TrialNotLedOn)
     }
@@ -284,18 +285,18 @@ impl FlawInjector {
                 batch.into_iter().filter_map(unconditional).collect()
             }
             Some(Flaw::BatchSplit) => {
-                let replaced = |set: &RecordSet| {
+                let replaced_record = |set: &RecordSet| {
                     let old = current.iter().find(|old| old.key == set.key);
                     old.filter(|old| old.key.name == NAME).cloned()
                 };
-                let first_half = |change| match change {
-                    Change::Upsert(set) => match replaced(&set) {
+                let upsert_to_delete = |change| match change {
+                    Change::Upsert(set) => match replaced_record(&set) {
                         Some(old) => Change::Delete(old),
                         None => Change::Upsert(set),
                     },
                     other => other,
                 };
-                batch.into_iter().map(first_half).collect()
+                batch.into_iter().map(upsert_to_delete).collect()
             }
             _ => batch,
         }

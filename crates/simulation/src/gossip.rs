@@ -1,5 +1,5 @@
-//! A model of chitchat. It spreads the real facts and heartbeats, and its failure detector takes as long as chitchat's
-//! was measured to take (4.5 to 7 s with phi 8 and a 1 s interval).
+//! A model of chitchat, the gossip library. It spreads heartbeats and each node's real [`Facts`] (its gossiped state).
+//! Detecting a failure takes as long as it was measured to take in chitchat: 4.5 to 7 s with phi 8 and a 1 s interval.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,7 +121,6 @@ impl Gossip {
         outcome
     }
 
-    /// Returns the indices of all known peers.
     pub(crate) fn peers(&self) -> Vec<usize> {
         let mut peers: Vec<_> = self.peers.keys().map(|(node, _)| *node).collect();
         peers.dedup();

@@ -8,10 +8,10 @@ use crate::rng::Rng;
 const HOST_FAULTS_EVERY: u64 = 4;
 const YEAR_MS: i64 = 365 * 24 * 3600 * 1000;
 
-/// Returns the host faults of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
+/// Returns the host faults of `seed` for a fleet of `node_count` nodes, scheduled between `from` and `until`.
 pub(crate) fn generate_faults(
     seed: u64,
-    nodes: usize,
+    node_count: usize,
     from: Millis,
     until: Millis,
 ) -> Vec<(Millis, Action)> {
@@ -24,13 +24,13 @@ pub(crate) fn generate_faults(
     for _ in 0..rng.between(1, 4) {
         let at = rng.between(from, until);
         let end = (at + rng.between(1_000, 20_000)).min(until);
-        let node = rng.index(nodes);
+        let node = rng.index(node_count);
         match rng.between(0, 3) {
             0 => {
                 let from_mask = 1 << node;
                 let to_mask = match rng.chance(50) {
                     true => !from_mask,
-                    false => 1 << rng.index(nodes),
+                    false => 1 << rng.index(node_count),
                 };
                 actions.push((
                     at,

@@ -1,3 +1,5 @@
+//! Deterministic simulation of whole fleets under faults.
+//!
 //! A seed determines a [`Plan`]: the fleet size and a schedule of faults and client requests. [`run`] executes the
 //! plan. It drives the production state machines of `hafleet_cluster::machines` and the pure logic of `hafleet-dns`
 //! from a single event queue, with a simulated network, disk and clock. The invariants of ARCHITECTURE.md are checked

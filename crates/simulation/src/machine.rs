@@ -71,7 +71,8 @@ impl Machine {
                 let (is_new, device) = (blocks.is_empty(), Arc::clone(&blocks));
                 let store = Store::open_on("blocks", move || DeviceHandle(Arc::clone(&device)));
                 if is_new && store.is_err() {
-                    // The real store renames a new file into place only after it is fully initialised.
+                    // Discard the partial store, as production does: it renames a new store into place only once
+                    // initialised.
                     blocks.clear();
                 }
                 Ok(store?)
@@ -79,6 +80,7 @@ impl Machine {
         }
     }
 
+    /// Arms `faults`, but takes `is_full` from [`Self::is_disk_full`].
     pub(crate) fn set_disk_faults(&self, faults: DiskFaults) {
         let faults = DiskFaults {
             is_full: self.is_disk_full,

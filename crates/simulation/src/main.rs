@@ -105,16 +105,16 @@ fn main() -> anyhow::Result<ExitCode> {
 /// Injects each flaw in turn and prints the first seed that detects it, with the violated invariant.
 fn run_mutation_tests(arguments: &Arguments, out: &mut impl io::Write) -> anyhow::Result<ExitCode> {
     let flaws = Flaw::value_variants();
-    let next = AtomicUsize::new(0);
+    let next_flaw_index = AtomicUsize::new(0);
     let (sender, receiver) = mpsc::channel();
     let mut undetected = Vec::new();
     let seeds = || (0..arguments.seeds).map(|index| arguments.from.wrapping_add(index));
     let threads = arguments.threads()?;
     thread::scope(|scope| -> anyhow::Result<()> {
         for _ in 0..threads {
-            let (sender, next) = (sender.clone(), &next);
+            let (sender, next_flaw_index) = (sender.clone(), &next_flaw_index);
             scope.spawn(move || {
-                while let Some(flaw) = flaws.get(next.fetch_add(1, Ordering::Relaxed)) {
+                while let Some(flaw) = flaws.get(next_flaw_index.fetch_add(1, Ordering::Relaxed)) {
                     // Sending fails only after a write to stdout has failed.
                     let _ = sender.send((*flaw, detect_flaw(*flaw, seeds())));
                 }

@@ -69,6 +69,7 @@ impl Network {
         self.reaches(a, b) && self.reaches(b, a)
     }
 
+    /// Returns whether the port of `to` is open to `from`. Ignores partitions.
     pub(crate) fn can_connect(&self, from: usize, to: usize) -> bool {
         self.closed[from] & (1 << to) == 0
     }

@@ -52,6 +52,7 @@ pub(crate) enum Request {
         document: Arc<Document>,
         ancestry: Vec<RevisionId>,
     },
+    /// Fetches the given revision, or the peer's newest revision if `revision_id` is `None`.
     Fetch {
         kind: DocumentKind,
         revision_id: Option<RevisionId>,
@@ -60,7 +61,6 @@ pub(crate) enum Request {
         kind: DocumentKind,
     },
     Revocations,
-    /// Queries which leader the peer can reach.
     ReachableLeader,
 }
 
@@ -102,12 +102,12 @@ pub(crate) enum CloudRequest {
     },
 }
 
-/// The facts that the checker needs to decide whether the author of a change could have had a quorum.
+/// The data from which the checker decides whether the leader that requested a change could have had a quorum.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QuorumContext {
     /// The start of the period in which a quorum had to confirm the term.
     pub(crate) since: Millis,
-    /// The fleet size known to the author.
+    /// The number of fleet members that the leader knows.
     pub(crate) members: usize,
 }
 
@@ -122,6 +122,6 @@ pub(crate) enum CloudReply {
         from: Option<Association>,
         to: Association,
     },
-    /// The next round reads the outcome.
+    /// The request has no result to report. The leader reads its outcome in the next round.
     Done,
 }

@@ -1,5 +1,6 @@
 //! Generates the schedule of faults and client requests from a seed. The schedule is a plain list, built before the
-//! simulation starts, so that it can be shrunk. `seed ^ CONSTANT` gives a feature its own random sequence.
+//! simulation starts, so that it can be shrunk. Each feature seeds its own generator with `seed ^ arbitrary_constant`,
+//! so that its random choices do not affect the rest of the plan.
 
 use std::fmt;
 
@@ -172,13 +173,13 @@ impl fmt::Display for Action {
             } => write!(f, "n{node} loses power"),
             Self::PowerLoss {
                 node,
-                interrupted_write: write,
-                keeps_interrupted_write: is_kept,
+                interrupted_write: interrupted_write,
+                keeps_interrupted_write: keeps_interrupted_write,
             } => {
-                let kept = if *is_kept { "kept" } else { "lost" };
+                let kept = if *keeps_interrupted_write { "kept" } else { "lost" };
                 write!(
                     f,
-                    "n{node} will lose power during disk write {write}, which is {kept}"
+                    "n{node} will lose power during disk write {interrupted_write}, which is {kept}"
                 )
             }
             Self::Start { node } => write!(f, "n{node} starts"),
@@ -213,9 +214,9 @@ impl fmt::Display for Action {
             Self::Rollout { node, command } => write!(f, "a client of n{node} requests {command}"),
             Self::SetAwsOutage {
                 node,
-                is_unreachable: is_cut,
+                is_unreachable: is_unreachable,
             } => {
-                let state = if *is_cut { "cannot reach" } else { "can reach" };
+                let state = if *is_unreachable { "cannot reach" } else { "can reach" };
                 write!(f, "n{node} {state} Route 53")
             }
         }
@@ -228,10 +229,9 @@ fn format_node_set(bits: u16) -> String {
     format!("{{{}}}", names.join(" "))
 }
 
-/// The history of the fleet's last node. Every kind except `Founder` starts late.
+/// How the node with the highest index joins the fleet. Only a `Founder` starts together with the other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LastNode {
-    /// The node starts together with the others.
     Founder,
     /// The node replaces a decommissioned machine, and two of its three seed addresses no longer exist.
     Replacement,
@@ -353,7 +353,7 @@ impl Plan {
     }
 }
 
-/// In one seed of eight, appends a partition of the leader that lasts up to three leases. Returns the end of the last fault.
+/// In one seed of eight, appends a leader partition of up to three DNS leases. Returns the end of the last fault.
 fn isolate_leader(seed: u64, after: Millis, actions: &mut Vec<(Millis, Action)>) -> Millis {
     if seed % 8 != 6 {
         return after;
@@ -457,7 +457,7 @@ impl ActionGenerator {
         }
     }
 
-    /// Schedules a random fault from `at` to `until`. The width of each match arm is the fault's weight.
+    /// Schedules a random fault from `at` to `until`. The more numbers a match arm covers, the likelier its fault is.
     fn add_fault(&mut self, rng: &mut Rng, at: Millis, until: Millis) {
         let node = rng.index(self.nodes);
         let mut schedule = |at, action| self.actions.push((at, action));
@@ -475,6 +475,7 @@ impl ActionGenerator {
                 );
                 schedule(until, Action::Heal);
             }
+            // Isolate a single node.
             4 | 5 => {
                 let (from, to) = (1 << node, !(1 << node));
                 let is_bidirectional = rng.chance(60);
@@ -515,14 +516,14 @@ impl ActionGenerator {
                 schedule(until, Action::SetNetworkQuality(NetworkQuality::HEALTHY));
             }
             9..=11 => {
-                let write = if rng.chance(50) { 0 } else { rng.between(1, 6) };
-                let is_kept = rng.chance(50);
+                let interrupted_write = if rng.chance(50) { 0 } else { rng.between(1, 6) };
+                let keeps_interrupted_write = rng.chance(50);
                 schedule(
                     at,
                     Action::PowerLoss {
                         node,
-                        interrupted_write: write,
-                        keeps_interrupted_write: is_kept,
+                        interrupted_write: interrupted_write,
+                        keeps_interrupted_write: keeps_interrupted_write,
                     },
                 );
                 schedule(until, Action::Start { node });

@@ -1,5 +1,6 @@
 //! The leader's decisions about one DNS name. Calls the pure logic of `hafleet-dns` in the same order as the real
-//! publisher, but without its backoff and rate limits.
+//! publisher, but without its backoff and rate limits. The name's *ownership record* identifies the leader that wrote
+//! last, and renewing that record extends the leader's *lease* on the name.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -119,6 +120,7 @@ impl Publication {
         let Ok(changes) = diff_records(NAME, &current, sets, fleet) else {
             return DnsDecision::NoChange;
         };
+        // If nothing has changed, write only to renew the lease.
         let age = unchanged_for.max(Duration::from_millis(now - self.last_write_at));
         if changes.is_empty() && self.is_held && age < renewal_interval(LEASE) {
             return DnsDecision::NoChange;
@@ -139,8 +141,8 @@ impl Publication {
     }
 }
 
-/// Returns the term that the leader must learn if it has a rival. Only a higher term breaks a tie between two leaders
-/// of the same term, so the one that writes second moves to a higher term too.
+/// Returns the term that this leader must learn because a rival leader owns the name. Only a higher term breaks a tie
+/// between two leaders of the same term, so the leader that writes second also moves to a higher term.
 fn superseding_term(lease: &Lease, local_term: Term) -> Option<Term> {
     match lease {
         Lease::Superseded { term, .. } => Some(*term),
@@ -169,7 +171,7 @@ fn node_observations(
     probe: impl Fn(&NodeId) -> bool,
 ) -> BTreeMap<NodeId, NodeObservation> {
     let members = view.members.iter();
-    let observation = members.map(|member| {
+    let observations = members.map(|member| {
         let id = member.report.id.clone();
         let is_live = member.liveness.is_live();
         let run_probe = || match probe(&id) {
@@ -188,7 +190,7 @@ fn node_observations(
         };
         (id, observation)
     });
-    observation.collect()
+    observations.collect()
 }
 
 fn published_nodes(

@@ -15,7 +15,6 @@ impl Rng {
         rng
     }
 
-    /// Derives an independent generator from this one.
     pub fn split(&mut self) -> Self {
         Self::new(self.next_u64())
     }

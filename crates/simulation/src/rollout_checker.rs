@@ -1,5 +1,5 @@
-//! Checks the rollout invariants, I15 to I19. In a simulated spec, a rollout adds the line `try ID` and an edit `edit
-//! ID`.
+//! Checks the rollout invariants, I15 to I19. A simulated spec is plain text, to which a rollout adds the line `try ID`
+//! and an edit adds the line `edit ID`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,12 +19,12 @@ const CLEANUP_LIMIT: Millis = 10_000;
 /// How long a node may keep running a canary that has ended, while no fault is in effect (invariant I16).
 const PROPAGATION_LIMIT: Millis = 10_000;
 
-/// The union of what all nodes' overrides have contained about one rollout.
+/// The accumulated state of one rollout, as seen in the overrides of all nodes.
 #[derive(Debug, Default)]
 struct ObservedRollout {
     /// The nodes that may run the candidate.
     nodes: BTreeSet<NodeId>,
-    /// The highest wave, and when it was first seen.
+    /// The highest wave seen so far.
     wave: (usize, Millis),
     /// Whether the rollout advances automatically and no client has requested its promotion.
     is_automatic: bool,
@@ -43,7 +43,7 @@ pub(crate) struct RolloutChecker {
     committed: Heads,
 }
 
-/// The revisions of the spec and of the overrides, if there is a spec.
+/// The newest revisions of the spec and of the overrides.
 type Heads = Option<(Revision, Option<Revision>)>;
 
 fn current_heads(process: &NodeProcess) -> Heads {
@@ -62,7 +62,7 @@ impl RolloutChecker {
 
     pub(crate) fn record_command(
         &mut self,
-        id: u64,
+        write_id: u64,
         command: &RolloutCommand,
         process: &mut NodeProcess,
     ) {
@@ -74,13 +74,13 @@ impl RolloutChecker {
         if let (RolloutCommand::Promote, Some(rollout_id)) = (command, rollout_id) {
             self.rollouts.entry(rollout_id).or_default().is_automatic = false;
         }
-        self.commands.insert(id, (command.clone(), rollout_id));
+        self.commands.insert(write_id, (command.clone(), rollout_id));
     }
 
     /// Records an acknowledged write and checks it if it is a promotion.
     pub(crate) fn check_write(
         &mut self,
-        id: u64,
+        write_id: u64,
         process: &NodeProcess,
         receipt: &WriteReceipt,
         now: Millis,
@@ -99,12 +99,12 @@ impl RolloutChecker {
         if let (Some(before), Some(after)) = (before, after) {
             self.check_promotion((before.body(), after.body()), now)?;
         }
-        // A leader that was stalled acknowledges its write late, when it holds outdated revisions.
+        // Keep the maximum, because a leader that was stalled acknowledges its write late, with outdated revisions.
         if let Some((spec, overrides)) = current_heads(process).filter(|_| receipt.committed) {
             let committed = self.committed.get_or_insert((spec, overrides));
             *committed = (committed.0.max(spec), committed.1.max(overrides));
         }
-        let Some((command, rollout_id)) = self.commands.get(&id) else {
+        let Some((command, rollout_id)) = self.commands.get(&write_id) else {
             return Ok(());
         };
         let ends_rollout = match command {
@@ -123,9 +123,9 @@ impl RolloutChecker {
     /// observed for long enough (I17).
     fn check_promotion(&self, (before, after): (&str, &str), now: Millis) -> CheckResult {
         let has_line = |text: &str, line: &str| text.lines().any(|other| other == line);
-        let promoted = after.lines().filter(|line| !has_line(before, line));
-        let mut promoted = promoted.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
-        let Some(rollout_id) = promoted.next_back() else {
+        let added_lines = after.lines().filter(|line| !has_line(before, line));
+        let mut promoted_rollouts = added_lines.filter_map(|line| line.strip_prefix("try ")?.parse().ok());
+        let Some(rollout_id) = promoted_rollouts.next_back() else {
             return Ok(());
         };
         if let Some(line) = before.lines().find(|line| !has_line(after, line)) {
@@ -174,15 +174,15 @@ impl RolloutChecker {
         let Some(candidate) = process.running_candidate(now) else {
             return Ok(());
         };
-        let (id, rollout_id) = (&process.id, candidate.rollout_id);
+        let (node, rollout_id) = (&process.id, candidate.rollout_id);
         let nodes = self
             .rollouts
             .get(&rollout_id)
             .map(|observed| &observed.nodes);
-        if !nodes.is_some_and(|nodes| nodes.contains(id)) {
+        if !nodes.is_some_and(|nodes| nodes.contains(node)) {
             return Err((
                 "I15",
-                format!("{id} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
+                format!("{node} runs rollout {rollout_id}, whose canaries are {nodes:?}"),
             ));
         }
         let heads = current_heads(process).zip(self.committed);
@@ -191,22 +191,23 @@ impl RolloutChecker {
         let is_overdue =
             |ended_at: &Millis| now > self.faults_end_at.max(*ended_at) + PROPAGATION_LIMIT;
         let ended_at = self.ended_at.get(&rollout_id);
+        // A node must stop an ended rollout once it has the committed revisions, or when the time limit passes.
         if ended_at.is_some_and(|ended_at| is_up_to_date || is_overdue(ended_at)) {
             return Err((
                 "I16",
-                format!("{id} runs rollout {rollout_id}, which has ended"),
+                format!("{node} runs rollout {rollout_id}, which has ended"),
             ));
         }
         let deadline = rollout.provenance.until_ms;
         if deadline.is_some_and(|deadline| i64::try_from(now).unwrap_or(i64::MAX) >= deadline) {
             return Err((
                 "I16",
-                format!("{id} runs rollout {rollout_id} after its deadline"),
+                format!("{node} runs rollout {rollout_id} after its deadline"),
             ));
         }
         let Some(text) = candidate.text else {
             let message =
-                format!("{id} runs rollout {rollout_id}, which is based on a different spec");
+                format!("{node} runs rollout {rollout_id}, which is based on a different spec");
             return Err(("I16", message));
         };
         let edits = candidate.spec.body().lines();
@@ -214,7 +215,7 @@ impl RolloutChecker {
         match edits.find(|edit| !text.lines().any(|line| line == *edit)) {
             Some(edit) => Err((
                 "I19",
-                format!("{id} runs rollout {rollout_id} without {edit}"),
+                format!("{node} runs rollout {rollout_id} without {edit}"),
             )),
             None => Ok(()),
         }

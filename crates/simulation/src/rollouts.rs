@@ -8,7 +8,7 @@ use crate::rng::Rng;
 /// A seed has rollouts if `seed % ROLLOUTS_EVERY == ROLLOUTS_REMAINDER`.
 const ROLLOUTS_EVERY: u64 = 5;
 const ROLLOUTS_REMAINDER: u64 = 4;
-/// The number of distinct replacement specs. It is small so that the spec on which a rollout was based often returns.
+/// The number of distinct replacement specs. It is small, so that replacements often restore a rollout's base spec.
 const SPEC_VARIANTS: u64 = 3;
 
 /// A client's request to the leader that affects a rollout.
@@ -51,10 +51,10 @@ impl fmt::Display for RolloutCommand {
     }
 }
 
-/// Returns the rollout commands of `seed` for a fleet of `nodes`, scheduled between `from` and `until`.
+/// Returns the rollout commands of `seed` for a fleet of `node_count` nodes, scheduled between `from` and `until`.
 pub(crate) fn generate_commands(
     seed: u64,
-    nodes: usize,
+    node_count: usize,
     from: Millis,
     until: Millis,
 ) -> Vec<(Millis, Action)> {
@@ -66,7 +66,7 @@ pub(crate) fn generate_commands(
     let actions = (0..rng.between(10, 40)).map(|_| {
         let command = match rng.between(0, 15) {
             0..=4 => RolloutCommand::Start {
-                nodes: 1 << rng.index(nodes) | 1 << rng.index(nodes),
+                nodes: 1 << rng.index(node_count) | 1 << rng.index(node_count),
                 ttl: match rng.between(0, 2) {
                     0 => Some(rng.between(1_000, 15_000)),
                     1 => Some(3_600_000),
@@ -82,7 +82,7 @@ pub(crate) fn generate_commands(
                 variant: rng.between(1, SPEC_VARIANTS),
             },
         };
-        let node = rng.index(nodes);
+        let node = rng.index(node_count);
         (rng.between(from, until), Action::Rollout { node, command })
     });
     actions.collect()

@@ -81,7 +81,7 @@ impl Shrinker {
     }
 }
 
-/// Returns the node that `action` targets, or 0 for a network action.
+/// Returns the node that `action` targets. Returns 0 for a network action, because node 0 is never removed.
 fn target_node(action: &Action) -> usize {
     match action {
         Action::Write { node, .. }

@@ -1,6 +1,7 @@
-//! A Route 53 zone as documented: batches are atomic, and a deletion must match the record exactly.
+//! A model of a Route 53 zone, as AWS documents it: batches are atomic, and a deletion must match the record exactly.
 //!
-//! The zone also checks every batch that it applies against invariants I8, I9 and I21.
+//! The zone also checks every applied batch against invariants I8, I9 and I21. Each batch must update the name's
+//! *ownership record*, which identifies the leader that wrote it and renews that leader's lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -61,7 +62,7 @@ impl Zone {
         true
     }
 
-    /// Checks a batch that was just applied. `has_quorum` is whether the network let its writer reach a quorum in its term.
+    /// Checks a batch that was just applied. `has_quorum` is whether its writer could reach a quorum during its term.
     pub(crate) fn check(
         &mut self,
         changes: &[Change],

@@ -119,9 +119,10 @@ fn simulation_is_deterministic() {
     }
 }
 
-/// Two nodes join the leader at the moment when it is partitioned from the other two.
+/// Nodes 3 and 4 join the leader, node 0, at the moment when it is partitioned from nodes 1 and 2. The fleet's members
+/// are still nodes 0 to 2, so the leader's side must not have a quorum.
 ///
-/// A seed stops reproducing its fault when the simulation changes; this plan does not.
+/// The plan is written out because a seed stops reproducing its fault when the simulation changes.
 #[test]
 fn joining_nodes_do_not_give_a_minority_a_quorum() {
     let (majority, joining) = (0b00110, 0b11000);

@@ -120,6 +120,7 @@ fn change_moves_revisions_between_history_and_conflicts() {
         };
         storage.apply(KIND, &repeated).unwrap();
         assert!(storage.history(KIND).unwrap()[0].header.is_some());
+        // Losing the header-less revision and trimming the first leaves two revisions in the history.
         let change = StoreChange {
             lost: vec![(unknown.revision_id(), ConflictReason::Fork)],
             trimmed: vec![first.revision_id()],
@@ -207,6 +208,7 @@ fn real_store_survives_power_failure_at_any_sync() {
             keeps_interrupted_write: rng.chance(50),
             is_full: false,
         });
+        // Raise the term until the power fails. `durable` tracks the last term that was written successfully.
         let interrupted = (1..).map(Term).find(|term| {
             let raised = Storage::raise_term(&*store, *term);
             durable = *raised.as_ref().unwrap_or(&durable);

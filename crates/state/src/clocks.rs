@@ -29,8 +29,8 @@ use crate::fleet::Fleet;
 use crate::reconcile::{Activation, Outcome, Reconcile, Schedule, watch_for};
 use crate::time::now_ms;
 
-/// The loop's schedule. Clocks drift slowly and are rarely set. The interval also bounds how much elapsed time of
-/// expiring entries is lost if the agent is killed.
+/// The loop's schedule. Clocks drift slowly and are rarely set. Each round also saves the expiry clocks, so a killed
+/// agent loses at most one interval of the time that has elapsed for expiring entries.
 pub const SCHEDULE: Schedule = Schedule::every_ms(30_000).backoff_ms(1_000, 30_000);
 
 /// The maximum latency of a response that is still accurate enough to compare clocks.
@@ -85,6 +85,7 @@ impl ClockLoop {
         self.fleet.blocks.save_clock(&self.data_dir)
     }
 
+    /// Gossips `offset` in this node's report, unless it differs from the published offset only by noise.
     fn publish(&mut self, offset: Option<ClockOffset>) {
         let is_same = match (&self.published, &offset) {
             (Some(previous), Some(current)) => {
@@ -214,8 +215,8 @@ pub fn skews(view: &View) -> BTreeMap<NodeId, i64> {
 /// Returns the median. For an even count, returns the value closest to zero between the two middle values.
 fn median(mut values: Vec<i64>) -> i64 {
     values.sort_unstable();
-    let at = |index: usize| values.get(index).copied().unwrap_or_default();
-    0.clamp(at(values.len().saturating_sub(1) / 2), at(values.len() / 2))
+    let value_at = |index: usize| values.get(index).copied().unwrap_or_default();
+    0.clamp(value_at(values.len().saturating_sub(1) / 2), value_at(values.len() / 2))
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! Rollouts on a simulated node: the leader's API and control loop, and each node's choice between the spec and the
-//! candidate.
+//! candidate. A simulated spec is plain text, to which a candidate adds the line `try ID` and an edit adds `edit ID`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +37,6 @@ pub(super) struct RolloutState {
     last_candidate: Option<String>,
     /// When this node first saw that the rollout had ended.
     ended_at: Option<Millis>,
-    /// The rollout ID and wave that this node is observing as the leader, and since when.
     observed_wave: Option<((u64, usize), Millis)>,
 }
 
@@ -47,7 +46,7 @@ struct PendingSpec {
     id: u64,
     body: Arc<str>,
     expect: Expect,
-    /// Whether a quorum has to store the overrides first, because the spec could revive a canary.
+    /// Whether a quorum must store the overrides first, because this spec could reactivate a rolled-back rollout.
     needs_commit: bool,
 }
 
@@ -90,26 +89,26 @@ impl NodeProcess {
         let spec = self.documents.newest(DocumentKind::Spec)?;
         let injector = self.config.injector;
         let (digest, now) = (spec.revision_id().digest, signed_millis(now));
-        let (digest, now, id) = injector.canary_inputs(rollout, (digest, now, &self.id));
-        let DesiredConfig::Candidate(change) = desired_config(false, digest, &overrides, now, &id)
+        let (digest, now, node) = injector.canary_inputs(rollout, (digest, now, &self.id));
+        let DesiredConfig::Candidate(patch) = desired_config(false, digest, &overrides, now, &node)
         else {
             return None;
         };
         Some(RunningCandidate {
             rollout_id: id_of_rollout(rollout),
-            text: change.apply(spec.body()),
+            text: patch.apply(spec.body()),
             spec,
         })
     }
 
     /// Executes a client's command as the leader's API would: updates the overrides first, and then writes the spec.
-    pub(crate) fn execute_command(&mut self, id: u64, command: &RolloutCommand, now: Millis) {
+    pub(crate) fn execute_command(&mut self, write_id: u64, command: &RolloutCommand, now: Millis) {
         let stored = self.overrides();
         let Some(spec) = self.documents.newest(DocumentKind::Spec) else {
             return;
         };
         if !self.is_leader() || self.rollout_state.pending_spec.is_some() {
-            self.log(|| format!("rejects write {id}"));
+            self.log(|| format!("rejects write {write_id}"));
             return;
         }
         let mut overrides = Overrides::clone(&stored);
@@ -118,8 +117,8 @@ impl NodeProcess {
         let rollout = overrides.rollout_for(digest).cloned();
         let rollout = rollout.filter(|rollout| rollout.provenance.is_active(signed_millis(now)));
         let mut candidate = rollout.as_ref().and_then(|rollout| {
-            let change = rollout.patch_for(digest)?;
-            change.apply(body)
+            let patch = rollout.patch_for(digest)?;
+            patch.apply(body)
         });
         let mut expect = Expect::Revision(spec.revision());
         if *command == RolloutCommand::Promote && !injector.checks_base_on_promotion() {
@@ -128,15 +127,15 @@ impl NodeProcess {
         }
         let new_spec = match (command, rollout, candidate) {
             (RolloutCommand::Start { nodes, ttl }, ..) => {
-                let candidate = format!("{body}\ntry {id}");
+                let candidate = format!("{body}\ntry {write_id}");
                 self.rollout_state.last_candidate = Some(candidate.clone());
                 let rollout_with_candidate =
-                    new_rollout(id, (body, &candidate), *nodes, (now, *ttl));
+                    new_rollout(write_id, (body, &candidate), *nodes, (now, *ttl));
                 overrides.rollout = Some(Arc::new(rollout_with_candidate));
                 None
             }
             (RolloutCommand::Edit, rollout, candidate) => {
-                let edited = |text: &str| format!("{text}\nedit {id}");
+                let edited = |text: &str| format!("{text}\nedit {write_id}");
                 let new_spec = edited(body);
                 if let (Some(rollout), Some(candidate)) = (rollout, candidate) {
                     let candidate = match injector.edits_candidate() {
@@ -165,13 +164,13 @@ impl NodeProcess {
                 overrides.drop_rollout();
                 let body = overrides.body();
                 let kind = DocumentKind::Overrides;
-                return self.begin_conditional_write(id, (kind, Expect::Any), body, true);
+                return self.begin_conditional_write(write_id, (kind, Expect::Any), body, true);
             }
             // There is no active rollout to promote or abort.
             (RolloutCommand::Promote | RolloutCommand::Abort, ..) => return,
         };
         self.rollout_state.pending_spec = new_spec.map(|body| PendingSpec {
-            id,
+            id: write_id,
             body: body.into(),
             expect,
             needs_commit: matches!(command, RolloutCommand::Replace { .. }),
@@ -184,8 +183,8 @@ impl NodeProcess {
                 .overrides_id
                 .is_none_or(|revision_id| self.is_committed(revision_id));
         match overrides == *stored && may_skip_overrides_write {
-            true => self.write_pending_spec(id, true),
-            false => self.write_overrides(id, &overrides),
+            true => self.write_pending_spec(write_id, true),
+            false => self.write_overrides(write_id, &overrides),
         }
     }
 
@@ -194,10 +193,10 @@ impl NodeProcess {
         let kind = DocumentKind::Overrides;
         let mut holders: BTreeSet<NodeId> = self.view.holders(kind, revision_id).cloned().collect();
         holders.insert(self.id.clone());
-        let stored = self.rollout_state.last_write.as_ref();
-        let stored = stored.filter(|(last, _)| *last == revision_id);
-        let stored = stored.map(|(_, nodes)| nodes.clone()).unwrap_or_default();
-        write::replication_status(&self.view, &stored, &holders).is_committed
+        let last_write = self.rollout_state.last_write.as_ref();
+        let last_write = last_write.filter(|(last, _)| *last == revision_id);
+        let stored_by = last_write.map(|(_, nodes)| nodes.clone()).unwrap_or_default();
+        write::replication_status(&self.view, &stored_by, &holders).is_committed
     }
 
     pub(super) fn record_overrides_write(&mut self, receipt: &WriteReceipt) {
@@ -207,35 +206,35 @@ impl NodeProcess {
         }
     }
 
-    fn write_overrides(&mut self, id: u64, overrides: &Overrides) {
+    fn write_overrides(&mut self, write_id: u64, overrides: &Overrides) {
         let newest = self.rollout_state.overrides_id;
         let expect = newest.map_or(Expect::Absent, |newest| Expect::Revision(newest.revision));
         let kind = DocumentKind::Overrides;
-        self.begin_conditional_write(id, (kind, expect), overrides.body(), false);
+        self.begin_conditional_write(write_id, (kind, expect), overrides.body(), false);
     }
 
-    /// Continues the request `id` after its overrides were stored, by a quorum or by fewer nodes.
-    pub(crate) fn on_written(&mut self, id: u64, is_committed: bool) {
+    /// Continues a command after its write of the overrides has finished. `is_committed` is whether a quorum stored it.
+    pub(crate) fn on_written(&mut self, write_id: u64, is_committed: bool) {
         let needs_commit = self
             .rollout_state
             .pending_spec
             .as_ref()
             .is_some_and(|pending| pending.needs_commit);
-        self.write_pending_spec(id, is_committed || !needs_commit);
+        self.write_pending_spec(write_id, is_committed || !needs_commit);
     }
 
-    /// Writes the pending spec of request `id`, or discards it if `may_write` is false.
-    pub(crate) fn write_pending_spec(&mut self, id: u64, may_write: bool) {
+    /// Writes the spec that is pending for `write_id`, if there is one.
+    pub(crate) fn write_pending_spec(&mut self, write_id: u64, may_write: bool) {
         let Some(pending) = self
             .rollout_state
             .pending_spec
-            .take_if(|pending| pending.id == id)
+            .take_if(|pending| pending.id == write_id)
         else {
             return;
         };
         if may_write {
             let target = (DocumentKind::Spec, pending.expect);
-            self.begin_conditional_write(id, target, pending.body.to_string(), false);
+            self.begin_conditional_write(write_id, target, pending.body.to_string(), false);
         }
     }
 
@@ -246,8 +245,8 @@ impl NodeProcess {
         let spec = self.documents.newest(DocumentKind::Spec);
         let active = spec.as_ref().and_then(|spec| {
             let rollout = stored.rollout_for(spec.revision_id().digest)?;
-            let change = rollout.patch_for(spec.revision_id().digest)?;
-            Some((rollout, rollout.plan.as_ref()?, change.apply(spec.body())?))
+            let patch = rollout.patch_for(spec.revision_id().digest)?;
+            Some((rollout, rollout.plan.as_ref()?, patch.apply(spec.body())?))
         });
         let (Some((rollout, plan, candidate)), Some(spec)) = (active, &spec) else {
             self.rollout_state.observed_wave = None;
@@ -324,20 +323,20 @@ impl NodeProcess {
 }
 
 fn new_rollout(
-    id: u64,
+    write_id: u64,
     (spec, candidate): (&str, &str),
-    nodes: u16,
+    canary_mask: u16,
     (now, ttl): (Millis, Option<Millis>),
 ) -> Rollout {
-    let change = SpecPatch::between(spec, candidate);
+    let patch = SpecPatch::between(spec, candidate);
     let mut rollout = Rollout {
-        given: change.makes,
-        changes: vec![change],
-        nodes: node_ids(nodes),
+        given: patch.makes,
+        changes: vec![patch],
+        nodes: node_ids(canary_mask),
         plan: ttl.is_none().then(wave_plan),
         provenance: Provenance {
             author: "a client".to_owned(),
-            comment: id.to_string(),
+            comment: write_id.to_string(),
             since_ms: signed_millis(now),
             until_ms: ttl.map(|ttl| signed_millis(now + ttl)),
         },
@@ -357,8 +356,7 @@ fn wave_plan() -> RolloutPlan {
     })
 }
 
-/// Converts a bit set into node IDs.
-pub(crate) fn node_ids(nodes: u16) -> BTreeSet<NodeId> {
-    let nodes = (0..crate::plan::MAX_NODES).filter(|node| nodes & (1 << node) != 0);
+pub(crate) fn node_ids(node_mask: u16) -> BTreeSet<NodeId> {
+    let nodes = (0..crate::plan::MAX_NODES).filter(|node| node_mask & (1 << node) != 0);
     nodes.filter_map(node_id).collect()
 }

@@ -1,4 +1,5 @@
-//! Fetches missing revisions and conflicts from peers. `index` selects a document in [`KINDS`].
+//! Fetches missing data from peers. A *repair* fetches a revision from one of its *holders*, the peers that have it. A
+//! *conflict sync* lists one peer's conflicts and fetches those that are missing. `kind_index` indexes [`KINDS`].
 
 use std::sync::Arc;
 
@@ -11,30 +12,31 @@ use crate::packet::{Reply, Request, Response};
 impl NodeProcess {
     /// Starts the repairs and conflict syncs that are due.
     pub(super) fn catch_up(&mut self) {
-        for index in 0..KINDS.len() {
-            if self.fetches[index].is_none() {
+        for kind_index in 0..KINDS.len() {
+            if self.fetches[kind_index].is_none() {
                 let now = self.config.clock.now();
                 let view = Arc::clone(&self.view);
-                let next = self.repairs[index].next(&view, &self.documents, now);
+                let next = self.repairs[kind_index].next(&view, &self.documents, now);
                 if let repair::RepairAction::Fetch(fetch) = next
                     && !self.skips_fetch(&fetch)
                 {
-                    self.fetches[index] = Some(fetch);
-                    self.fetch_from_next_holder(index);
+                    self.fetches[kind_index] = Some(fetch);
+                    self.fetch_from_next_holder(kind_index);
                 }
             }
         }
         self.start_conflict_sync();
     }
 
+    /// Returns whether an injected flaw suppresses `fetch`.
     fn skips_fetch(&self, fetch: &RevisionFetch) -> bool {
         let injector = self.config.injector;
         let missing = || self.documents.missing(fetch.kind()).unwrap_or_default();
         injector.0.is_some() && injector.skips_repair(missing().contains(&fetch.revision_id()))
     }
 
-    pub(super) fn fetch_from_next_holder(&mut self, index: usize) {
-        let Some(mut fetch) = self.fetches[index].take() else {
+    pub(super) fn fetch_from_next_holder(&mut self, kind_index: usize) {
+        let Some(mut fetch) = self.fetches[kind_index].take() else {
             return;
         };
         match fetch.next_holder(|holder| self.linked_peer(holder)) {
@@ -43,16 +45,16 @@ impl NodeProcess {
                     kind: fetch.kind(),
                     revision_id: Some(fetch.revision_id()),
                 };
-                self.fetches[index] = Some(fetch);
-                self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::Repair(index));
+                self.fetches[kind_index] = Some(fetch);
+                self.call_peer(to, request, FETCH_TIMEOUT, PendingCall::Repair(kind_index));
             }
-            None => self.finish_fetch(index, fetch, false),
+            None => self.finish_fetch(kind_index, fetch, false),
         }
     }
 
-    pub(super) fn finish_fetch(&mut self, index: usize, fetch: RevisionFetch, is_fetched: bool) {
+    pub(super) fn finish_fetch(&mut self, kind_index: usize, fetch: RevisionFetch, is_fetched: bool) {
         let now = self.config.clock.now();
-        self.repairs[index].on_fetch_finished(fetch, is_fetched, now);
+        self.repairs[kind_index].on_fetch_finished(fetch, is_fetched, now);
         if is_fetched {
             self.effects.push(Effect::Refresh);
         }

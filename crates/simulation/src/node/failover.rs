@@ -1,4 +1,5 @@
-//! Drives the succession protocol, by which a node takes over from an unreachable leader.
+//! Drives the *succession* protocol, by which a node takes over from an unreachable leader. The node first asks each
+//! peer which leader it can reach. If a quorum reaches none, the node requests their promises for a new term.
 
 use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
 use hafleet_model::NodeId;
@@ -19,20 +20,20 @@ impl NodeProcess {
         if peers.is_empty() {
             self.finish_succession(SuccessionOutcome::NoQuorum);
         }
-        for id in peers {
-            self.send_succession_request(id, Request::ReachableLeader);
+        for peer in peers {
+            self.send_succession_request(peer, Request::ReachableLeader);
         }
     }
 
-    fn send_succession_request(&mut self, id: NodeId, request: Request) {
-        if let Some(to) = super::index_of(&id) {
-            let purpose = PendingCall::Succession(self.succession_attempts, id);
-            self.call_peer(to, request, SUCCESSION_TIMEOUT, purpose);
+    fn send_succession_request(&mut self, peer: NodeId, request: Request) {
+        if let Some(to) = super::index_of(&peer) {
+            let pending = PendingCall::Succession(self.succession_attempts, peer);
+            self.call_peer(to, request, SUCCESSION_TIMEOUT, pending);
         }
     }
 
     /// Handles a peer's reply. Replies that belong to an earlier attempt are ignored.
-    pub(super) fn on_succession_reply(&mut self, attempt: u64, id: &NodeId, reply: Reply) {
+    pub(super) fn on_succession_reply(&mut self, attempt: u64, peer: &NodeId, reply: Reply) {
         let injector = self.config.injector;
         let Some(succession) = self
             .succession
@@ -43,21 +44,22 @@ impl NodeProcess {
         };
         let action = match reply {
             // A peer grants its promise by responding to `Heads`.
-            Ok(Response::Heads(_)) => succession.on_promise(id, true),
+            Ok(Response::Heads(_)) => succession.on_promise(peer, true),
             Ok(Response::Leader(leader)) => {
-                succession.on_leader_response(id, Ok(injector.reported_leader(leader)))
+                succession.on_leader_response(peer, Ok(injector.reported_leader(leader)))
             }
-            Ok(_) => succession.on_leader_response(id, Err(unexpected_response())),
-            Err(_) if succession.term().is_some() => succession.on_promise(id, false),
-            Err(error) => succession.on_leader_response(id, Err(error)),
+            Ok(_) => succession.on_leader_response(peer, Err(unexpected_response())),
+            // The succession has a term only once it is requesting promises.
+            Err(_) if succession.term().is_some() => succession.on_promise(peer, false),
+            Err(error) => succession.on_leader_response(peer, Err(error)),
         };
         match action {
             SuccessionAction::Wait => {}
             SuccessionAction::RequestPromises(peers) => {
                 match succession.start_vote(&self.documents) {
                     Ok(term) => {
-                        for id in peers {
-                            self.send_succession_request(id, Request::Heads { term });
+                        for peer in peers {
+                            self.send_succession_request(peer, Request::Heads { term });
                         }
                     }
                     Err(_) => self.finish_succession(SuccessionOutcome::NoQuorum),

@@ -37,14 +37,14 @@ use publisher::Publisher;
 use writes::ActiveWrite;
 
 /// The documents that the simulation writes: the spec, which needs a quorum; the endpoints, which do not; the
-/// overrides, which define rollouts; and the blocklist, which was added in a later release.
+/// overrides, which define rollouts; and the blocklist. Per-document arrays in [`NodeProcess`] use the same order.
 pub(crate) const KINDS: [DocumentKind; 4] = [
     DocumentKind::Spec,
     DocumentKind::Endpoints,
     DocumentKind::Overrides,
     DocumentKind::Blocks,
 ];
-/// The index offset for the addresses of decommissioned seeds.
+/// Added to a node index to get the address of a decommissioned seed, at which no node listens.
 const DECOMMISSIONED_OFFSET: usize = 100;
 /// A term that no fleet can reach legitimately.
 const IMPLAUSIBLE_TERM: Term = Term(1 << 50);
@@ -79,7 +79,7 @@ pub(crate) enum Effect {
     Trace(String),
 }
 
-/// The operation that is waiting for a reply. A `usize` is an index into [`KINDS`].
+/// The operation that is waiting for a reply. `kind_index` is an index into [`KINDS`].
 #[derive(Debug)]
 enum PendingCall {
     Heads(usize, NodeId),
@@ -90,9 +90,9 @@ enum PendingCall {
     FetchConflict,
     Revocations(NodeId),
     Cloud,
-    /// A promise that confirms the term.
+    /// A request for a promise, to confirm the leader's term.
     Vote(NodeId),
-    /// A succession attempt, identified by its number.
+    /// A request of the succession (leader takeover) attempt with this number.
     Succession(u64, NodeId),
 }
 
@@ -124,10 +124,12 @@ pub(crate) struct NodeProcess {
     pub(crate) view: Arc<View>,
     pub(crate) gossip: Gossip,
     pub(crate) links: HashMap<SocketAddr, LinkStatus>,
+    /// The term in which this leader last brought each document up to date from a quorum.
     prepared_terms: [Option<Term>; KINDS.len()],
     writes: [Option<ActiveWrite>; KINDS.len()],
     repairs: Vec<RepairState>,
     fetches: [Option<RevisionFetch>; KINDS.len()],
+    /// Schedules the fetching of conflicts from peers.
     gather_state: GatherState,
     conflict_sync: Option<ConflictSync>,
     publisher: Publisher,
@@ -258,7 +260,6 @@ impl NodeProcess {
 
     /// Updates the membership view, gossips any changes and starts all work that is due.
     pub(crate) fn refresh(&mut self, now: Millis) {
-        // The first three nodes are the seeds.
         let seeds = (0..self.config.nodes.min(3)).map(|index| {
             let is_decommissioned = self.config.is_replacement && index > 0;
             let address = address(if is_decommissioned {
@@ -309,6 +310,7 @@ impl NodeProcess {
             if let Some(to) = index_of(&id) {
                 let packet = Packet::Gossip {
                     entries: entries.clone(),
+                    // Marking the packet as a reply stops the peer from responding.
                     is_reply: true,
                 };
                 self.effects.push(Effect::Send { to, packet });
@@ -339,7 +341,6 @@ impl NodeProcess {
         self.view = Arc::new(view);
     }
 
-    /// Returns whether the node has not yet been admitted to the quorum.
     pub(crate) fn is_new(&self) -> bool {
         self.view
             .local_member()
@@ -410,36 +411,36 @@ impl NodeProcess {
             return;
         };
         match pending {
-            PendingCall::Heads(index, id) => {
+            PendingCall::Heads(kind_index, peer) => {
                 let heads = reply.and_then(|response| match response {
                     Response::Heads(heads) => Ok(heads),
                     _ => Err(unexpected_response()),
                 });
-                if let Some(active) = &mut self.writes[index] {
-                    active.heads.push((id, heads));
+                if let Some(active) = &mut self.writes[kind_index] {
+                    active.heads.push((peer, heads));
                     active.pending_replies -= 1;
                     if active.pending_replies == 0 {
-                        self.on_heads_collected(index);
+                        self.on_heads_collected(kind_index);
                     }
                 }
             }
-            PendingCall::FetchForWrite(index) => {
+            PendingCall::FetchForWrite(kind_index) => {
                 let adopted = self.adopt_reply(reply);
-                if let Some(active) = &self.writes[index] {
+                if let Some(active) = &self.writes[kind_index] {
                     let step = active.write.on_fetched(adopted);
-                    self.advance_write(index, step);
+                    self.advance_write(kind_index, step);
                 }
             }
-            PendingCall::Push(index, id, push) => self.on_push_reply(index, id, push, reply),
-            PendingCall::Repair(index) => {
+            PendingCall::Push(kind_index, peer, push) => self.on_push_reply(kind_index, peer, push, reply),
+            PendingCall::Repair(kind_index) => {
                 let adopted = self.adopt_reply(reply);
-                if let Some(mut fetch) = self.fetches[index].take() {
+                if let Some(mut fetch) = self.fetches[kind_index].take() {
                     match adopted {
-                        Ok(()) => self.finish_fetch(index, fetch, true),
+                        Ok(()) => self.finish_fetch(kind_index, fetch, true),
                         Err(error) => {
                             fetch.record_failure(error);
-                            self.fetches[index] = Some(fetch);
-                            self.fetch_from_next_holder(index);
+                            self.fetches[kind_index] = Some(fetch);
+                            self.fetch_from_next_holder(kind_index);
                         }
                     }
                 }
@@ -447,11 +448,11 @@ impl NodeProcess {
             PendingCall::ListConflicts | PendingCall::FetchConflict => {
                 self.on_conflict_sync_reply(reply);
             }
-            PendingCall::Revocations(id) => self.on_revocations_reply(id, reply),
+            PendingCall::Revocations(peer) => self.on_revocations_reply(peer, reply),
             // Only timeouts arrive here; responses go to `on_cloud_reply`.
             PendingCall::Cloud => {}
             PendingCall::Vote(peer) => self.on_vote_reply(&peer, &reply),
-            PendingCall::Succession(attempt, id) => self.on_succession_reply(attempt, &id, reply),
+            PendingCall::Succession(attempt, peer) => self.on_succession_reply(attempt, &peer, reply),
         }
     }
 

@@ -1,6 +1,7 @@
 //! The leader's work outside the fleet: one DNS name and one Elastic IP.
 //!
-//! A round confirms the term if necessary, reads both resources, and changes those that are out of date.
+//! A round reads both resources and changes those that are out of date. Before the first read of a term and before each
+//! Elastic IP move, the leader holds a *vote*, in which a quorum confirms that its term is still current (I21).
 
 use std::collections::BTreeSet;
 
@@ -31,7 +32,7 @@ pub(super) struct Publisher {
     fence: Fence<Association>,
 }
 
-/// The step that waits for a vote.
+/// The step to take when the vote has finished.
 #[derive(Debug)]
 enum AfterVote {
     Read,
@@ -82,7 +83,7 @@ impl NodeProcess {
         });
     }
 
-    /// Follows the steps of `Cluster::confirm_term`.
+    /// Starts a vote, in the same way as `Cluster::confirm_term`, and takes the step `next` when it has finished.
     fn confirm_term(&mut self, next: AfterVote) {
         let (term, view) = (self.publisher.term, &self.view);
         if !self.config.injector.confirms_terms() {
@@ -201,12 +202,12 @@ impl NodeProcess {
         let (has_quorum, now) = (self.view.has_quorum(), self.config.clock.now());
         let fence = &mut self.publisher.fence;
         fence.observe(ALLOCATION_ID, &mut from, has_quorum, now);
-        let is_served = from.is_some_and(|Association { node, .. }| {
+        let is_holder_in_service = from.is_some_and(|Association { node, .. }| {
             let mut live = self.view.live();
             !unreachable.contains(&node)
                 || live.any(|member| index_of(&member.report.id) == Some(node))
         });
-        if is_served {
+        if is_holder_in_service {
             return fence.set_quorum(has_quorum, now);
         }
         self.confirm_term(AfterVote::Move(PendingMove {

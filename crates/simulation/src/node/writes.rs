@@ -1,5 +1,5 @@
 //! Drives the leader's write protocol: collect each peer's newest revisions (*heads*), append locally, and push to
-//! peers. `index` selects a document in [`KINDS`].
+//! peers. `kind_index` is an index into [`KINDS`].
 
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ pub(super) struct ActiveWrite {
     pub(super) pending_replies: usize,
     pub(super) heads: Vec<(NodeId, write::HeadsResponse)>,
     pub(super) stored_by: Vec<NodeId>,
+    /// The appended document and the membership view at that time. Set when the push phase starts.
     pub(super) pushed: Option<(Arc<Document>, Arc<View>)>,
 }
 
@@ -35,8 +36,8 @@ impl NodeProcess {
     }
 
     pub(super) fn is_writing(&self, kind: DocumentKind) -> bool {
-        let index = KINDS.iter().position(|other| *other == kind);
-        index.is_some_and(|index| self.writes[index].is_some())
+        let kind_index = KINDS.iter().position(|other| *other == kind);
+        kind_index.is_some_and(|kind_index| self.writes[kind_index].is_some())
     }
 
     /// Starts a write with the precondition `expect`. The write is dropped if the document already has a write in
@@ -48,10 +49,10 @@ impl NodeProcess {
         body: String,
         force: bool,
     ) {
-        let Some(index) = KINDS.iter().position(|other| *other == kind) else {
+        let Some(kind_index) = KINDS.iter().position(|other| *other == kind) else {
             return;
         };
-        if self.writes[index].is_some() {
+        if self.writes[kind_index].is_some() {
             self.log(|| format!("drops write {id}: another write is in progress"));
             self.write_pending_spec(id, false);
             return;
@@ -68,7 +69,7 @@ impl NodeProcess {
         let now_ms = self.config.clock.now_ms();
         let (injector, term) = (self.config.injector, self.view.leadership.term);
         let view = injector.view_for_write(&self.view);
-        let prepared_term = injector.prepared_term(self.prepared_terms[index], term);
+        let prepared_term = injector.prepared_term(self.prepared_terms[kind_index], term);
         let started = PendingWrite::begin(&self.id, request, &view, prepared_term, now_ms);
         match started {
             Err(error) => self.effects.push(Effect::WriteFinished {
@@ -76,7 +77,7 @@ impl NodeProcess {
                 result: Err(error),
             }),
             Ok((write, step)) => {
-                self.writes[index] = Some(ActiveWrite {
+                self.writes[kind_index] = Some(ActiveWrite {
                     id,
                     write,
                     pending_replies: 0,
@@ -84,13 +85,12 @@ impl NodeProcess {
                     stored_by: Vec::new(),
                     pushed: None,
                 });
-                self.advance_write(index, step);
+                self.advance_write(kind_index, step);
             }
         }
     }
 
-    /// Rewrites the spec if it has no fleet ID (`origin`) yet, as the real leader does. `writes[0]` is the spec's
-    /// write.
+    /// Rewrites the spec if its header has no fleet ID (`origin`) yet, as the real leader does.
     pub(super) fn ensure_fleet_id(&mut self) {
         let is_due =
             self.is_leader() && self.writes[0].is_none() && self.view.can_generate_fleet_id();
@@ -106,8 +106,8 @@ impl NodeProcess {
         }
     }
 
-    pub(super) fn advance_write(&mut self, index: usize, step: WriteStep) {
-        let Some(mut active) = self.writes[index].take() else {
+    pub(super) fn advance_write(&mut self, kind_index: usize, step: WriteStep) {
+        let Some(mut active) = self.writes[kind_index].take() else {
             return;
         };
         let kind = active.write.kind();
@@ -119,29 +119,29 @@ impl NodeProcess {
                     .filter_map(|id| Some((self.linked_peer(&id)?, id)));
                 let targets: Vec<_> = targets.collect();
                 active.pending_replies = targets.len();
-                self.writes[index] = Some(active);
+                self.writes[kind_index] = Some(active);
                 if targets.is_empty() {
-                    self.on_heads_collected(index);
+                    self.on_heads_collected(kind_index);
                 }
                 for (to, id) in targets {
                     let request = Request::Heads { term };
-                    self.call_peer(to, request, PUSH_TIMEOUT, PendingCall::Heads(index, id));
+                    self.call_peer(to, request, PUSH_TIMEOUT, PendingCall::Heads(kind_index, id));
                 }
             }
             WriteStep::Fetch { from } => {
                 let target = self.linked_peer(&from);
                 let no_holder_step = active.write.on_fetched(Err(RepairError::NoHolder));
-                self.writes[index] = Some(active);
+                self.writes[kind_index] = Some(active);
                 match target {
                     Some(to) => {
                         let request = Request::Fetch {
                             kind,
                             revision_id: None,
                         };
-                        let pending = PendingCall::FetchForWrite(index);
+                        let pending = PendingCall::FetchForWrite(kind_index);
                         self.call_peer(to, request, PUSH_TIMEOUT, pending);
                     }
-                    None => self.advance_write(index, no_holder_step),
+                    None => self.advance_write(kind_index, no_holder_step),
                 }
             }
             WriteStep::Reject { error, later_term } => {
@@ -150,7 +150,7 @@ impl NodeProcess {
                 let result = Err(error);
                 self.effects.push(Effect::WriteFinished { id, result });
             }
-            WriteStep::Append => self.append(index, active),
+            WriteStep::Append => self.append(kind_index, active),
         }
     }
 
@@ -161,17 +161,18 @@ impl NodeProcess {
         }
     }
 
-    pub(super) fn on_heads_collected(&mut self, index: usize) {
-        if let Some(active) = &self.writes[index] {
+    pub(super) fn on_heads_collected(&mut self, kind_index: usize) {
+        if let Some(active) = &self.writes[kind_index] {
             let step = active.write.on_heads(&self.documents, &active.heads);
-            self.advance_write(index, step);
+            self.advance_write(kind_index, step);
         }
     }
 
-    fn append(&mut self, index: usize, mut active: ActiveWrite) {
-        self.prepared_terms[index] = Some(active.write.term());
+    fn append(&mut self, kind_index: usize, mut active: ActiveWrite) {
+        self.prepared_terms[kind_index] = Some(active.write.term());
         let view = self.config.injector.view_for_write(&self.view);
         let still_leads = |term| view.leadership.role == Role::Leader(term);
+        // Seeds the fleet ID if this write generates one. The call ID is used because it is deterministic.
         let entropy = u128::from(self.next_call) << 64;
         let document = match active.write.append(&self.documents, entropy, still_leads) {
             Ok(document) => document,
@@ -195,19 +196,19 @@ impl NodeProcess {
         let targets: Vec<_> = targets.collect();
         active.pending_replies = targets.len();
         active.pushed = Some((Arc::clone(&document), view));
-        self.writes[index] = Some(active);
+        self.writes[kind_index] = Some(active);
         for (to, id) in targets {
             let push = Push::new(Arc::clone(&ancestry));
-            self.push(index, to, id, term, &document, push);
+            self.push(kind_index, to, id, term, &document, push);
         }
-        self.finish_if_done(index);
+        self.finish_if_done(kind_index);
     }
 
     fn push(
         &mut self,
-        index: usize,
+        kind_index: usize,
         to: usize,
-        id: NodeId,
+        peer: NodeId,
         term: Term,
         document: &Arc<Document>,
         push: Push,
@@ -221,42 +222,43 @@ impl NodeProcess {
             document: Arc::clone(document),
             ancestry: push.ancestry().to_vec(),
         };
-        let pending = PendingCall::Push(index, id, push);
+        let pending = PendingCall::Push(kind_index, peer, push);
         self.call_peer(to, request, PUSH_TIMEOUT, pending);
     }
 
-    pub(super) fn on_push_reply(&mut self, index: usize, id: NodeId, mut push: Push, reply: Reply) {
+    pub(super) fn on_push_reply(&mut self, kind_index: usize, peer: NodeId, mut push: Push, reply: Reply) {
         let result = reply.and_then(|result| match result {
             Response::Pushed(outcome) => Ok(outcome),
             _ => Err(unexpected_response()),
         });
         let status = push.on_response(&result);
-        let target = self.linked_peer(&id);
-        let Some(active) = &mut self.writes[index] else {
+        let target = self.linked_peer(&peer);
+        let Some(active) = &mut self.writes[kind_index] else {
             return;
         };
         let mut later_term = None;
         match (status, target, &active.pushed) {
-            (PushStatus::Stored, _, _) => active.stored_by.push(id),
+            (PushStatus::Stored, _, _) => active.stored_by.push(peer),
             (PushStatus::Retry, Some(to), Some((document, _))) => {
                 let (term, document) = (active.write.term(), Arc::clone(document));
-                self.push(index, to, id, term, &document, push);
+                self.push(kind_index, to, peer, term, &document, push);
                 return;
             }
             (PushStatus::NotStored { later_term: later }, _, _) => later_term = later,
+            // The peer is no longer connected, so the push cannot be retried.
             (PushStatus::Retry, _, _) => {}
         }
         active.pending_replies -= 1;
         self.learn_term(later_term);
-        self.finish_if_done(index);
+        self.finish_if_done(kind_index);
     }
 
-    fn finish_if_done(&mut self, index: usize) {
+    fn finish_if_done(&mut self, kind_index: usize) {
         let is_done = |active: &ActiveWrite| active.pending_replies == 0 && active.pushed.is_some();
-        if !self.writes[index].as_ref().is_some_and(is_done) {
+        if !self.writes[kind_index].as_ref().is_some_and(is_done) {
             return;
         }
-        if let Some(active) = self.writes[index].take()
+        if let Some(active) = self.writes[kind_index].take()
             && let Some((document, view)) = active.pushed
         {
             let receipt = active.write.finish(&document, &view, active.stored_by);

@@ -158,11 +158,11 @@ impl World<'_> {
             } => self.lose_power(*node),
             Action::PowerLoss {
                 node,
-                interrupted_write: write,
-                keeps_interrupted_write: is_kept,
+                interrupted_write: interrupted_write,
+                keeps_interrupted_write: keeps_interrupted_write,
             } => self.machines[*node].set_disk_faults(DiskFaults {
-                writes_until_power_loss: Some(*write),
-                keeps_interrupted_write: *is_kept,
+                writes_until_power_loss: Some(*interrupted_write),
+                keeps_interrupted_write: *keeps_interrupted_write,
                 is_full: false,
             }),
             Action::Start { node } => return self.start(*node),
@@ -205,9 +205,9 @@ impl World<'_> {
             Action::Clone { node } => return self.clone_machine(*node),
             Action::SetAwsOutage {
                 node,
-                is_unreachable: is_cut,
+                is_unreachable: is_unreachable,
             } => {
-                self.machines[*node].reaches_aws = !is_cut;
+                self.machines[*node].reaches_aws = !is_unreachable;
             }
         }
         Ok(())

@@ -67,6 +67,7 @@ impl World<'_> {
         Ok(())
     }
 
+    /// Checks that `node` had a quorum if it moved the Elastic IP while another leader held the DNS lease (I21).
     fn check_move(&self, node: usize, quorum_context: QuorumContext) -> CheckResult {
         let holder = self.zone.lease_holder(quorum_context.since, self.now());
         match holder.filter(|holder| index_of(holder) != Some(node)) {

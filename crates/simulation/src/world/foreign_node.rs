@@ -16,8 +16,8 @@ const FOREIGN_REVISIONS: u64 = 3;
 
 impl World<'_> {
     pub(super) fn prepare_foreign_node(&mut self) -> StepResult {
-        let last = self.plan.nodes - 1;
-        let machine = &self.machines[last];
+        let foreign_node = self.plan.nodes - 1;
+        let machine = &self.machines[foreign_node];
         let clock = machine.clock(self.started_at, &self.now);
         let entropy = u128::from(self.rng.next_u64()) << 64;
         let revisions = machine.open_storage().and_then(|storage| {
@@ -26,10 +26,10 @@ impl World<'_> {
         let revisions = revisions.map_err(|error| {
             self.violation((
                 "store",
-                format!("cannot prepare the foreign documents of n{last}: {error}"),
+                format!("cannot prepare the foreign documents of n{foreign_node}: {error}"),
             ))
         })?;
-        self.checker.record_foreign_revisions(last, revisions);
+        self.checker.record_foreign_revisions(foreign_node, revisions);
         Ok(())
     }
 }

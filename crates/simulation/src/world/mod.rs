@@ -37,13 +37,12 @@ const GOSSIP_INTERVAL: Millis = 1_000;
 const RESTART_DELAY: Millis = 1_000;
 /// How long a stopping leader waits for a successor.
 const HANDOVER_DELAY: Millis = 500;
-/// The start delay of a last node that is not a founder.
+/// How much later than the other nodes the last node starts, unless it is a [`LastNode::Founder`].
 const LATE_START_DELAY: Millis = 6_000;
 /// The maximum interval between publisher rounds.
 const MAX_PUBLISH_INTERVAL: Millis = 3_000;
 
-/// A scheduled event. Unless noted, tuple fields are the node index and the epoch of the process, so that the timers of
-/// an earlier process are ignored.
+/// A scheduled event. `epoch` identifies one process on `node`, so that the timers of an earlier process are ignored.
 #[derive(Debug)]
 enum Event {
     /// Executes the plan's action with this index.
@@ -57,9 +56,8 @@ enum Event {
         to: usize,
         packet: Packet,
     },
-    /// A call fails because the peer's process is down. The fields are the calling node and the call ID.
+    /// A call from `node` fails because the peer's process is down.
     ConnectionRefused(usize, u64),
-    /// A call times out. The last field is the call ID.
     CallTimeout(usize, u64, u64),
     CloudCall {
         node: usize,
@@ -88,7 +86,6 @@ pub struct Report {
     /// The first invariant violation.
     pub violation: Option<Violation>,
     pub events: u64,
-    /// The numbers of acknowledged and of committed writes.
     pub write_counts: (usize, usize),
     /// A hash of the event sequence, for verifying determinism.
     pub digest: u64,
@@ -113,6 +110,7 @@ struct World<'p> {
     plan: &'p Plan,
     started_at: Instant,
     now: Arc<AtomicU64>,
+    /// Pending events, keyed by time and then by the order in which they were scheduled.
     queue: BTreeMap<(Millis, u64), Event>,
     sequence: u64,
     machines: Vec<Machine>,
@@ -190,7 +188,6 @@ impl<'p> World<'p> {
         }
     }
 
-    /// Adds `number` to the digest (FNV-1a).
     fn update_digest(&mut self, number: u64) {
         for byte in number.to_le_bytes() {
             self.digest = (self.digest ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);

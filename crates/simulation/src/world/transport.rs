@@ -10,7 +10,6 @@ use crate::node::{Effect, address, node_id};
 use crate::packet::Packet;
 use crate::plan::Millis;
 
-/// The number of peers per gossip round.
 const FAN_OUT: usize = 3;
 /// The mean time until the keep-alive detects a dead connection.
 const KEEP_ALIVE_TIMEOUT: Millis = 3_000;
@@ -86,8 +85,7 @@ impl World<'_> {
         };
         process.gossip.increment_heartbeat();
         let entries = process.gossip.entries();
-        // The first three nodes are the seeds, which every node knows from the start. Other peers are learned through
-        // gossip.
+        // Every node knows the seeds from the start, and learns of the other peers through gossip.
         let mut peers: Vec<_> = (0..self.plan.nodes.min(3))
             .chain(process.gossip.peers())
             .filter(|peer| *peer != node)

@@ -57,6 +57,7 @@ impl Content for LatestEndpoints {
                 let revision = document.revision();
                 tracing::error!(%revision, problem, "ignoring an unreadable endpoints document");
                 self.error = Some(format!("{revision}: {problem}"));
+                // With no earlier revision cached, as after a restart, fall back to the history.
                 if self.readable.id.is_none()
                     && let PreviousEndpoints::Found(readable) =
                         PreviousEndpoints::before(document.revision_id(), cluster)
@@ -69,7 +70,7 @@ impl Content for LatestEndpoints {
 }
 
 impl EndpointsCache {
-    /// Writes the endpoints that `change` derives from the newest ones. Returns `None` if `change` does.
+    /// Writes the endpoints that `change` derives from the newest revision. If `change` returns `None`, writes nothing.
     pub async fn rewrite<F: Future<Output = Option<Endpoints>>>(
         &self,
         author: &str,

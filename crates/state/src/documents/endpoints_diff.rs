@@ -31,7 +31,7 @@ pub fn revert_services_missing_certs(
     endpoints
 }
 
-/// Returns whether both have the same servers and services. An empty backend is equivalent to an absent one.
+/// Returns whether `left` and `right` have the same servers and services. An empty backend equals an absent backend.
 pub fn endpoints_equivalent(left: &Endpoints, right: &Endpoints) -> bool {
     fn servers(endpoints: &Endpoints) -> impl Iterator<Item = (&String, &Vec<Endpoint>)> {
         endpoints
@@ -42,7 +42,6 @@ pub fn endpoints_equivalent(left: &Endpoints, right: &Endpoints) -> bool {
     left.services == right.services && servers(left).eq(servers(right))
 }
 
-/// The maximum number of backends listed in a change summary.
 const MAX_LISTED_BACKENDS: usize = 5;
 
 /// Summarizes the added and removed servers per backend, such as `app +2 -1`.

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use super::*;
 
+/// Builds endpoints from pairs of a backend name and its server names.
 fn endpoints(backends: &[(&str, &[&str])]) -> Endpoints {
     let server = |name: &&str| Endpoint {
         name: (*name).to_owned(),

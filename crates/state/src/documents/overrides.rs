@@ -12,7 +12,7 @@ use super::timed::{Expiring, Timed};
 use crate::replicated::{Author, Draft, Replicated, UpdateError};
 use crate::time::now_ms;
 
-/// The clock skew between successive leaders up to which the document's timestamps are not adjusted.
+/// The largest skew between the writer's clock and this leader's at which timestamps are left unadjusted.
 const SKEW_TOLERANCE_MS: i64 = 2_000;
 /// The maximum wait for confirmation that a quorum has stored the newest revision. Gossip may lag.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
@@ -28,7 +28,6 @@ pub struct OverridesUpdate {
 }
 
 impl OverridesUpdate {
-    /// Returns an update without files.
     pub fn new(overrides: Overrides, comment: String) -> Self {
         let files = Attachments::default();
         Self {
@@ -72,7 +71,7 @@ pub fn removed_nodes(document: &Document) -> Option<BTreeSet<NodeId>> {
     }
 }
 
-/// Returns whether both have a rollout with the same candidate.
+/// Returns whether `left` and `right` both have a rollout, with the same candidate.
 fn has_same_candidate(left: &Overrides, right: &Overrides) -> bool {
     let rollouts = left.rollout.as_ref().zip(right.rollout.as_ref());
     rollouts.is_some_and(|(left, right)| left.changes == right.changes)
@@ -95,7 +94,8 @@ impl OverridesCache {
                 return Ok(None);
             };
             if author.force {
-                // A rollout that the other side of a partition has rolled back would return when the sides merge.
+                // Drop the rollout: the other side of the partition may have rolled it back, and this write would
+                // restore it when the partition heals.
                 update.overrides.drop_rollout();
             }
             update.overrides.check_count().map_err(UpdateError::from)?;

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use crate::replicated::{Content, Replicated};
 use crate::vault::{Vault, VaultError};
 
-/// A marker for the encrypted document. It caches no [`Content`], because the key may arrive after the document.
+/// A marker for the encrypted document. Loading it does nothing, because the key may arrive after the document.
 #[derive(Clone, Default)]
 pub struct SealedSecrets;
 
@@ -24,7 +24,6 @@ impl Content for SealedSecrets {
 /// The fleet's secrets. Clones share the decrypted revision.
 #[derive(Clone)]
 pub struct SecretStore {
-    /// The encrypted document.
     pub replicated: Replicated<SealedSecrets>,
     pub vault: Vault,
     decrypted: Arc<Mutex<Option<DecryptedRevision>>>,

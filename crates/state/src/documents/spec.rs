@@ -52,10 +52,7 @@ impl SpecCache {
         self.read(&document).ok()
     }
 
-    /// Parses a stored spec.
-    ///
-    /// # Errors
-    /// Returns the diagnostics if the spec is invalid.
+    /// Parses a stored spec, or returns its diagnostics if it is invalid.
     pub fn read(&self, document: &Document) -> Result<Arc<LoadedSpec>, Diagnostics> {
         block_in_place(|| {
             let _parsing = self.parsing.lock();
@@ -74,7 +71,7 @@ impl SpecCache {
         }
     }
 
-    /// Returns the shared content of the file with `digest`, if this node has it.
+    /// Looks up the file with `digest` in the newest spec, then among the registered files, and then in the store.
     pub fn file_content(&self, digest: Digest) -> Option<Arc<str>> {
         let newest = self.document();
         if let Some(text) = newest
@@ -96,10 +93,7 @@ impl SpecCache {
         })
     }
 
-    /// Parses a stored or proposed spec from its text.
-    ///
-    /// # Errors
-    /// Returns the diagnostics if the spec is invalid.
+    /// Parses the text of a stored or proposed spec, or returns its diagnostics if it is invalid.
     pub fn read_text(&self, text: &str) -> Result<Arc<LoadedSpec>, Diagnostics> {
         match self.document().filter(|newest| newest.body() == text) {
             Some(newest) => self.read(&newest),
@@ -107,7 +101,8 @@ impl SpecCache {
         }
     }
 
-    /// Returns the cached spec, or parses it. The cache stays unlocked meanwhile, because a hostile text can take seconds.
+    /// Returns the cached spec for `text`, or parses and caches it. The cache is not locked during parsing, because a
+    /// malicious spec can take seconds to parse.
     fn load(&self, text: &str, attachments: &Attachments) -> Result<Arc<LoadedSpec>, Diagnostics> {
         let cached = self.recent.lock().clone();
         let loaded = match cached.iter().find(|entry| entry.text() == text) {

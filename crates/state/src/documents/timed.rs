@@ -37,7 +37,7 @@ pub struct Timed<T> {
     pub value: Arc<T>,
     /// The clock against which the entries expire.
     pub clock: WriterClock,
-    /// The checkpoint from the agent's previous run, until a revision is loaded.
+    /// The clock reading that the agent's previous run saved. It is cleared when the first revision is loaded.
     checkpoint: Option<ClockCheckpoint>,
 }
 

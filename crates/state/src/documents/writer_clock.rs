@@ -1,10 +1,11 @@
-//! The clock against which overrides and blocks expire: that of the leader that wrote them, extrapolated by each node.
+//! The clock against which overrides and blocks expire. Each node extrapolates it from the clock of the *writer*, the
+//! leader that wrote the document.
 //!
 //! A node measures an entry's remaining time on its monotonic clock, from the moment it stores the document. Expiry is
-//! therefore unaffected by skew between the node and the leader, and by later steps of either wall clock.
+//! therefore unaffected by skew between the node and the leader, and by later jumps of either wall clock.
 //!
-//! A document's age on arrival is unknown at first, because a node that was offline receives it late. It is assumed to
-//! be new until the leader's time is known, which briefly errs on the side of keeping what operators requested.
+//! A document's age on arrival is unknown at first, because a node that was offline receives it late. The document is
+//! assumed to be new until the leader's time is known, so entries may briefly outlive their expiry time.
 
 use std::time::Duration;
 
@@ -12,7 +13,6 @@ use hafleet_model::{Document, RevisionId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// The format version of [`ClockCheckpoint`].
 const CHECKPOINT_VERSION: u32 = 1;
 
 /// This node's extrapolation of the clock of a document's writer.
@@ -25,7 +25,6 @@ pub struct WriterClock {
     base_instant: Instant,
     /// The agent's downtime since its last checkpoint, by the local wall clock, or `None` without a checkpoint.
     downtime_ms: Option<i64>,
-    /// Whether the clock has been synchronized with the leader's.
     is_synced: bool,
 }
 
@@ -117,10 +116,7 @@ pub struct ClockCheckpoint {
 }
 
 impl ClockCheckpoint {
-    /// Parses a checkpoint. Returns `None` if it has a different format version.
-    ///
-    /// # Errors
-    /// Fails if `bytes` is not a valid checkpoint.
+    /// Parses a checkpoint. Returns `None` if it has a different format version, and an error if it is malformed.
     pub(crate) fn from_json(bytes: &[u8]) -> Result<Option<Self>, serde_json::Error> {
         let checkpoint: Self = serde_json::from_slice(bytes)?;
         Ok((checkpoint.version == CHECKPOINT_VERSION).then_some(checkpoint))

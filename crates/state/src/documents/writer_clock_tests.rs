@@ -82,9 +82,9 @@ async fn downtime_is_the_minimum_of_local_and_leader_clocks() {
     let checkpoint = WriterClock::for_document(&document, None, 0)
         .checkpoint(0)
         .unwrap();
-    let downtime = |local_ms, leader_ms| {
-        let mut clock = WriterClock::for_document(&document, Some(&checkpoint), local_ms);
-        clock.sync_with_leader(WRITTEN_AT + leader_ms);
+    let downtime = |local_elapsed_ms, leader_elapsed_ms| {
+        let mut clock = WriterClock::for_document(&document, Some(&checkpoint), local_elapsed_ms);
+        clock.sync_with_leader(WRITTEN_AT + leader_elapsed_ms);
         clock.now_ms() - WRITTEN_AT
     };
     assert_eq!(downtime(20 * MINUTE, 20 * MINUTE), 20 * MINUTE);
