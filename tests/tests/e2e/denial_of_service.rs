@@ -142,9 +142,9 @@ impl Invariants {
             let status = fleet.status_of(number).expect("the agent responds");
             let leader = fleet.node(self.leader).id();
             let reported_leader = status.leadership.expect("a leadership").leader;
-            assert_eq!(reported_leader, leader, "as node {number} sees it");
+            assert_eq!(reported_leader, leader, "the leader according to node {number}");
             for node in &status.nodes {
-                assert_eq!(node.liveness(), Liveness::Live, "as {number} sees {node:?}");
+                assert_eq!(node.liveness(), Liveness::Live, "node {number} reports {node:?}");
             }
         }
         for pid in &self.agent_pids {

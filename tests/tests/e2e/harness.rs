@@ -145,7 +145,7 @@ fn resources_are_cleaned_up_after_a_panic() {
         });
         processes = client.processes();
         path = Some(scratch.path().to_owned());
-        panic!("on purpose");
+        panic!("deliberate panic to test cleanup");
     }));
     assert!(outcome.is_err());
     let listed: Vec<_> = fs::read_dir("/run/netns")

@@ -38,7 +38,7 @@ fn backend_list_counts_a_drained_server_as_not_up() {
     let (fleet, _) = Fleet::start_serving();
     let client = fleet.client();
     let wait_for_not_up_count = |expected: u64| {
-        wait_for("all load balancers agree", Duration::from_secs(20), || {
+        wait_for("all nodes report the expected server count", Duration::from_secs(20), || {
             let listed = client.run(&["backend", "list", "--output", "json"]);
             let states: Vec<Value> = listed.expect_code(0).json();
             let is_expected = |state: &Value| {
