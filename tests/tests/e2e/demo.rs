@@ -1,6 +1,4 @@
-//! `hafleet demo` serves traffic, prints how to use it, exits on request and cleans up.
-//!
-//! Its nodes listen on 127.0.0.11 and up, and `Demo::assert_serves` takes the last octet.
+//! Its nodes listen on 127.0.0.11 and up. `Demo::assert_serves` identifies a node by the last octet of its address.
 
 use std::fs;
 use std::process::Command;
@@ -24,13 +22,13 @@ fn demo_serves_and_exits_after_its_duration() {
         .into_iter()
         .for_each(|node| demo.assert_serves(node));
     let output = demo.output();
-    for word in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
-        assert!(output.contains(word), "{word} is missing in {output}");
+    for expected in ["127.0.0.11:8080", "HAFLEET_ENDPOINT", "HAFLEET_IDENTITY"] {
+        assert!(output.contains(expected), "{expected} is missing in {output}");
     }
     // The dashboard link signs the browser in and redirects to the overview.
     let link = output
         .split_whitespace()
-        .find(|word| word.contains("/enter/"));
+        .find(|expected| expected.contains("/enter/"));
     let mut curl = Command::new("curl");
     curl.args(["-s", "-L", "-c", "-", link.unwrap_or_default()]);
     let page = demo.namespace().output(&mut curl);
@@ -109,7 +107,8 @@ fn demo_reports_why_it_cannot_start() {
     second.expect_stderr(&["127.0.0.11"]);
     first.assert_serves(11);
 
-    // A directory in use is rejected even if the addresses are free, as on another machine that shares it.
+    // A running demo's directory is rejected even where the addresses are free, as on another machine that shares the
+    // directory.
     let other_namespace = Namespace::new("elsewhere");
     let other_client = CliClient {
         namespace: Some(&other_namespace),
@@ -127,11 +126,11 @@ fn demo_reports_why_it_cannot_start() {
         "the first demo's files must be intact: {status:?}"
     );
 
-    let missing = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
+    let without_haproxy = client.run_with(&["demo", "--dir", &dir, "--for", "1s"], |command| {
         command.env("PATH", "/nowhere");
     });
-    assert!(matches!(missing.code, Some(1 | 2)), "{missing}");
-    missing.expect_stderr(&["haproxy"]);
+    assert!(matches!(without_haproxy.code, Some(1 | 2)), "{without_haproxy}");
+    without_haproxy.expect_stderr(&["haproxy"]);
     first.interrupt();
     first.wait_exit();
     wait_until("all processes have exited", Duration::from_secs(10), || {
@@ -154,9 +153,9 @@ fn documented_elb_example_works_on_all_demo_nodes() {
     let output = demo.output();
     assert!(output.contains("http://127.0.0.11:7442"), "{output}");
     let program = hafleet_binary();
-    let programs = [program.parent(), python.parent()];
-    let programs = programs.into_iter().flatten();
-    let programs = programs.map(|directory| format!("{}:", directory.display()));
+    let path_entries = [program.parent(), python.parent()];
+    let path_entries = path_entries.into_iter().flatten();
+    let path_entries = path_entries.map(|directory| format!("{}:", directory.display()));
     let mut shell = Command::new("bash");
     shell
         .args(["-euo", "pipefail", "-c", example])
@@ -165,7 +164,7 @@ fn documented_elb_example_works_on_all_demo_nodes() {
             "PATH",
             format!(
                 "{}/usr/sbin:/usr/bin:/sbin:/bin",
-                programs.collect::<String>()
+                path_entries.collect::<String>()
             ),
         )
         .env("AWS_CONFIG_FILE", "/dev/null")

@@ -1,4 +1,5 @@
-//! `make demo-aws`: the commands that it prints work, and the user's AWS configuration has no effect.
+//! `make demo-aws` prints shell commands in steps. These steps must work, and the user's AWS configuration must have no
+//! effect.
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -11,7 +12,7 @@ use hafleet_tests::host::{hafleet_binary, python, repository_root};
 use hafleet_tests::scratch::ScratchDir;
 use hafleet_tests::wait_for;
 
-/// Stands in for AWS and for a proxy. It must receive no connection.
+/// The address to which the user's environment points for AWS and for an HTTP proxy. It must receive no connection.
 const DECOY: &str = "127.0.0.99:4566";
 
 /// Returns variables that would send the SDK, the AWS CLI or curl somewhere other than the demo.
@@ -44,7 +45,7 @@ fn user_environment(scratch: &ScratchDir) -> Vec<(&'static str, String)> {
 struct Terminal<'a> {
     demo: &'a Demo,
     environment: &'a [(&'static str, String)],
-    /// The variables and functions that earlier steps defined.
+    /// The file that keeps the shell variables and functions that earlier steps defined.
     state: PathBuf,
 }
 
@@ -62,7 +63,7 @@ impl Terminal<'_> {
         self.demo.namespace().output(&mut shell)
     }
 
-    /// Runs `step` up to its `sleep`. The test waits for conditions instead.
+    /// Runs the part of `step` before its `sleep`. The test then polls for the result instead of sleeping.
     fn run_until_sleep(&self, step: &str) -> String {
         self.run(step.split_once("; sleep ").unwrap().0)
     }
@@ -112,44 +113,46 @@ fn printed_commands_work_and_reach_only_the_emulator() {
         environment: &environment,
         state: files.file("shell-state", ""),
     };
-    let all = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
-    // Each step's comment names the address that it removes.
-    let others = |step: &str| -> Vec<_> {
-        let others = all.into_iter().filter(|address| !step.contains(address));
-        others.collect()
+    let all_addresses = ["127.0.0.11", "127.0.0.12", "127.0.0.13"];
+    // Returns the nodes that survive `step`. A step that kills a node mentions that node's address in its shell
+    // comment.
+    let survivors = |step: &str| -> Vec<_> {
+        let survivors = all_addresses.into_iter().filter(|address| !step.contains(address));
+        survivors.collect()
     };
 
     terminal.run(setup);
-    terminal.wait_for_dns_addresses(setup, &all);
+    terminal.wait_for_dns_addresses(setup, &all_addresses);
 
     let launched = terminal.run_until_sleep(launch);
-    let id = launched.lines().next().unwrap();
-    // The step sends two requests to each of the three nodes.
+    let instance_id = launched.lines().next().unwrap();
+    // The step sends two requests to each of the three nodes. In each pair, one response must come from the new
+    // instance.
     terminal.wait_for_output(launch, |output| {
         let responses: Vec<_> = output.lines().collect();
         let mut per_node = responses.chunks(2);
-        responses.len() == 6 && per_node.all(|pair| pair.iter().any(|body| body.contains(id)))
+        responses.len() == 6 && per_node.all(|pair| pair.iter().any(|body| body.contains(instance_id)))
     });
 
     terminal.run_until_sleep(terminate);
     terminal.wait_for_output(terminate, |output| {
-        output.matches("served by").count() == 6 && !output.contains(id)
+        output.matches("served by").count() == 6 && !output.contains(instance_id)
     });
-    terminal.wait_for_output("hafleet servers", |servers| !servers.contains(id));
+    terminal.wait_for_output("hafleet servers", |servers| !servers.contains(instance_id));
 
     terminal.run_until_sleep(kill);
-    assert_eq!(others(kill).len(), 2);
-    terminal.wait_for_dns_addresses(kill, &others(kill));
+    assert_eq!(survivors(kill).len(), 2);
+    terminal.wait_for_dns_addresses(kill, &survivors(kill));
 
     terminal.run_until_sleep(restart);
-    terminal.wait_for_dns_addresses(restart, &all);
+    terminal.wait_for_dns_addresses(restart, &all_addresses);
 
     terminal.run_until_sleep(kill_leader);
-    assert_eq!(others(kill_leader).len(), 2);
-    terminal.wait_for_dns_addresses(kill_leader, &others(kill_leader));
+    assert_eq!(survivors(kill_leader).len(), 2);
+    terminal.wait_for_dns_addresses(kill_leader, &survivors(kill_leader));
     let nodes = terminal.run(kill_leader.lines().nth_back(1).unwrap());
     assert!(nodes.contains("lb3"), "{nodes}");
-    for address in others(kill_leader) {
+    for address in survivors(kill_leader) {
         demo.assert_serves(address.rsplit('.').next().unwrap().parse().unwrap());
     }
 

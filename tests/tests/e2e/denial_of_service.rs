@@ -18,11 +18,11 @@ use hafleet_tests::{Fleet, Namespace, short_or_full};
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 const MAX_RESIDENT_MEMORY_KB: u64 = 400_000;
 
+/// The splitmix64 pseudo-random number generator.
 struct Rng(u64);
 
 impl Rng {
     fn next_u64(&mut self) -> u64 {
-        // splitmix64
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -77,7 +77,8 @@ impl AttackState<'_> {
         }
     }
 
-    /// Holds many connections open by occasionally sending one byte on each.
+    /// Holds up to 300 connections open by sending one byte on each in every iteration, so that no handshake ever
+    /// completes.
     fn hold_slow_connections(&self) {
         let mut streams = Vec::new();
         while self.next_attempt() {
@@ -179,7 +180,7 @@ fn random_bytes_do_not_disrupt_the_fleet() {
         .collect();
     let foreign_ca =
         hafleet_tests::ca::TestCa::create("shop", fleet.scratch().directory("foreign"));
-    let mallory = foreign_ca.issue_user("mallory", "admin");
+    let foreign_identity = foreign_ca.issue_user("mallory", "admin");
     let invariants = Invariants::new(&fleet);
     let (stop, attempts) = (AtomicBool::new(false), AtomicU64::new(0));
     let attack = AttackState {
@@ -190,7 +191,7 @@ fn random_bytes_do_not_disrupt_the_fleet() {
     std::thread::scope(|scope| {
         scope.spawn(|| attackers[0].run(|| attack.send_raw_bytes(1)));
         scope.spawn(|| attackers[1].run(|| attack.hold_slow_connections()));
-        scope.spawn(|| send_with_foreign_certificate(&fleet, &attackers[2], &mallory, &attack));
+        scope.spawn(|| send_with_foreign_certificate(&fleet, &attackers[2], &foreign_identity, &attack));
         scope.spawn(|| {
             let node = fleet.node(3);
             let client = RawPeer::new(node, &node.settings().identity_dir);
@@ -292,8 +293,8 @@ fn configured_limits_are_enforced() {
 
     let client = fleet.client();
     let rejected = (0..30).find_map(|_| {
-        let finished = client.run(&["status"]);
-        (finished.code != Some(0)).then_some(finished)
+        let output = client.run(&["status"]);
+        (output.code != Some(0)).then_some(output)
     });
     let rejected = rejected.expect("thirty calls exceed the limit of one per second");
     rejected.expect_stderr(&["limits.requests_per_second"]);

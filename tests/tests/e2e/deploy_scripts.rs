@@ -1,4 +1,5 @@
-//! The systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs they call.
+//! Tests the systemd units and scripts in `deploy/`, and `scripts/install-missing`. Stubs replace the programs that the
+//! scripts call.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -48,6 +49,8 @@ impl Stubs {
         command.output().expect("sh runs")
     }
 
+    /// Returns the file in which a script records that it drained the node, so that it later reverts only its own
+    /// drain.
     fn marker_path(&self) -> PathBuf {
         self.scratch.path().join("state/drained")
     }
@@ -86,8 +89,9 @@ const HOOK_ENV: Environment<'_> = &[
     ("LIFECYCLE_GROUP", "balancers"),
 ];
 
-/// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` has the `case` arms that map
-/// the number of a poll to the lifecycle state. `exit 22` is how curl reports an HTTP error.
+/// Returns a `curl` stub for the metadata service of an Auto Scaling instance. `states` holds shell `case` arms that
+/// map the number of each poll (1, 2, ...) to the lifecycle state that it returns. `exit 22` is how curl reports an
+/// HTTP error.
 fn metadata_stub(states: &str) -> String {
     format!(
         r#"
@@ -131,15 +135,14 @@ fn instance_is_drained_only_on_termination() {
     for call in polls {
         assert!(call.contains("X-aws-ec2-metadata-token: token"), "{call}");
     }
-    let others = calls.iter().filter(|call| !call.starts_with("curl"));
-    let others: Vec<_> = others.map(String::as_str).collect();
+    let non_curl_calls = calls.iter().filter(|call| !call.starts_with("curl"));
+    let non_curl_calls: Vec<_> = non_curl_calls.map(String::as_str).collect();
     assert_eq!(
-        others,
+        non_curl_calls,
         [&format!("hafleet {DRAIN_ARGS}"), COMPLETE_LIFECYCLE_CALL]
     );
 }
 
-/// A `curl` stub for the metadata service of an interrupted Spot Instance that has no Auto Scaling group.
 const SPOT_INTERRUPTION_STUB: &str = r#"
 for url; do :; done
 case $url in
@@ -155,8 +158,8 @@ fn spot_instance_is_drained_within_the_interruption_notice() {
     stubs.add("curl", SPOT_INTERRUPTION_STUB);
     assert_exit_code(&stubs.run("aws/lifecycle-hook", &[], NODE_ENV), 0);
     let calls = stubs.take_calls_except_curl();
-    let drained = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";
-    assert_eq!(calls, [drained]);
+    let drain_call = "hafleet node drain lb1 --wait 90s --for 1d -m Spot Instance interruption";
+    assert_eq!(calls, [drain_call]);
 }
 
 /// Lifecycle states of an instance that enters the warm pool, returns to service and is terminated.
@@ -197,7 +200,7 @@ fn instance_is_drained_while_in_standby() {
     let stubs = Stubs::new();
     stubs.add("curl", &metadata_stub(STANDBY_STATES));
     stubs.add("aws", "");
-    // The first drain fails. The test then restarts the script, as its unit would.
+    // This stub fails only its first call, the drain. The test then restarts the script, as its systemd unit would.
     stubs.add(
         "hafleet",
         "echo . >> \"$here/told\"; [ \"$(wc -l < \"$here/told\")\" -ge 2 ]\n",
@@ -223,6 +226,7 @@ fn hook_completes_after_a_failed_drain_and_retries_completion() {
     let stubs = Stubs::new();
     stubs.add("curl", &metadata_stub(TERMINATION_STATES));
     stubs.add("hafleet", "exit 4\n");
+    // This stub fails its first two calls and then succeeds.
     stubs.add(
         "aws",
         "echo . >> \"$here/completed\"; [ \"$(wc -l < \"$here/completed\")\" -ge 3 ]\n",
@@ -283,8 +287,8 @@ fn boot_reverts_the_shutdown_drain() {
     );
 
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["stop"], NODE_ENV), 0);
-    let drained = "hafleet node drain lb1 --wait 5m -m system shutdown";
-    assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL, drained]);
+    let drain_call = "hafleet node drain lb1 --wait 5m -m system shutdown";
+    assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL, drain_call]);
     assert!(stubs.marker_path().exists());
 
     // While the fleet is unreachable, the script retries and eventually gives up.
@@ -298,8 +302,8 @@ fn boot_reverts_the_shutdown_drain() {
     assert!(stubs.marker_path().exists());
     stubs.add("hafleet", "");
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], NODE_ENV), 0);
-    let undrained = "hafleet node undrain lb1 -m system boot";
-    assert_eq!(stubs.take_calls(), [undrained]);
+    let undrain_call = "hafleet node undrain lb1 -m system boot";
+    assert_eq!(stubs.take_calls(), [undrain_call]);
     assert!(!stubs.marker_path().exists());
 }
 
@@ -311,7 +315,8 @@ fn manual_drain_survives_a_reboot() {
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["start"], NODE_ENV), 0);
     assert_eq!(stubs.take_calls(), [LIST_OVERRIDES_CALL]);
 
-    // The script cannot determine whether an operator has drained the node.
+    // If the fleet is unreachable, the script cannot tell whether an operator has drained the node, so it fails without
+    // draining.
     stubs.add("hafleet", "exit 4\n");
     assert_exit_code(&stubs.run("systemd/hafleet-drain", &["stop"], NODE_ENV), 2);
     assert!(!stubs.marker_path().exists());
@@ -359,8 +364,8 @@ fn agent_unit_is_valid_and_hardened() {
     let program = format!("={} ", hafleet_tests::host::hafleet_binary().display());
     let path = scratch.path().join("hafleet.service");
     fs::write(&path, text.replace(installed, &program)).expect("a file");
-    // A unit without hardening has an exposure score near 10. Two capabilities and network access account for this
-    // unit's 2.4.
+    // `systemd-analyze security` scores exposure from 0 to 10, and `--threshold=25` fails above 2.5. A unit without
+    // hardening scores near 10. This unit scores 2.4, because it needs two capabilities and network access.
     let invocations = [
         &["verify", "--man=no"][..],
         &["security", "--offline=true", "--no-pager", "--threshold=25"],

@@ -1,4 +1,5 @@
-//! Service discovery: servers are added and removed without a reload, and no failure removes a server.
+//! Service discovery: servers are added and removed without a reload, and a failed source or leader never removes a
+//! server.
 
 use hafleet_api::v1;
 use hafleet_tests::backend::BackendServer;
@@ -31,11 +32,12 @@ fn haproxies(fleet: &Fleet) -> Vec<Process> {
         .collect()
 }
 
-/// Waits until all nodes have the endpoints revision that `revision` returns.
+/// Waits until all nodes have the endpoints revision that `expected_revision` returns. It is called again on every
+/// poll.
 #[track_caller]
-fn wait_for_endpoints_revision(fleet: &Fleet, revision: impl Fn() -> String) {
+fn wait_for_endpoints_revision(fleet: &Fleet, expected_revision: impl Fn() -> String) {
     wait_for("all nodes have the same revision", FLEET_TIMEOUT, || {
-        let (numbers, revision) = (fleet.node_numbers().into_iter(), revision());
+        let (numbers, revision) = (fleet.node_numbers().into_iter(), expected_revision());
         let stored: Vec<_> = numbers
             .map(|number| fleet.endpoints_revision(number))
             .collect();
@@ -63,17 +65,18 @@ fn app_backend(sources: &v1::ListSourcesResponse) -> v1::BackendStatus {
 #[ignore = "needs root"]
 fn discovered_server_reaches_all_nodes_without_a_reload() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let before = haproxies(&fleet);
+    let processes_before = haproxies(&fleet);
     let load = start_load(&fleet);
     servers.extend(fleet.start_servers(8105..8107));
     list.write(addresses(&servers));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
 
-    // Removing two of six servers stays below `max_shrink`.
+    // Removing two of six servers stays below `max_shrink`, the threshold above which a removal is held for
+    // confirmation.
     list.write(addresses(&servers).skip(2));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[2..]);
     load.stop_expecting_no_errors();
-    assert_eq!(haproxies(&fleet), before, "HAProxy must not reload");
+    assert_eq!(haproxies(&fleet), processes_before, "HAProxy must not reload");
 
     // The status shows that all nodes have applied the endpoints, and `render` and `plan` agree with it.
     wait_for(
@@ -122,7 +125,8 @@ fn loopback_server_needs_opt_in_unless_already_present() {
     fleet.apply(1, &opt_in_spec);
     servers.push(local_server);
     fleet.wait_routes_to(&[1], &servers);
-    // This is the state of a fleet that had the server before the opt-in was required.
+    // Dropping the opt-in simulates a fleet that had the server before the opt-in was required. The server stays, with
+    // a warning.
     fleet.apply(1, &default_spec);
     for command in [&["status"][..], &["check", "security"]] {
         wait_for("the retained server is reported", FLEET_TIMEOUT, || {
@@ -145,23 +149,23 @@ fn loopback_server_needs_opt_in_unless_already_present() {
 #[ignore = "needs root"]
 fn new_leader_resumes_discovery() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let (leader, before) = (
+    let (leader, revision_before) = (
         fleet.wait_leader(),
         fleet.endpoints_revision(fleet.follower()),
     );
     let load = start_load(&fleet);
     fleet.kill_agent(leader);
-    let next = fleet.wait_leader();
-    assert_ne!(next, leader);
-    let sources = fleet.wait_sources(next, "the new leader polls the source", |sources| {
+    let new_leader = fleet.wait_leader();
+    assert_ne!(new_leader, leader);
+    let sources = fleet.wait_sources(new_leader, "the new leader polls the source", |sources| {
         let has_responded = |source: &v1::SourceStatus| source.answered_at.is_some();
         sources.sources.iter().all(has_responded) && !sources.sources.is_empty()
     });
-    assert_eq!(sources.leader, fleet.node(next).id());
+    assert_eq!(sources.leader, fleet.node(new_leader).id());
     assert_eq!(app_backend(&sources).servers, 4, "{sources:#?}");
     assert_eq!(
-        fleet.endpoints_revision(next),
-        before,
+        fleet.endpoints_revision(new_leader),
+        revision_before,
         "the endpoints must not be rewritten"
     );
 
@@ -179,7 +183,7 @@ fn new_leader_resumes_discovery() {
 fn failing_source_removes_no_servers() {
     let (fleet, list, servers) = start_fleet(&[]);
     let follower = fleet.follower();
-    let before = fleet.endpoints_revision(follower);
+    let revision_before = fleet.endpoints_revision(follower);
     list.remove();
     let sources = fleet.wait_sources(follower, "the error is reported", |sources| {
         sources
@@ -201,8 +205,8 @@ fn failing_source_removes_no_servers() {
     // A new leader also keeps the servers, although it has never had a response from the source.
     let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
-    let next = fleet.wait_leader();
-    fleet.wait_sources(next, "the new leader has polled the source", |sources| {
+    let new_leader = fleet.wait_leader();
+    fleet.wait_sources(new_leader, "the new leader has polled the source", |sources| {
         sources
             .sources
             .iter()
@@ -211,12 +215,12 @@ fn failing_source_removes_no_servers() {
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers);
     }
-    assert_eq!(fleet.endpoints_revision(next), before);
+    assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
     list.write(addresses(&servers));
-    fleet.wait_sources(next, "the source recovers", |sources| {
+    fleet.wait_sources(new_leader, "the source recovers", |sources| {
         sources.sources.iter().all(|source| source.error.is_empty())
     });
-    assert_eq!(fleet.endpoints_revision(next), before);
+    assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
 }
 
 #[test]
@@ -224,19 +228,19 @@ fn failing_source_removes_no_servers() {
 fn mass_removal_is_held_until_approved() {
     let (fleet, list, servers) = start_fleet(&["shrink_confirm: 100000"]);
     let follower = fleet.follower();
-    let before = fleet.endpoints_revision(follower);
+    let revision_before = fleet.endpoints_revision(follower);
     list.write(addresses(&servers[..1]));
     let sources = fleet.wait_sources(follower, "the removal is held", |sources| {
         app_backend(sources).held.is_some()
     });
     let held = app_backend(&sources).held.expect("the removal is held");
-    // `going` is the wire name of the servers that would be removed.
+    // `going` is the protobuf field that lists the servers that would be removed.
     assert_eq!(held.going, ["s8102", "s8103", "s8104"], "{held:?}");
     assert!(held.reason.contains("3 of 4"), "{held:?}");
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers);
     }
-    assert_eq!(fleet.endpoints_revision(follower), before);
+    assert_eq!(fleet.endpoints_revision(follower), revision_before);
     let table = fleet.client().run(&["sources"]).expect_code(0);
     for expected in ["removal of 3 pending", "hafleet source approve app"] {
         assert!(
@@ -247,23 +251,23 @@ fn mass_removal_is_held_until_approved() {
 
     // Viewers cannot approve a removal, and a backend without sources has none to approve.
     fleet.ca().issue_user("vera", "viewer");
-    let vera = fleet.client_as("vera", &[follower]);
-    let confirm = ["sources", "confirm", "app"];
-    vera.run(&["sources"]).expect_code(0);
-    let denied = vera.run(&confirm);
+    let viewer = fleet.client_as("vera", &[follower]);
+    let confirm_args = ["sources", "confirm", "app"];
+    viewer.run(&["sources"]).expect_code(0);
+    let denied = viewer.run(&confirm_args);
     assert_ne!(denied.code, Some(0), "{denied}");
     denied.expect_stderr(&["operator"]);
     let unknown = fleet.client().run(&["sources", "confirm", "nobody"]);
     unknown.expect_failure(2, &["nobody", "app"]);
 
     fleet.ca().issue_user("olaf", "operator");
-    let olaf = fleet.client_as("olaf", &[follower]);
+    let operator = fleet.client_as("olaf", &[follower]);
     let prompt = "clients will lose 3 of the 4 servers of app: s8102, s8103, s8104";
     assert_eq!(
-        Terminal::run_with_confirmation(&olaf, &confirm, prompt, "n\n"),
+        Terminal::run_with_confirmation(&operator, &confirm_args, prompt, "n\n"),
         Some(3)
     );
-    // Approving three removals does not approve a fourth that is held while the prompt is open.
+    // If a fourth removal is held while the prompt for three is open, confirming the prompt fails.
     let wait_for_held = |count: usize| {
         fleet.wait_sources(follower, "the expected removals are held", move |sources| {
             app_backend(sources)
@@ -271,7 +275,7 @@ fn mass_removal_is_held_until_approved() {
                 .is_some_and(|held| held.going.len() == count)
         });
     };
-    let mut terminal = Terminal::start(&olaf, 250, &confirm);
+    let mut terminal = Terminal::start(&operator, 250, &confirm_args);
     terminal.wait_for_text("[y/N]");
     list.write([]);
     wait_for_held(4);
@@ -280,10 +284,10 @@ fn mass_removal_is_held_until_approved() {
     assert_eq!(terminal.wait_exit().code(), Some(2));
     list.write(addresses(&servers[..1]));
     wait_for_held(3);
-    let confirmed = olaf.run(&confirm).expect_code(0);
+    let confirmed = operator.run(&confirm_args).expect_code(0);
     assert!(confirmed.stdout.contains("s8102"), "{confirmed}");
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..1]);
-    let again = olaf.run(&confirm).expect_code(0);
+    let again = operator.run(&confirm_args).expect_code(0);
     assert!(
         again.stdout.contains("app has no pending removals"),
         "{again}"
@@ -294,29 +298,29 @@ fn mass_removal_is_held_until_approved() {
 #[ignore = "needs root"]
 fn discovery_continues_on_the_last_agent() {
     let (fleet, list, mut servers) = start_fleet(&[]);
-    let last = fleet.follower();
+    let survivor = fleet.follower();
     for number in fleet.node_numbers() {
-        if number != last {
+        if number != survivor {
             fleet.kill_agent(number);
         }
     }
-    assert_eq!(fleet.wait_leader(), last);
+    assert_eq!(fleet.wait_leader(), survivor);
     servers.extend(fleet.start_servers(8105..8106));
     list.write(addresses(&servers));
-    fleet.wait_routes_to(&[last], &servers);
+    fleet.wait_routes_to(&[survivor], &servers);
     // The nodes without an agent receive no update and keep their servers.
     for number in fleet.node_numbers() {
-        if number != last {
+        if number != survivor {
             fleet.assert_routes_to(number, &servers[..4]);
         }
     }
     for number in fleet.node_numbers() {
-        if number != last {
+        if number != survivor {
             fleet.restart_agent(number);
         }
     }
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
-    let status = fleet.status_of(last).expect("a running agent responds");
+    let status = fleet.status_of(survivor).expect("a running agent responds");
     assert!(status.conflicts.is_empty(), "{status:#?}");
 }
 
@@ -353,20 +357,20 @@ fn switching_to_a_new_source_is_hitless() {
         ServerListFile::new(fleet.scratch()),
         ServerListFile::new(fleet.scratch()),
     );
-    let line = |server: &BackendServer| {
+    let static_server_line = |server: &BackendServer| {
         let (address, port) = (server.address().ip(), server.address().port());
         format!("      - {{ name: s{port}, address: {address}, port: {port} }}\n")
     };
-    let lines: String = servers[..2].iter().map(line).collect();
+    let static_servers: String = servers[..2].iter().map(static_server_line).collect();
     let source_spec = list.spec(&[]);
-    let (spec_prefix, _) = source_spec
+    let (spec_without_servers, _) = source_spec
         .split_once("    sources:")
         .expect("the spec has sources");
-    fleet.apply(1, &format!("{spec_prefix}    servers:\n{lines}"));
+    fleet.apply(1, &format!("{spec_without_servers}    servers:\n{static_servers}"));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[..2]);
 
     let load = start_load(&fleet);
-    // The file does not exist yet, as if its path were wrong.
+    // The source's file does not exist yet, as if its path were wrong, so the static servers stay in service.
     fleet.apply_and_wait(2, &source_spec);
     fleet.wait_sources(1, "the old servers stay", |sources| {
         app_backend(sources).servers == 2
@@ -382,7 +386,7 @@ fn switching_to_a_new_source_is_hitless() {
     load.stop_expecting_no_errors();
 
     // A backend without servers can only return errors, and `apply` reports that.
-    let empty = fleet.scratch().file("empty.yaml", spec_prefix);
+    let empty = fleet.scratch().file("empty.yaml", spec_without_servers);
     let empty = empty.to_str().expect("a UTF-8 path");
     let applied = fleet.client().run(&["apply", empty, "--wait", "20s"]);
     let applied = applied.expect_code(1);

@@ -60,7 +60,7 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
         .run(|| cloud.terminate_instances(&[&ids[0]]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
 
-    let before = fleet.endpoints_revision(fleet.follower());
+    let revision_before = fleet.endpoints_revision(fleet.follower());
     cloud.start_outage();
     fleet.wait_sources(
         fleet.follower(),
@@ -69,15 +69,15 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
     );
     let leader = fleet.wait_leader();
     fleet.kill_agent(leader);
-    let next = fleet.wait_leader();
-    fleet.wait_sources(next, "the new leader has polled EC2", has_failing_source);
+    let new_leader = fleet.wait_leader();
+    fleet.wait_sources(new_leader, "the new leader has polled EC2", has_failing_source);
     for number in fleet.node_numbers() {
         fleet.assert_routes_to(number, &servers[1..]);
     }
-    assert_eq!(fleet.endpoints_revision(next), before);
+    assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
     cloud.clear_fault();
-    fleet.wait_sources(next, "EC2 recovers", |sources| !has_failing_source(sources));
-    assert_eq!(fleet.endpoints_revision(next), before);
+    fleet.wait_sources(new_leader, "EC2 recovers", |sources| !has_failing_source(sources));
+    assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
 }
 
 #[test]
@@ -85,19 +85,20 @@ fn instances_are_discovered_and_survive_an_ec2_outage() {
 fn replacing_elb_instances_takes_effect_immediately() {
     let (fleet, cloud) = Fleet::builder().start_with_ec2();
     let group = fleet.outside().run(|| cloud.add_security_group("app"));
-    let (first, old) = launch_instance(&fleet, &cloud, &group, 8101);
-    let (second, new) = launch_instance(&fleet, &cloud, &group, 8102);
+    let (old_id, old_server) = launch_instance(&fleet, &cloud, &group, 8101);
+    let (new_id, new_server) = launch_instance(&fleet, &cloud, &group, 8102);
     let spec = |id: &str, port: u16| {
         format!(
             "version: 1\nload_balancers:\n- name: shop\n  listeners: [{{port: 8080, instance_port: {port}}}]\n  instances: [{id}]\n"
         )
     };
-    fleet.apply(1, &spec(&first, 8101));
-    fleet.wait_routes_to(&fleet.node_numbers(), &[old]);
-    // This removes every previous server, which `shrink_confirm` would delay for an ordinary source.
+    fleet.apply(1, &spec(&old_id, 8101));
+    fleet.wait_routes_to(&fleet.node_numbers(), &[old_server]);
+    // The new spec replaces all servers at once. For an ordinary source, `shrink_confirm` would delay such a mass
+    // removal.
     let started = std::time::Instant::now();
-    fleet.apply(1, &spec(&second, 8102));
-    fleet.wait_routes_to(&fleet.node_numbers(), &[new]);
+    fleet.apply(1, &spec(&new_id, 8102));
+    fleet.wait_routes_to(&fleet.node_numbers(), &[new_server]);
     let elapsed = started.elapsed();
     assert!(elapsed.as_secs() < 8, "{elapsed:?}");
 }
@@ -114,8 +115,8 @@ fn reports_containers(id: &str, count: u32) -> impl Fn(&v1::ListSourcesResponse)
 #[ignore = "needs root"]
 fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     let mut fleet = Fleet::builder().start();
-    let host = fleet.follower();
-    let docker = match Docker::start(fleet.node(host).namespace()) {
+    let docker_node = fleet.follower();
+    let docker = match Docker::start(fleet.node(docker_node).namespace()) {
         Ok(docker) => docker,
         Err(reason) => {
             eprintln!("skipped: {reason}");
@@ -124,17 +125,17 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     };
     let docker_config = format!("[docker]\nendpoint = {:?}", docker.endpoint());
     fleet
-        .node_mut(host)
+        .node_mut(docker_node)
         .settings_mut()
         .extra_sections
         .push(docker_config);
-    fleet.restart_agent(host);
+    fleet.restart_agent(docker_node);
     fleet.wait_formed();
-    let gateway = fleet.node(host).address().to_string();
+    let gateway = fleet.node(docker_node).address().to_string();
     for number in fleet
         .node_numbers()
         .into_iter()
-        .filter(|number| *number != host)
+        .filter(|number| *number != docker_node)
     {
         let route = ["route", "add", CONTAINER_SUBNET, "via", &gateway];
         fleet.node(number).namespace().output(&mut ip(&route));
@@ -147,29 +148,30 @@ fn containers_serve_all_nodes_and_outlive_their_hosts_agent() {
     docker.run("s3", &["hafleet.backend=app"]);
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2", "s3"]);
 
-    // The host also reports its containers to a new leader, which keeps them until that report arrives.
-    let (leader, before) = (fleet.wait_leader(), fleet.endpoints_revision(host));
+    // After a leader change, the Docker node reports its containers again. The new leader keeps them as servers in the
+    // meantime.
+    let (leader, revision_before) = (fleet.wait_leader(), fleet.endpoints_revision(docker_node));
     fleet.kill_agent(leader);
-    let next = fleet.wait_leader();
-    let id = fleet.node(host).id().to_owned();
+    let new_leader = fleet.wait_leader();
+    let id = fleet.node(docker_node).id().to_owned();
     fleet.wait_sources(
-        next,
+        new_leader,
         "the new leader receives the containers",
         reports_containers(&id, 3),
     );
-    assert_eq!(fleet.endpoints_revision(next), before);
+    assert_eq!(fleet.endpoints_revision(new_leader), revision_before);
     fleet.restart_agent(leader);
     fleet.wait_formed();
 
-    // The containers remain servers while their host's agent is down.
-    fleet.kill_agent(host);
+    // While the Docker node's agent is down, its containers remain servers, even one that has been removed.
+    fleet.kill_agent(docker_node);
     let leader = fleet.wait_leader();
     docker.remove("s3");
     fleet.wait_sources(leader, "the containers remain servers", |sources| {
         let app = sources.backends.iter().find(|state| state.backend == "app");
         app.is_some_and(|state| state.servers == 3)
     });
-    assert_eq!(fleet.endpoints_revision(leader), before);
-    fleet.restart_agent(host);
+    assert_eq!(fleet.endpoints_revision(leader), revision_before);
+    fleet.restart_agent(docker_node);
     fleet.wait_routes_to_names(&fleet.node_numbers(), &["s1", "s2"]);
 }

@@ -1,4 +1,5 @@
-//! Discovery of servers and services from a real etcd.
+//! Discovery from a real etcd: of the servers of one backend, and of *services*, whose keys also define their routes
+//! and ports.
 
 use std::net::TcpListener;
 
@@ -58,7 +59,7 @@ fn etcd_key_becomes_a_server_on_all_nodes() {
     );
 }
 
-/// Returns a spec that defines only the frontend `web` and discovers services under `/haproxy`.
+/// Returns a spec that defines only the frontend `web` and discovers services under the key prefix `/haproxy`.
 fn services_spec(etcd: &Etcd<'_>) -> String {
     format!(
         "version: 1\ndiscovery:\n  poll_interval: 1s\n  etcd: {{ endpoints: ['{}'] }}\n  \
@@ -132,9 +133,9 @@ fn services_are_routed_and_a_port_conflict_affects_only_that_port() {
     fleet.assert_routes_to(2, &servers[..1]);
 
     // Spec changes still reach all nodes during the conflict.
-    let next = fleet.apply(1, &format!("{}# once more\n", services_spec(&etcd)));
-    assert_ne!(next, revision);
-    fleet.wait_converged(&next);
+    let next_revision = fleet.apply(1, &format!("{}# once more\n", services_spec(&etcd)));
+    assert_ne!(next_revision, revision);
+    fleet.wait_converged(&next_revision);
     fleet.assert_routes_to(2, &servers[..1]);
 
     drop(listener);
@@ -156,13 +157,13 @@ fn service_certificate_is_stored_in_the_fleet() {
     let generate = |directory: &str, name: &str| {
         TestCertificate::generate(fleet.scratch().directory(directory), name, "ec:prime256v1")
     };
-    let default_pem = fleet
+    let default_pem_path = fleet
         .scratch()
         .file("www.pem", &generate("own", "www.test").pem());
-    let default_pem = default_pem.display().to_string();
+    let default_pem_path = default_pem_path.display().to_string();
     let put = fleet
         .client()
-        .run(&["certificate", "put", "www.pem", &default_pem]);
+        .run(&["certificate", "put", "www.pem", &default_pem_path]);
     put.expect_code(0);
     let bind = "binds: [{ address: node, port: 8080 }";
     let tls_binds =
@@ -178,10 +179,10 @@ fn service_certificate_is_stored_in_the_fleet() {
 
     let show_certificate = || {
         let args = ["certificate", "show", "etcd-shop.pem", "--output", "json"];
-        let finished = fleet.client_for(fleet.follower()).run(&args);
-        match finished.code {
-            Some(0) => Ok(finished.json::<v1::CertificateInfo>()),
-            _ => Err(finished.to_string()),
+        let output = fleet.client_for(fleet.follower()).run(&args);
+        match output.code {
+            Some(0) => Ok(output.json::<v1::CertificateInfo>()),
+            _ => Err(output.to_string()),
         }
     };
     let wait_for_name = |name: &str| {

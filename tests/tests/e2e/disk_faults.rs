@@ -1,4 +1,4 @@
-//! Disk failures under an agent's open store.
+//! Tests how agents behave when the disk that holds their store fails or fills up.
 
 use hafleet_tests::fault::{BrokenDisk, Fault};
 use hafleet_tests::fleet::{FLEET_TIMEOUT, expect_committed};
@@ -22,7 +22,8 @@ fn disk_failure_loses_neither_traffic_nor_writes() {
     ]);
 }
 
-/// All nodes keep serving, and the fleet keeps a leader, because DNS publication and discovery need no disk.
+/// All nodes keep serving. The fleet also keeps a leader, because the leader can publish DNS records and run discovery
+/// without a disk.
 #[test]
 #[ignore = "needs root"]
 fn fleet_keeps_a_leader_when_all_disks_fail() {
@@ -70,7 +71,8 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     let rejected = fleet.client().apply(&fleet.spec("second"), &[]);
     assert_ne!(rejected.code, Some(0), "{rejected}");
     rejected.expect_stderr(&[&path, "Read-only file system", "repair "]);
-    // A drain needs no HAProxy validation, so it reaches the store. The second attempt finds the store closed.
+    // Unlike an apply, a drain skips HAProxy validation and reaches the store. That failed write closes the store for
+    // the second try.
     for _ in 0..2 {
         let drain = ["node", "drain", "n1", "-m", "a test", "--output", "json"];
         let rejected = fleet.client().run(&drain);
@@ -91,10 +93,10 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
 
     disk::repair(&data_dir);
     let revision = wait_for("writes succeed again", FLEET_TIMEOUT, || {
-        let finished = fleet.client().apply(&fleet.spec("third"), &[]);
-        match finished.code {
-            Some(0) => Ok(expect_committed(&finished)),
-            _ => Err(finished),
+        let output = fleet.client().apply(&fleet.spec("third"), &[]);
+        match output.code {
+            Some(0) => Ok(expect_committed(&output)),
+            _ => Err(output),
         }
     });
     fleet.wait_converged(&revision);
@@ -105,7 +107,7 @@ fn single_node_serves_but_rejects_writes_until_its_disk_is_repaired() {
     fleet.wait_served("third");
 }
 
-/// The agent must not leave a partially created store, which it could never open.
+/// The agent must not leave a partially created store behind, because no later start could open that store.
 #[test]
 #[ignore = "needs root"]
 fn first_start_on_a_full_disk_completes_once_space_is_freed() {

@@ -47,10 +47,11 @@ fn publishes_addresses_from_instance_metadata() {
     ));
     wait_values(&dns_fleet, "A", &["198.51.100.1", "198.51.100.2"]);
     wait_values(&dns_fleet, "AAAA", &["2001:db8::1"]);
-    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
-    assert_eq!(dns.addresses(zone, private_name), ["10.9.9.1", "10.9.9.2"]);
+    let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
+    assert_eq!(route53.addresses(zone, private_name), ["10.9.9.1", "10.9.9.2"]);
 
-    // A public address can change. The agent polls for it every minute.
+    // A public address can change. The agent polls instance metadata only once per minute, so only `make test-long`
+    // checks this.
     if is_long_run() {
         metadata.set_value(
             dns_fleet.fleet.node(2).address(),
@@ -63,7 +64,7 @@ fn publishes_addresses_from_instance_metadata() {
     }
 }
 
-/// Waits until the name's records of `record_type` have exactly the `expected` values.
+/// Waits until the records of type `record_type` for [`DNS_NAME`] have exactly the `expected` values.
 #[track_caller]
 fn wait_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
     wait_for(
@@ -86,7 +87,7 @@ fn wait_values(dns_fleet: &DnsFleet, record_type: &str, expected: &[&str]) {
 struct Rfc2136Fleet {
     fleet: Fleet,
     server: SocketAddr,
-    /// Must be dropped before the network that it runs in.
+    /// Keeps the name server running. It must be dropped before the network that it runs in.
     _knot: Knot,
 }
 
@@ -175,8 +176,8 @@ fn dynamic_updates_track_the_nodes_in_service() {
 
     let id = fleet.node(follower).id().to_owned();
     fleet.client().run(&["node", "drain", &id]).expect_code(0);
-    let mut others = fleet.all_except(&[follower]);
-    let ownership_after_drain = fixture.wait_published(DNS_NAME, &others);
+    let mut in_service = fleet.all_except(&[follower]);
+    let ownership_after_drain = fixture.wait_published(DNS_NAME, &in_service);
     assert!(
         ownership_after_drain.sequence > initial_ownership.sequence,
         "{ownership_after_drain} after {initial_ownership}"
@@ -186,8 +187,8 @@ fn dynamic_updates_track_the_nodes_in_service() {
     for process in fleet.node(leader).haproxy_processes() {
         process.signal(rustix::process::Signal::KILL);
     }
-    others.retain(|number| *number != leader);
-    let ownership_after_failover = fixture.wait_published(DNS_NAME, &others);
+    in_service.retain(|number| *number != leader);
+    let ownership_after_failover = fixture.wait_published(DNS_NAME, &in_service);
     assert!(
         ownership_after_failover.term > ownership_after_drain.term,
         "{ownership_after_failover} after {ownership_after_drain}"
@@ -208,17 +209,17 @@ fn elb_dns_name_is_under_the_published_wildcard() {
     let fleet = &fixture.fleet;
     fixture.wait_published(WILDCARD, &[1, 2, 3]);
     let Some(python) = python() else { return };
-    let mut create = Command::new(python.with_file_name("aws"));
-    create.args([
+    let mut create_command = Command::new(python.with_file_name("aws"));
+    create_command.args([
         "elb",
         "create-load-balancer",
         "--load-balancer-name",
         "Shop",
     ]);
-    create.args(["--availability-zones", "eu-west-1a", "--listeners"]);
-    create.arg("Protocol=HTTP,LoadBalancerPort=8085,InstancePort=8101");
+    create_command.args(["--availability-zones", "eu-west-1a", "--listeners"]);
+    create_command.arg("Protocol=HTTP,LoadBalancerPort=8085,InstancePort=8101");
     let key = elb::create_key(fleet, "deploy", "admin");
-    let created: Value = elb::run_client(fleet, 1, &key, create)
+    let created: Value = elb::run_client(fleet, 1, &key, create_command)
         .expect_code(0)
         .json();
     assert_eq!(created["DNSName"], "shop.lb.example.com");

@@ -16,7 +16,7 @@ fn write_of_a_paused_leader_is_fenced() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    let (term, _) = dns_fleet.owner();
+    let (old_term, _) = dns_fleet.owner();
     let others = dns_fleet.others(leader);
 
     dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
@@ -24,13 +24,14 @@ fn write_of_a_paused_leader_is_fenced() {
     dns_fleet.wait_batch_held(leader);
     let suspended_at = Instant::now();
     fleet.suspend_agent(leader);
-    dns_fleet.wait_owner(&others, term);
+    dns_fleet.wait_owner(&others, old_term);
     dns_fleet.run_node_command("undrain", follower, &others);
     dns_fleet.wait_published(&fleet.node_numbers());
     // A long run keeps the leader suspended for a full minute.
     repeat_for(suspended_at, short_or_full(Duration::ZERO, MINUTE), || {});
 
-    // The held write reaches Route53 when the old leader resumes, followed by whatever that leader sends next.
+    // When the old leader resumes, its delayed write reaches Route53 and must be rejected, like any write that it sends
+    // next.
     dns_fleet.set_mode(leader, ForwardingMode::Forward);
     fleet.resume_agent(leader);
     dns_fleet.wait_batch_rejected(leader);
@@ -72,8 +73,9 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let (term, holder) = dns_fleet.owner();
         let others = dns_fleet.others(leader);
 
-        // The old leader must read a newer term while it still counts its peers as live. A real successor wins that race only
-        // sometimes, so the test writes the term itself, and then releases a write of the old leader, which is rejected.
+        // The old leader must see a newer term in DNS while it still counts its peers as live. A real successor only
+        // sometimes writes that early, so the test writes the newer term itself, and then lets a delayed write of the
+        // old leader through to be rejected.
         dns_fleet.set_mode(leader, ForwardingMode::HoldBatches);
         dns_fleet.run_node_command("drain", follower, &others);
         dns_fleet.wait_batch_held(leader);
@@ -90,14 +92,14 @@ fn partitioned_leader_does_not_reclaim_dns_from_its_successor() {
         let batches_before = dns_fleet.recorder().batches().len();
         dns_fleet.set_mode(leader, ForwardingMode::Forward);
 
-        let isolated = fleet.node(leader).address();
+        let old_leader_address = fleet.node(leader).address();
         repeat_for(
             Instant::now(),
             short_or_full(LEASE_TTL / 3, 3 * LEASE_TTL),
             || {
                 let batches = dns_fleet.recorder().batches();
-                let mut later = batches.iter().skip(batches_before);
-                let takeover = later.find(|batch| batch.sender == isolated && batch.is_applied);
+                let mut later_batches = batches.iter().skip(batches_before);
+                let takeover = later_batches.find(|batch| batch.sender == old_leader_address && batch.is_applied);
                 assert!(takeover.is_none(), "{takeover:#?}");
             },
         );
@@ -181,14 +183,14 @@ fn fleet_never_writes_a_name_that_another_fleet_owns() {
         }
     });
     winner.wait_published(&winner.fleet.node_numbers());
-    let expected = "belongs to another fleet";
-    loser.wait_held_back(loser.fleet.wait_leader(), expected);
+    let reason = "belongs to another fleet";
+    loser.wait_held_back(loser.fleet.wait_leader(), reason);
 
-    // The losing fleet's next leader has a higher term than the owner, and is still blocked.
+    // The losing fleet's next leader has a higher term than the owner of the name, but still may not write.
     let leader = loser.fleet.wait_leader();
     loser.fleet.kill_agent(leader);
     let new_leader = loser.fleet.wait_leader_among(&loser.others(leader));
-    loser.wait_held_back(new_leader, expected);
+    loser.wait_held_back(new_leader, reason);
     winner.wait_published(&winner.fleet.node_numbers());
     winner.recorder().assert_fenced();
 }
@@ -199,11 +201,12 @@ const MAX_REMOVAL_TIME: Duration = Duration::from_secs(4);
 #[test]
 #[ignore = "needs root"]
 fn dead_node_is_removed_from_40_names_while_additions_fail() {
-    // Route53 rejects weighted record sets here, and its health checks cannot reach private addresses.
+    // Make additions fail: this Route53 rejects weighted record sets, and its health checks cannot reach private
+    // addresses.
     let service = Route53Fixture::start_with(&[("STRICT_R53_REFUSE", "Weight")]);
     let dns_fleet = DnsFleet::prepare("shop", 3, service);
     let fleet = &dns_fleet.fleet;
-    let apply = |routing: [&str; 2]| {
+    let apply_alternating_routing = |routing: [&str; 2]| {
         let record = |number: usize| {
             let routing = routing[number % 2];
             format!("{{zone: {ZONE}, name: w{number}.{ZONE}, ttl: 5s, routing: {routing}}}")
@@ -211,7 +214,7 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
         let records: Vec<_> = (0..40).map(record).collect();
         dns_fleet.apply_records(&format!("[{}]", records.join(", ")));
     };
-    let wait_sets = |address: &str, expected: usize, timeout| {
+    let wait_sets_containing = |address: &str, expected: usize, timeout| {
         wait_for(
             "the expected number of sets contain the node",
             timeout,
@@ -230,15 +233,15 @@ fn dead_node_is_removed_from_40_names_while_additions_fail() {
     };
     let follower = fleet.follower();
     let address = fleet.node(follower).address().to_string();
-    apply(["multivalue"; 2]);
-    wait_sets(&address, 40, DNS_TIMEOUT);
-    apply(["weighted", "multivalue, health_check: {port: 80}"]);
+    apply_alternating_routing(["multivalue"; 2]);
+    wait_sets_containing(&address, 40, DNS_TIMEOUT);
+    apply_alternating_routing(["weighted", "multivalue, health_check: {port: 80}"]);
     for expected in ["the provider rejected the change", "without a health check"] {
         dns_fleet.wait_held_back(fleet.wait_leader(), expected);
     }
     let died_at = Instant::now();
     dns_fleet.kill_node(follower);
-    wait_sets(&address, 0, MAX_REMOVAL_TIME);
+    wait_sets_containing(&address, 0, MAX_REMOVAL_TIME);
     println!("removed from 40 names after {:?}", died_at.elapsed());
     wait_for("`check dns` warns", DNS_TIMEOUT, || {
         let check = fleet.client_for(fleet.wait_leader()).run(&["check", "dns"]);

@@ -1,4 +1,5 @@
-//! Leadership and DNS: a leader that cannot write to DNS steps down, and terms in the ownership record are respected.
+//! Leadership and DNS: a leader that cannot write to DNS steps down, and no leader ignores the *ownership record*, the
+//! TXT record that names the fleet, leader and term of the last write.
 
 use std::time::Duration;
 
@@ -48,11 +49,12 @@ fn term_is_learned_from_the_ownership_record() {
     let dns_fleet = DnsFleet::start("");
     let fleet = &dns_fleet.fleet;
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
+    let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
 
-    // An unknown leader wrote last, as if the fleet's stores had been lost.
+    // Pretend that an unknown leader wrote last, in a much higher term, as if the fleet's stores had been lost. Then
+    // force a write.
     let (term, holder) = dns_fleet.owner();
-    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+    route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let record = record.replace(&format!("term={term},"), &format!("term={},", term + 40));
         record.replace(&format!("leader={holder},"), "leader=n9,")
     });
@@ -60,9 +62,9 @@ fn term_is_learned_from_the_ownership_record() {
     dns_fleet.wait_owner(&fleet.node_numbers(), term + 40);
     dns_fleet.wait_published(&dns_fleet.others(follower));
 
-    // An unknown node claims the current term, so the leader has to start a higher one.
+    // Pretend that an unknown node wrote in the current term, so the leader has to start a higher term.
     let (term, holder) = dns_fleet.owner();
-    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+    route53.rewrite_ownership(zone, DNS_NAME, |record| {
         record.replace(&format!("leader={holder},"), "leader=n9,")
     });
     dns_fleet.run_node_command("undrain", follower, &fleet.node_numbers());
@@ -73,8 +75,9 @@ fn term_is_learned_from_the_ownership_record() {
         leadership.term > term
     }));
 
-    // A fleet with the same name but another root CA is a different fleet.
-    dns.rewrite_ownership(zone, DNS_NAME, |record| {
+    // The record's `authority` identifies the root CA. A fleet with the same name but another root CA is a different
+    // fleet.
+    route53.rewrite_ownership(zone, DNS_NAME, |record| {
         let (rest, _) = record.split_once(",authority=").unwrap_or_default();
         format!("{rest},authority=0123456789abcdef\"")
     });
@@ -86,8 +89,8 @@ fn term_is_learned_from_the_ownership_record() {
 #[test]
 #[ignore = "needs root"]
 fn leader_yields_if_only_it_cannot_reach_route53() {
-    // The leader's 30-second grace period cannot be shortened, so this runs only in `make test-long`. The agent's unit
-    // tests cover the rule itself.
+    // Only `make test-long` runs this, because the leader's 30 s grace period cannot be shortened. Unit tests cover the
+    // rule itself.
     if short_or_full(Duration::ZERO, MINUTE).is_zero() {
         return;
     }

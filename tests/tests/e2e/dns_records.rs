@@ -10,13 +10,14 @@ use hafleet_tests::terminal::Terminal;
 use hafleet_tests::wait_for;
 use rustix::process::Signal;
 
-/// Returns the DNS state (`standing` on the wire) of node `id`. `Doubtful` means that its records are left unchanged.
+/// Returns the DNS state (`Standing` in protobuf) of node `id`. `Doubtful` means that the node's records are left
+/// unchanged.
 fn dns_state(list: &v1::ListDnsResponse, id: &str) -> Standing {
     let node = list.nodes.iter().find(|node| node.id == id);
     node.map_or(Standing::Unspecified, v1::DnsNode::standing)
 }
 
-/// Returns the reasons why changes to any name are held back, joined into one string.
+/// Returns the reasons why the leader is withholding DNS changes ("held back"), for all names, joined into one string.
 fn held_back_reasons(list: &v1::ListDnsResponse) -> String {
     let reasons = list.names.iter().flat_map(|name| name.held_back.clone());
     reasons.collect::<Vec<_>>().join("; ")
@@ -100,7 +101,8 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
     let id = fleet.node(follower).id().to_owned();
 
-    // The leader probes the node's HAProxy and finds that it still serves.
+    // When only the agent dies, the leader probes the node's HAProxy, finds that it still serves, and keeps the node in
+    // DNS.
     fleet.kill_agent(follower);
     let list = dns_fleet.wait_dns_list(leader, |list| dns_state(list, &id) == Standing::Doubtful);
     assert!(list.names[0].nodes.contains(&id), "{list:#?}");
@@ -113,7 +115,7 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
     fleet.restart_agent(follower);
     dns_fleet.wait_published(&fleet.node_numbers());
 
-    // The probe also works over TLS, when only the published host name has a route.
+    // The probe also works over TLS, even if the frontend routes no host name other than the published one.
     let directory = fleet.scratch().directory("www");
     let certificate = TestCertificate::generate(directory, DNS_NAME, "ec:prime256v1");
     let files = ["key.pem", "chain.pem", "cert.pem"].map(|name| certificate.path(name));
@@ -145,17 +147,17 @@ fn dead_node_is_removed_but_node_without_agent_stays() {
 fn foreign_records_are_untouched_until_adopted() {
     let dns_fleet = DnsFleet::prepare("shop", 3, Route53Fixture::start());
     let fleet = &dns_fleet.fleet;
-    let (dns, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
+    let (route53, zone) = (&dns_fleet.service.route53, &dns_fleet.service.zone_id);
     let unrelated_name = "mail.example.com";
-    dns.add_a_record(zone, DNS_NAME, "192.0.2.1");
-    dns.add_a_record(zone, unrelated_name, "192.0.2.2");
+    route53.add_a_record(zone, DNS_NAME, "192.0.2.1");
+    route53.add_a_record(zone, unrelated_name, "192.0.2.2");
     dns_fleet.publish("");
     let list = dns_fleet.wait_held_back(2, "dns adopt");
     assert_eq!(list.names[0].name, DNS_NAME);
     assert_eq!(dns_fleet.addresses(), ["192.0.2.1"]);
     assert_eq!(dns_fleet.owner().0, 0, "there is no ownership record");
 
-    // Any agent forwards the request to the leader. It requires the admin role.
+    // Adopting the name requires the admin role and a confirmation. Any agent forwards the request to the leader.
     fleet.ca().issue_user("eve", "operator");
     let denied = fleet
         .client_as("eve", &[1])
@@ -176,7 +178,7 @@ fn foreign_records_are_untouched_until_adopted() {
     }
     dns_fleet.wait_published(&fleet.node_numbers());
 
-    // On a terminal, the command first describes the impact on clients and asks for confirmation.
+    // On a terminal, `dns release` first describes the impact on clients and asks for confirmation.
     let warning = format!("these names will no longer resolve to the fleet: {DNS_NAME} (10.");
     let exit_code =
         Terminal::run_with_confirmation(&fleet.client_for(3), &["dns", "release"], &warning, "n\n");
@@ -186,7 +188,7 @@ fn foreign_records_are_untouched_until_adopted() {
     assert!(released.stdout.contains(DNS_NAME), "{released}");
     released.expect_stderr(&["warning", DNS_NAME, "--yes"]);
     dns_fleet.wait_published(&[]);
-    let remaining: Vec<_> = dns
+    let remaining: Vec<_> = route53
         .record_sets(zone)
         .into_iter()
         .map(|set| set.name)
@@ -225,14 +227,16 @@ fn min_published_is_enforced() {
     assert!(remaining >= 2, "{list:#?}");
     assert_eq!(dns_fleet.addresses().len(), remaining);
 
-    // One returning node is enough to reach `min_published` and remove the other.
+    // Once one node returns, two nodes are in service, which satisfies `min_published`, so the other dead node is
+    // removed.
     fleet.restart_agent(follower);
     let mut both = vec![leader, follower];
     both.sort_unstable();
     dns_fleet.wait_published(&both);
 }
 
-/// Drains a follower and waits until it can be stopped.
+/// Drains `follower`, and asserts that the command returns only after resolvers' cached records of the node have
+/// expired.
 #[track_caller]
 fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
     let fleet = &dns_fleet.fleet;
@@ -256,9 +260,10 @@ fn assert_drain_outlasts_resolvers(dns_fleet: &DnsFleet, follower: usize) {
 #[ignore = "needs root"]
 fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     let dns_fleet = DnsFleet::start("");
-    let (fleet, dns) = (&dns_fleet.fleet, &dns_fleet.service.route53);
+    let (fleet, route53) = (&dns_fleet.fleet, &dns_fleet.service.route53);
     let (leader, follower) = (fleet.wait_leader(), fleet.follower());
-    // Each invocation counts the TTL from when it first sees the node removed.
+    // The second drain waits too, because each command counts the TTL from when it first sees that the node is out of
+    // DNS.
     for _ in 0..2 {
         assert_drain_outlasts_resolvers(&dns_fleet, follower);
     }
@@ -278,10 +283,10 @@ fn drain_waits_for_the_ttl_with_simple_and_weighted_routing() {
     };
     wait_weight(|weight| weight > 0);
     // A change during a Route53 outage is published after the outage.
-    dns.start_outage();
+    route53.start_outage();
     dns_fleet.run_node_command("drain", follower, &fleet.node_numbers());
     dns_fleet.wait_held_back(leader, "is unreachable");
-    dns.clear_fault();
+    route53.clear_fault();
     // With weighted routing, a drained node keeps its record with weight 0.
     wait_weight(|weight| weight == 0);
     assert_eq!(dns_fleet.addresses().len(), 3);
@@ -302,19 +307,19 @@ fn status_commands_send_no_requests_and_plans_share_a_read() {
             .any(|name| name.in_sync_at.is_some() && name.read_at.is_some())
     });
 
-    let before = dns_fleet.recorder().call_count();
+    let calls_before = dns_fleet.recorder().call_count();
     let check = fleet.client().run(&["check", "dns"]).expect_code(0);
     for expected in ["1 of 1 names had the desired records", "read_age="] {
         assert!(check.stdout.contains(expected), "{check}");
     }
     fleet.client().run(&["dns"]).expect_code(0);
-    assert_eq!(dns_fleet.recorder().call_count(), before);
+    assert_eq!(dns_fleet.recorder().call_count(), calls_before);
 
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| fleet.client().run(&["dns", "plan"]).expect_code(0));
         }
     });
-    let reads = dns_fleet.recorder().call_count() - before;
+    let reads = dns_fleet.recorder().call_count() - calls_before;
     assert!(reads <= 8, "16 plans took {reads} requests");
 }

@@ -39,7 +39,6 @@ impl DrainCommand {
         }
     }
 
-    /// Reads stderr until it contains `expected`.
     #[track_caller]
     fn wait_for_stderr(&mut self, expected: &str) {
         let mut output = String::new();
@@ -139,9 +138,9 @@ fn drain_waits_for_clients_until_its_timeout() {
 
     // The node is already drained and has no clients, so the command returns immediately.
     let args = ["node", "drain", &id, "--wait", "60s", "--output", "json"];
-    let again = fleet.client().run(&args).expect_code(0);
-    let response: v1::WriteOverrideResponse = again.json();
-    assert!(response.committed, "{again}");
+    let repeated = fleet.client().run(&args).expect_code(0);
+    let response: v1::WriteOverrideResponse = repeated.json();
+    assert!(response.committed, "{repeated}");
 
     // A node without a running HAProxy has no clients either.
     fleet.node(number).wait_single_haproxy().kill();

@@ -12,33 +12,34 @@ use hafleet_tests::{is_long_run, repeat_for, wait_until};
 fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
     let elastic = ElasticIpFleet::start(1);
     let (fleet, allocation_id) = (&elastic.fleet, &elastic.allocation_ids[0]);
-    let all = fleet.node_numbers();
+    let all_nodes = fleet.node_numbers();
     // A missing permission to disassociate the address is reported before a failover needs it.
-    all.iter()
+    all_nodes.iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::DisassociateDenied));
     fleet.apply_and_wait(1, &elastic.spec());
-    let first_holder = elastic.wait_held_by(allocation_id, &all);
-    let missing = "the permission ec2:DisassociateAddress is missing";
-    elastic.wait_problem(first_holder, "elastic-ip-immovable", Some(missing));
+    let first_holder = elastic.wait_held_by(allocation_id, &all_nodes);
+    let missing_permission = "the permission ec2:DisassociateAddress is missing";
+    elastic.wait_problem(first_holder, "elastic-ip-immovable", Some(missing_permission));
     let health = fleet.client().run(&["check", "health"]).expect_code(1);
-    assert!(health.stdout.contains(missing), "{health}");
-    all.iter()
+    assert!(health.stdout.contains(missing_permission), "{health}");
+    all_nodes.iter()
         .for_each(|node| elastic.set_fault(*node, AwsFault::None));
     elastic.wait_problem(first_holder, "elastic-ip-immovable", None);
 
-    // The leader disassociates the address from a drained node, and is suspended before it can reassociate it.
+    // A drain starts a move of the address. The leader disassociates it, and is suspended before its second call can
+    // associate it.
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
     elastic.set_fault(leader, AwsFault::AssociationsHeld);
-    let before = elastic.call_count(leader, "AssociateAddress");
-    let drained = fleet.node(first_holder).id().to_owned();
+    let calls_before = elastic.call_count(leader, "AssociateAddress");
+    let drained_id = fleet.node(first_holder).id().to_owned();
     fleet
         .client()
-        .run(&["node", "drain", &drained])
+        .run(&["node", "drain", &drained_id])
         .expect_code(0);
     wait_until("the leader is between its two calls", FLEET_TIMEOUT, || {
         elastic.holder(allocation_id).is_none()
-            && elastic.call_count(leader, "AssociateAddress") > before
+            && elastic.call_count(leader, "AssociateAddress") > calls_before
     });
     fleet.suspend_agent(leader);
     let next_leader = fleet.wait_leader_among(&others);
@@ -46,8 +47,8 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         elastic.wait_held_by(allocation_id, &fleet.all_except(&[first_holder, leader]));
     fleet.resume_agent(leader);
     elastic.set_fault(leader, AwsFault::None);
-    let resumed = Instant::now();
-    repeat_for(resumed, Duration::from_secs(3), || {
+    let resumed_at = Instant::now();
+    repeat_for(resumed_at, Duration::from_secs(3), || {
         assert_eq!(
             elastic.holder(allocation_id),
             Some(second_holder),
@@ -55,10 +56,10 @@ fn elastic_ip_fails_over_and_a_resumed_leader_does_not_move_it_back() {
         );
     });
 
-    // The holder's machine fails.
+    // When the holder's machine drops off the network, the address fails over again.
     fleet
         .client()
-        .run(&["node", "undrain", &drained])
+        .run(&["node", "undrain", &drained_id])
         .expect_code(0);
     fleet.wait_formed();
     fleet.isolate(second_holder);
@@ -80,13 +81,13 @@ fn partitioned_leader_moves_no_elastic_ip_while_its_successor_renews_dns() {
     fleet.apply_and_wait(1, &(elastic.spec() + dns));
     let leader = fleet.wait_leader();
     let others = fleet.all_except(&[leader]);
-    // Move the address away from the leader.
+    // Drain and undrain the leader, so that another node holds the address.
     for verb in ["drain", "undrain"] {
         let command = ["node", verb, fleet.node(leader).id()];
         fleet.client().run(&command).expect_code(0);
         elastic.wait_held_by(allocation_id, &others);
     }
-    // The address has been stable for longer than the lease when the partition begins.
+    // Let the address stay unchanged for a whole lease before the partition begins.
     repeat_for(Instant::now(), LEASE, || {});
 
     fleet.partition(leader);

@@ -41,20 +41,21 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
         .start();
     fleet.apply(1, &fleet.spec("first"));
     let url = format!("https://{}:7442/?n=", fleet.node(1).address());
-    let unknown = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
-    let unknown =
-        format!("--aws-sigv4 {unknown} --data Action=DescribeLoadBalancers {url}[1-1100]");
+    let unknown_key = "aws:amz:eu-west-1:elasticloadbalancing --user AKIANOBODY:secret";
+    let unknown_key =
+        format!("--aws-sigv4 {unknown_key} --data Action=DescribeLoadBalancers {url}[1-1100]");
     let unsigned = format!("-H authorization:AWS4-HMAC-SHA256 {url}[1-3]");
     for (arguments, code) in [
         (unsigned, "IncompleteSignature"),
-        (unknown, "InvalidClientTokenId"),
+        (unknown_key, "InvalidClientTokenId"),
     ] {
         let mut command = Command::new("curl");
         command.args(["-sk", "-w", " connects=%{num_connects}\n"]);
         command.args(arguments.split(' '));
         let output = fleet.client().run_command(command);
-        // Each failed attempt needs a new connection, and connections are rate limited on every port.
-        // Each part ends with a response, and the next part starts with the number of connections opened for it.
+        // Each failed attempt must need a new connection, because connections are what the agent rate limits. curl
+        // prints ` connects=N` after each response, so each part ends with a response, and the next part starts with
+        // the connections opened for it.
         let parts: Vec<_> = output.stdout.split(" connects=").collect();
         let responses = parts.windows(2).filter(|pair| pair[0].contains(code));
         let reused = responses.clone().filter(|pair| !pair[1].starts_with('1'));
@@ -67,8 +68,8 @@ fn unauthenticated_requests_cannot_flood_the_audit_log() {
     let audit = ["audit", "--limit", "2000", "--output", "json"];
     let audit = fleet.client().run(&audit).expect_code(0);
     assert!(audit.stdout.contains("ApplySpec"), "{audit}");
-    let audited = audit.stdout.matches("AKIANOBODY").count();
-    assert!((1..30).contains(&audited), "{audited}");
+    let audit_records = audit.stdout.matches("AKIANOBODY").count();
+    assert!((1..30).contains(&audit_records), "{audit_records}");
 }
 
 #[test]
@@ -101,8 +102,8 @@ fn boto3_manages_load_balancers_that_serve_clients() {
         .env("LOGS", elb::access_log_dir(fleet.node(1).settings()))
         .env("CERTIFICATE", certificate.path("cert.pem"))
         .env("KEY", certificate.path("key.pem"));
-    let finished = elb::run_client(&fleet, 2, &key, command);
-    finished.expect_code(0);
+    let output = elb::run_client(&fleet, 2, &key, command);
+    output.expect_code(0);
     let history = fleet.client().run(&["spec", "history"]).expect_code(0);
     assert!(
         history.stdout.contains("DeleteLoadBalancer shop"),
@@ -156,12 +157,12 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
         &["describe-load-balancers"],
     ];
     for (index, arguments) in calls.into_iter().enumerate() {
-        let Some(finished) = aws(&fleet, index % 3 + 1, &key, arguments) else {
+        let Some(output) = aws(&fleet, index % 3 + 1, &key, arguments) else {
             return;
         };
-        let finished = finished.expect_code(0);
+        let output = output.expect_code(0);
         if arguments == ["describe-load-balancers"] {
-            let response: Value = finished.json();
+            let response: Value = output.json();
             let names = response["LoadBalancerDescriptions"]
                 .as_array()
                 .expect("a list");
@@ -174,6 +175,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
     }
     let text = fleet.client().run(&["spec", "get"]).expect_code(0).stdout;
     assert!(text.starts_with(spec), "{text}");
+    // A port that the spec's `raw` section binds cannot become a listener.
     let conflicting_listener = [
         "create-load-balancer-listeners",
         "--load-balancer-name=shop",
@@ -187,6 +189,7 @@ fn aws_cli_and_hafleet_cli_share_one_spec() {
                 .contains("port 8085 is already in use: old binds it"),
         "{rejected}"
     );
+    // Requests are rejected if the secret is wrong, the key has expired, or the key has been removed.
     let wrong_secret = [key[0].clone(), "not-its-secret-not-its-secret".to_owned()];
     let rejected = aws(&fleet, 1, &wrong_secret, &["describe-load-balancers"])
         .expect("the AWS CLI is installed");
@@ -286,7 +289,7 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
     };
     for (name, instance, expected) in [
         ("bad", "127.0.0.11", "127.0.0.11:6666 is an agent port of"),
-        // The system resolver expands this to 127.0.0.1.
+        // The system resolver expands `127.1` to 127.0.0.1.
         ("bad", "127.1", "127.0.0.1:6666 is an agent port of"),
         (
             "shop",
@@ -301,7 +304,8 @@ fn agent_ports_and_loopback_are_rejected_as_servers() {
         );
         assert!(rejected.stderr.contains("InvalidInstance"), "{rejected}");
     }
-    // This short form expands to the server's address, because nodes resolve anything that looks like a host name.
+    // Nodes resolve anything that looks like a host name, and the resolver expands `a.b.d` to `a.b.0.d`, the server's
+    // address.
     let [first, second, _, last] = fleet.outside_address().octets();
     register("shop", &format!("{first}.{second}.{last}")).expect_code(0);
     let wait = [

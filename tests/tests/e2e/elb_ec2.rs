@@ -1,4 +1,5 @@
-//! The ELB-compatible API with EC2 instances: the AWS waiters must reflect the actual instance state.
+//! The ELB-compatible API with EC2 instances. AWS *waiters*, which poll until an instance is in service or gone, must
+//! see its real state.
 
 use std::process::Command;
 
@@ -35,8 +36,8 @@ fn registration_succeeds_during_an_ec2_outage_and_status_reports_it() {
         .nodes(1)
         .settings(elb::enable_listener)
         .start_with_ec2();
-    let spec = "load_balancers: [{name: shop, listeners: [{port: 8080, instance_port: 80}]}]\n";
-    fleet.apply(1, &format!("{SPEC}{spec}"));
+    let load_balancers = "load_balancers: [{name: shop, listeners: [{port: 8080, instance_port: 80}]}]\n";
+    fleet.apply(1, &format!("{SPEC}{load_balancers}"));
     let key = elb::create_key(&fleet, "deploy", "admin");
     let register = |key: &AccessKeyPair, id: &str| {
         let mut aws = Command::new(python.with_file_name("aws"));

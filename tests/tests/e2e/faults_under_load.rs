@@ -74,7 +74,7 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
     let fleet = Fleet::builder().previous_version().start();
     let runner = FaultRunner::new(fleet);
     let mut weight = 0;
-    let upgrade = runner.run_scenario("a rolling upgrade", [], || {
+    let verdict = runner.run_scenario("a rolling upgrade", [], || {
         let mut outdated: BTreeSet<_> = runner.fleet().node_numbers().into_iter().collect();
         while let Some(number) = next_to_upgrade(runner.fleet(), &outdated) {
             outdated.remove(&number);
@@ -83,15 +83,15 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
             settings.binary = hafleet_binary();
             node.terminate_agent();
             node.start_agent_with(&settings);
-            for entry_node in runner.fleet().node_numbers() {
-                runner.write_with_retry(&[entry_node], &[]);
+            for via_node in runner.fleet().node_numbers() {
+                runner.write_with_retry(&[via_node], &[]);
                 weight += 1;
-                set_weight(runner.fleet(), entry_node, weight);
+                set_weight(runner.fleet(), via_node, weight);
             }
         }
     });
-    eprintln!("{upgrade}");
-    upgrade.assert_no_violations();
+    eprintln!("{verdict}");
+    verdict.assert_no_violations();
     for number in runner.fleet().node_numbers() {
         wait_for("the node has the last weight", FLEET_TIMEOUT, || {
             let listed = runner.fleet().client_for(number);
@@ -109,17 +109,17 @@ fn rolling_upgrade_loses_no_requests_or_writes() {
     }
 }
 
-/// Overrides a server's weight through `entry_node`, retrying until the write is accepted.
-fn set_weight(fleet: &Fleet, entry_node: usize, weight: u32) {
+/// Overrides the weight of server `app/s0` through node `via_node`, retrying until the write is accepted.
+fn set_weight(fleet: &Fleet, via_node: usize, weight: u32) {
     let weight = weight.to_string();
     wait_for("the weight is accepted", FLEET_TIMEOUT, || {
-        let client = fleet.client_for(entry_node);
-        let finished = client.run(&["server", "weight", "app/s0", &weight]);
-        (finished.code == Some(0)).then_some(()).ok_or(finished)
+        let client = fleet.client_for(via_node);
+        let output = client.run(&["server", "weight", "app/s0", &weight]);
+        (output.code == Some(0)).then_some(()).ok_or(output)
     });
 }
 
-/// Returns one of the `outdated` nodes, and the leader only if no other is left.
+/// Returns the next of the `outdated` nodes to upgrade: a follower if there is one, and otherwise the leader.
 fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
     let leader = fleet.wait_leader();
     let others = outdated.iter().find(|number| **number != leader);
@@ -132,14 +132,14 @@ fn next_to_upgrade(fleet: &Fleet, outdated: &BTreeSet<usize>) -> Option<usize> {
 fn consecutive_applies_lose_no_requests() {
     let runner = FaultRunner::new(Fleet::builder().start());
     let count = env::var("HAFLEET_APPLIES").map_or(20, |count| count.parse().expect("a number"));
-    let applies = runner.run_scenario("consecutive applies", [], || {
+    let verdict = runner.run_scenario("consecutive applies", [], || {
         for _ in 0..count {
             runner.write_with_retry(&runner.fleet().node_numbers(), &[]);
         }
     });
-    eprintln!("{applies}");
-    applies.assert_no_violations();
-    assert!(applies.writes.acknowledged >= count);
+    eprintln!("{verdict}");
+    verdict.assert_no_violations();
+    assert!(verdict.writes.acknowledged >= count);
 }
 
 #[test]
@@ -171,11 +171,11 @@ fn replicates_a_five_megabyte_spec() {
 /// Applies `spec` through node `number`. Retries, because processing a large spec can delay the leader's heartbeats.
 fn apply_with_retries(fleet: &Fleet, number: usize, spec: &str) -> String {
     wait_for("the write is accepted", FLEET_TIMEOUT, || {
-        let finished = fleet.client_for(number).apply(spec, &[]);
-        if finished.code == Some(0) {
-            Ok(expect_committed(&finished))
+        let output = fleet.client_for(number).apply(spec, &[]);
+        if output.code == Some(0) {
+            Ok(expect_committed(&output))
         } else {
-            Err(finished)
+            Err(output)
         }
     })
 }
@@ -186,7 +186,7 @@ fn padded(spec: &str, bytes: usize) -> String {
     let routes: String = (0..200).map(route).collect();
     let routes = format!("    routes:\n{routes}    default_backend:");
     let text = spec.replacen("    default_backend:", &routes, 1);
-    let comment = format!("# {}\n", "-".repeat(97));
-    let comments = bytes.saturating_sub(text.len()).div_ceil(comment.len());
-    text + &comment.repeat(comments)
+    let comment_line = format!("# {}\n", "-".repeat(97));
+    let comment_count = bytes.saturating_sub(text.len()).div_ceil(comment_line.len());
+    text + &comment_line.repeat(comment_count)
 }

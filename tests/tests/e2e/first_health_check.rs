@@ -19,7 +19,6 @@ use hafleet_tests::{Fleet, wait_for};
 
 /// The time until the new instance responds. The AWS CLI's waiter polls every 15 s.
 const BOOT_TIME: Duration = Duration::from_secs(8);
-/// The load balancer port and the instance port.
 const PORTS: (u16, u16) = (8080, 8101);
 
 /// Runs `aws elb` with `action` on the load balancer `shop`, and asserts that it succeeds.
@@ -87,7 +86,6 @@ fn slow_starting_instance_loses_no_requests() {
         },
     );
     let machine = fleet.add_external_host(1);
-    // The address of external host 1.
     let new_address = Ipv4Addr::new(10, 77, 0, 201);
     aws(
         &fleet,
@@ -97,7 +95,7 @@ fn slow_starting_instance_loses_no_requests() {
         &[],
     );
     let _new_server = std::thread::scope(|scope| {
-        let starting = scope.spawn(|| {
+        let boot_thread = scope.spawn(|| {
             std::thread::sleep(BOOT_TIME);
             BackendServer::start(&machine, (new_address, instance_port).into(), "new")
         });
@@ -109,10 +107,10 @@ fn slow_starting_instance_loses_no_requests() {
             &[],
         );
         assert!(
-            starting.is_finished(),
+            boot_thread.is_finished(),
             "the instance was in service before it responded"
         );
-        starting.join().expect("the new instance starts")
+        boot_thread.join().expect("the new instance starts")
     });
     aws(
         &fleet,

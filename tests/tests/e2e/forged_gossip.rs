@@ -1,7 +1,7 @@
 //! Forged gossip about other nodes, sent with a valid node certificate.
 //!
-//! Gossip about a third node cannot be verified. These tests check that no agent panics, that state from an earlier
-//! generation is ignored, and that the victim detects accepted forgeries and recovers after a restart (invariants I5
+//! An agent cannot verify gossip about a third node, the *victim*. No agent may panic, state from an earlier generation
+//! must be ignored, and the victim must detect an accepted forgery, exit, and recover when it restarts (invariants I5
 //! and I6).
 
 use hafleet_api::v1::{self, node_status::Liveness};
@@ -32,20 +32,20 @@ fn send_gossip(fleet: &Fleet, receiver: usize, gossip: &ForgedGossip) {
 fn only_the_node_itself_can_announce_that_it_leaves() {
     let (fleet, _) = Fleet::start_serving();
     let operator = fleet.ca().issue_user("olga", "operator");
-    let user = RawPeer::in_namespace(fleet.outside(), &operator);
+    let user_client = RawPeer::in_namespace(fleet.outside(), &operator);
     let leader = fleet.wait_leader_among(&[1, 2, FORGER]);
     let generation = peer_status(&fleet, leader, FORGER).generation;
     for number in fleet.node_numbers() {
-        let rejected = user.announce_leave(fleet.node(number), generation, None);
+        let rejected = user_client.announce_leave(fleet.node(number), generation, None);
         let rejected = rejected.expect_err("a user cannot announce a leave");
         assert_eq!(rejected.code(), Code::PermissionDenied, "{rejected}");
     }
-    // A 0.2.0 agent relays a user's call in this way even though its node is not leaving.
-    let node = RawPeer::new(
+    // Even a node cannot relay the user's call while it is not leaving. Agents of version 0.2.0 relay such calls.
+    let node_client = RawPeer::new(
         fleet.node(FORGER),
         &fleet.node(FORGER).settings().identity_dir,
     );
-    let rejected = node.announce_leave(fleet.node(leader), generation, Some(&operator));
+    let rejected = node_client.announce_leave(fleet.node(leader), generation, Some(&operator));
     let rejected = rejected.expect_err("the node is not leaving");
     assert!(
         rejected
@@ -56,14 +56,15 @@ fn only_the_node_itself_can_announce_that_it_leaves() {
     let status = fleet.status_of(leader).expect("the agent responds");
     assert!(status.removed.is_empty(), "{status:#?}");
 
-    // When the node really leaves, it first gossips that it is ineligible to lead, and then relays the same call.
+    // Imitate a real leave: the node first gossips that it is unfit to lead, and then relays the same call, which is
+    // now accepted.
     fleet.kill_agent(FORGER);
     let leader = fleet.wait_leader_among(&[1, 2]);
     let address = fleet.node(FORGER).endpoint();
     let gossip = ForgedGossip::about(fleet.node(FORGER).id(), generation, &address);
     let unfit = gossip.with_entry("unfit", "it is leaving the fleet", 1_000_000);
     send_gossip(&fleet, leader, &unfit);
-    let left = node.announce_leave(fleet.node(leader), generation, Some(&operator));
+    let left = node_client.announce_leave(fleet.node(leader), generation, Some(&operator));
     assert!(left.is_ok(), "{left:?}");
     let status = fleet.status_of(leader).expect("the agent responds");
     assert_eq!(status.removed[0].node_id, fleet.node(FORGER).id());
@@ -110,8 +111,8 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         .with_entry("claim", "4000000", 1)
         .with_entry("zone", FORGED_ZONE, 2);
     send_gossip(&fleet, receiver, &earlier);
-    let second = fleet.apply(victim, &fleet.spec("second"));
-    fleet.wait_applied(&[1, 2], &second);
+    let revision = fleet.apply(victim, &fleet.spec("second"));
+    fleet.wait_applied(&[1, 2], &revision);
     for number in [1, 2] {
         let victim_status = peer_status(&fleet, number, victim);
         assert_eq!(
@@ -124,7 +125,8 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
         assert!(term < 4_000_000, "{status:#?}");
     }
 
-    // Forge future versions in the current generation, which would permanently mask the victim's own updates.
+    // Forge a very high entry version in the current generation. It would mask the victim's own updates forever, so the
+    // victim exits.
     send_gossip(
         &fleet,
         receiver,
@@ -136,7 +138,7 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, first_generation);
 
-    // Forge a future generation.
+    // Forge a future generation. The victim exits again, and restarts with an even higher generation.
     let future_generation = peer_status(&fleet, receiver, victim).generation + 3_600_000;
     send_gossip(
         &fleet,
@@ -148,7 +150,6 @@ fn forged_gossip_causes_no_panic_and_clears_when_the_victim_restarts() {
     fleet.node(victim).start_agent();
     wait_until_recovered(&fleet, receiver, victim, future_generation);
 
-    // The forger's real agent restarts, and the fleet converges.
     fleet.node(FORGER).start_agent();
     fleet.wait_formed();
     fleet.apply_and_wait(receiver, &fleet.spec("third"));

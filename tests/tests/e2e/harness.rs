@@ -32,7 +32,6 @@ fn request(namespace: &Namespace, address: SocketAddr) -> Result<String, Request
     http_get_from(namespace, address, Duration::from_secs(5)).map(|response| response.body)
 }
 
-/// Sends one request that is expected to time out, and waits only half a second.
 fn request_with_short_timeout(
     namespace: &Namespace,
     address: SocketAddr,
@@ -134,31 +133,31 @@ fn standalone_haproxy_forwards_requests() {
 #[test]
 #[ignore = "needs root"]
 fn resources_are_cleaned_up_after_a_panic() {
-    let (mut names, mut processes, mut path) = (Vec::new(), Vec::new(), None);
+    let (mut namespace_names, mut processes, mut scratch_path) = (Vec::new(), Vec::new(), None);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let (client, server, _network) = connected_namespaces();
         let scratch = ScratchDir::new();
         client.output(Command::new("sh").args(["-c", "sleep 1000 >/dev/null 2>&1 &"]));
-        names = vec![client.name().to_owned(), server.name().to_owned()];
+        namespace_names = vec![client.name().to_owned(), server.name().to_owned()];
         wait_until("a process starts", Duration::from_secs(5), || {
             client.processes().len() == 1
         });
         processes = client.processes();
-        path = Some(scratch.path().to_owned());
+        scratch_path = Some(scratch.path().to_owned());
         panic!("deliberate panic to test cleanup");
     }));
     assert!(outcome.is_err());
-    let listed: Vec<_> = fs::read_dir("/run/netns")
+    let remaining_namespaces: Vec<_> = fs::read_dir("/run/netns")
         .unwrap()
         .flatten()
         .map(|entry| entry.file_name())
         .collect();
     assert!(
-        !listed
+        !remaining_namespaces
             .iter()
-            .any(|name| names.iter().any(|created| name == created.as_str())),
-        "{listed:?}"
+            .any(|name| namespace_names.iter().any(|created| name == created.as_str())),
+        "{remaining_namespaces:?}"
     );
     assert!(!processes[0].is_running());
-    assert!(!path.unwrap().exists());
+    assert!(!scratch_path.unwrap().exists());
 }

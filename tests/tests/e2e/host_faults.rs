@@ -27,7 +27,6 @@ fn wait_for_problem(fleet: &Fleet, number: usize, problem_id: &str, should_exist
     );
 }
 
-/// Applies a spec and starts a client load on the nodes `numbers`.
 fn start_load(fleet: &Fleet, numbers: &[usize]) -> Load {
     fleet.apply(1, &fleet.spec("before"));
     fleet.wait_served("before");
@@ -104,12 +103,12 @@ fn lost_address_is_reported_until_restored() {
     // Send no load to the address that is about to be removed.
     let load = start_load(&fleet, &others);
     let address = fleet.node(affected).address();
-    let change =
+    let change_address =
         |args: String| run_on_node(&fleet, affected, &format!("ip address {args} dev eth0"));
-    change(format!("del {address}/24"));
-    change("add 10.77.0.222/24".to_owned());
+    change_address(format!("del {address}/24"));
+    change_address("add 10.77.0.222/24".to_owned());
     wait_for_problem(&fleet, observer, "address-lost", true);
-    change(format!("add {address}/24"));
+    change_address(format!("add {address}/24"));
     wait_for_problem(&fleet, observer, "address-lost", false);
     assert_none_lost(load);
 }
@@ -141,7 +140,7 @@ fn leader_with_a_hung_disk_is_replaced() {
     let others = fleet.all_except(&[leader]);
     let load = start_load(&fleet, &fleet.node_numbers());
     let data_dir = fleet.node(leader).settings().data_dir();
-    // The disk hangs while the agent is writing files, including HAProxy's.
+    // Apply a spec without waiting, so that the disk hangs while the agent is writing files, including HAProxy's.
     fleet.apply(leader, &fleet.spec("amid"));
     let frozen_disk = disk::freeze(&data_dir);
     wait_for("another node leads", Duration::from_secs(30), || {

@@ -12,7 +12,8 @@ fn path_str(path: &Path) -> &str {
     path.to_str().expect("a UTF-8 path")
 }
 
-/// Waits until node `number` reports an intermediate CA and exactly `ids` as live, and returns its status.
+/// Waits until node `number` reports that the fleet has an intermediate CA and that exactly `ids` are live. Returns the
+/// status.
 fn wait_live(fleet: &Fleet, number: usize, ids: &[&str]) -> v1::FleetStatus {
     wait_for("the expected nodes are live", FLEET_TIMEOUT, || {
         let status = fleet.client_for(number).status()?;
@@ -48,7 +49,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     let repeated = run_with_root_ca(&fleet, &["issuer"]);
     assert!(repeated.stdout.contains("already"), "{repeated}");
 
-    // No token is issued while another process holds the join port.
+    // No join token is issued while another process listens on the join port, 7441.
     let address = fleet.node(3).address();
     let port_holder = (fleet.node(3).namespace()).run(|| TcpListener::bind((address, 7441)));
     let rejected = fleet.client_for(3).run(&["node", "token", "n4"]);
@@ -88,11 +89,12 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
     for number in fleet.node_numbers() {
         run_as_bob(&[number]).expect_code(0);
     }
-    // A request for another node is forwarded with only bob's certificate.
+    // bob's certificate alone is enough for a request that n4 has to forward to n1.
     let revision = fleet.apply(3, &fleet.spec("first"));
     fleet.wait_applied(&[1, 2, 3, 4], &revision);
     let forwarded = fleet.client_as("bob", &[4]).run(&["node", "reload", "n1"]);
     forwarded.expect_code(0);
+    // Once the revocation is confirmed, other nodes reject bob too.
     let revoke = ["pki", "revoke", "--person", "bob"];
     let warning = "the certificates of bob will be revoked permanently";
     let exit_code = Terminal::run_with_confirmation(&fleet.client_for(3), &revoke, warning, "n\n");
@@ -109,7 +111,7 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
         });
     }
 
-    // Revoking a node replaces the intermediate CA, so both commands ask for confirmation. Declining exits with 3.
+    // Revoking a node replaces the intermediate CA, like `issuer --replace`, so both commands ask for confirmation.
     let revoke = ["revoke", "--node", "n2", "--publish"];
     for args in [&revoke[..], &["issuer", "--replace"]] {
         let args = [&["pki"], args, &["--authority", path_str(&ca_directory)]].concat();
@@ -118,7 +120,8 @@ fn any_node_issues_certificates_and_node_revocation_replaces_the_ca() {
             Terminal::run_with_confirmation(&fleet.client_for(1), &args, warning, "n\n");
         assert_eq!(exit_code, Some(3), "{args:?}");
     }
-    // An admin whose certificate comes from the old intermediate CA revokes the node, and keeps access.
+    // An admin whose certificate comes from the old intermediate CA revokes n2, and keeps access despite the
+    // replacement.
     let carol = fleet.ca().directory().with_file_name("carol");
     let args = ["pki", "issue", "--person", "carol", "--role", "admin"];
     let issued = fleet

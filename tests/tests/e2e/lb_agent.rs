@@ -1,4 +1,5 @@
-//! The lb-agent compatibility API, called as lb-agent's clients call it, on a fleet with real HAProxy.
+//! The HTTP API that emulates lb-agent, another HAProxy manager: clients post a complete haproxy.cfg and query server
+//! states.
 
 use std::fs;
 use std::io::Write as _;
@@ -46,7 +47,7 @@ fn start_fleet(nodes: u8, section: &'static str) -> Fleet {
     fleet
 }
 
-/// Returns a haproxy.cfg for node `number` that adds `marker` to its responses.
+/// Returns a haproxy.cfg for node `number` that adds `marker` to its responses and has the server `i-1` on `port`.
 fn node_config(fleet: &Fleet, number: usize, marker: &str, port: u16) -> String {
     let (node_address, server_address) = (fleet.node(number).address(), fleet.outside_address());
     format!(
@@ -79,8 +80,8 @@ fn curl_with(
     };
     command.args(["-sS", "--max-time", "60", "-w", "\n%{http_code}"]);
     command.args(arguments);
-    let finished = client.run_command(command).expect_code(0);
-    let (body, status) = finished
+    let output = client.run_command(command).expect_code(0);
+    let (body, status) = output
         .stdout
         .trim_end()
         .rsplit_once('\n')
@@ -104,8 +105,8 @@ fn post(fleet: &Fleet, number: usize, config: &str, extra_args: &[&str]) -> (u16
     curl(fleet, number, &arguments)
 }
 
-/// Adds a Lua script to `config`, and returns the result and the path of a marker file. The script can create that file
-/// only when it is loaded outside the check sandbox.
+/// Adds a Lua script to `config`. Returns the new configuration and the path of a marker file, which the script creates
+/// only when the real HAProxy loads it, because the validation sandbox prevents the write.
 fn with_lua(fleet: &Fleet, config: &str) -> (String, PathBuf) {
     let marker = fleet.scratch().path().join("loaded");
     let text = format!("local file = io.open({marker:?}, 'w')\nif file then file:close() end\n");
@@ -171,8 +172,8 @@ fn python_requests_client_works_unchanged() {
     command
         .env("PORT", "8080")
         .env("SERVERS", format!("{servers}:8001,{servers}:8002"));
-    let finished = client.run_command(command).expect_code(0);
-    assert!(finished.stderr.contains("Ran 5 tests"), "{finished}");
+    let output = client.run_command(command).expect_code(0);
+    assert!(output.stderr.contains("Ran 5 tests"), "{output}");
     let spec = fleet
         .status_of(number)
         .expect("a status")
@@ -362,8 +363,8 @@ fn public_listener_requires_a_token_or_certificate() {
     client
         .run_command(start)
         .expect_failure(2, &["is not loopback", "lb_agent.tls = true"]);
-    let finished = client.run_command(insecure.command()).expect_code(2);
-    assert!(finished.stderr.contains("is not loopback"), "{finished}");
+    let output = client.run_command(insecure.command()).expect_code(2);
+    assert!(output.stderr.contains("is not loopback"), "{output}");
 }
 
 #[test]
@@ -444,7 +445,6 @@ fn node_keeps_its_local_config_until_follow_fleet() {
     fleet.wait_served_by(&[2], "fleet");
 }
 
-/// Posts `config` to node 1 as the local user `uid`.
 fn post_as(fleet: &Fleet, uid: u32, config: &str) -> (u16, Value) {
     let url = format!("{LOCAL_URL}/reload");
     curl_as(fleet, uid, &["--data-binary", config, &url])
@@ -491,8 +491,9 @@ fn only_root_and_listed_local_users_may_write() {
         );
     }
 
-    // The kernel attributes a socket to root if its owner closes it before the agent inspects it. The agent might never
-    // process a complete request on such a socket, but it does process one whose body is truncated.
+    // If a client closes its socket before the agent inspects it, the kernel reports root as the owner. Such a request
+    // must be rejected. The body is one byte short, because the agent might never process a complete request on a
+    // closed socket.
     fleet.suspend_agent(1);
     let config = config_with("closed");
     let request = format!(
@@ -538,7 +539,7 @@ fn only_root_and_listed_local_users_may_write() {
 fn writes_proxied_by_haproxy_are_rejected() {
     let fleet = start_fleet(1, "scope = \"node\"");
     let address = fleet.node(1).address();
-    // HAProxy keeps running as root, so the kernel reports root as the caller.
+    // HAProxy runs as root here, so any client's request that it proxies to the agent appears to come from root.
     let proxy_config = format!(
         "global\n    user root\n{}listen open\n    bind {address}:8081\n    server agent 127.0.0.1:6666\n",
         node_config(&fleet, 1, "first", 8001)

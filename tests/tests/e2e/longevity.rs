@@ -16,11 +16,10 @@ use hafleet_tests::{clock, is_long_run, wait_for};
 use jiff::Timestamp;
 
 const DAY: i64 = 86_400;
-/// The time that a fleet may take to recover automatically.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The path, on the machines, of the file that sets their clock.
 const CLOCK_FILE: &str = "/srv/clock";
-/// The machine that joins and dies on each simulated day.
+/// The number of the machine that `assert_works` joins to the fleet, destroys and removes on each simulated day.
 const TEMPORARY_NODE: u8 = 4;
 
 /// A fleet's machines and name server, with a simulated date.
@@ -124,14 +123,14 @@ impl AgingFleet {
 
     /// Joins `machine` with a token from the machine that joined last.
     fn join(&mut self, machine: SiteMachine) {
-        let host = self.machines.last().expect("the fleet has a machine");
-        let token = self.hafleet(host, &format!("node token {}", machine.name));
+        let sponsor = self.machines.last().expect("the fleet has a machine");
+        let token = self.hafleet(sponsor, &format!("node token {}", machine.name));
         let token = token.expect_code(0).text;
         let token = token.lines().find(|line| line.starts_with("hafleet-join"));
         let join = format!(
             "HAFLEET_JOIN_TOKEN={} hafleet init --join {}",
             token.expect("a token"),
-            host.name
+            sponsor.name
         );
         self.run(&machine, &join).expect_code(0);
         self.machines.push(machine);
@@ -160,7 +159,8 @@ impl AgingFleet {
         self.run(machine, &format!("hafleet {args}"))
     }
 
-    /// Sets the clock to `day`, and triggers the certificate check that agents otherwise run every minute.
+    /// Sets the clocks to `day`. Touching a file in the identity directory triggers the certificate check that
+    /// otherwise runs every minute.
     fn advance_to(&mut self, day: i64) {
         self.day = day;
         let seconds = self.start_offset + day * DAY;
@@ -283,7 +283,7 @@ fn unattended_fleet_keeps_working() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    // `node_rejoins_automatically_after_a_year_offline` covers the time up to day 500.
+    // `node_rejoins_automatically_after_a_year_offline` covers up to day 500, so a short run can stop at day 45.
     fleet.assert_works_on_days(&[0, 21, 45]);
     if is_long_run() {
         fleet.assert_works_on_days(&[67, 91, 120, 364, 366, 730, 3_650]);
@@ -308,7 +308,7 @@ fn node_rejoins_automatically_after_a_year_offline() {
     fleet.advance_to(10);
     let offline = fleet.machines.remove(1);
     offline.systemd.systemctl_checked(&["stop", AGENT_UNIT]);
-    // HAProxy keeps running after its agent has stopped.
+    // HAProxy keeps running after its agent has stopped, so stop it too.
     offline.run("pkill", &["-x", "haproxy"]).expect_code(0);
     for day in [30, 91, 366, 500] {
         fleet.advance_to(day);
@@ -333,15 +333,15 @@ fn removed_node_needs_a_token_to_rejoin_after_a_month() {
     let Some(mut fleet) = AgingFleet::start(Timestamp::now()) else {
         return;
     };
-    for (days, rejoins) in [(20, true), (40, false)] {
+    for (days_offline, rejoins_without_token) in [(20, true), (40, false)] {
         let removed = fleet.machines.pop().expect("the fleet has a machine");
         removed.systemd.systemctl_checked(&["stop", AGENT_UNIT]);
         let remove = format!("node remove {}", removed.name);
         fleet.hafleet(&fleet.machines[0], &remove).expect_code(0);
-        fleet.advance_to(fleet.day + days);
+        fleet.advance_to(fleet.day + days_offline);
         fleet.wait_healthy();
         removed.systemd.systemctl_checked(&["start", AGENT_UNIT]);
-        if rejoins {
+        if rejoins_without_token {
             fleet.machines.push(removed);
         } else {
             wait_for("status explains how to rejoin", WAIT_TIMEOUT, || {
@@ -387,7 +387,7 @@ fn fleet_of_an_earlier_release_gets_an_intermediate_ca() {
     fleet.assert_works();
 }
 
-/// The certificates of all nodes but the first have expired, so the fleet has lost its quorum.
+/// By day 100, the certificates of all nodes but the first have expired, so the fleet has lost its quorum.
 #[test]
 #[ignore = "needs root"]
 fn intermediate_ca_recovers_a_fleet_with_expired_certificates() {

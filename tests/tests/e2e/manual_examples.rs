@@ -1,4 +1,5 @@
 //! Runs the commands of the manual's main how-to pages, in order, on a fleet like the one that each page assumes.
+//! `run_until` runs a page up to and including the given command, so that the test can check the state at that point.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -119,9 +120,9 @@ fn upgrading_page_upgrades_without_failed_requests() {
     // The leader is upgraded last.
     for name in ["lb2", "lb3", "lb1"] {
         runner.run_until("apt install ./hafleet_*.deb");
-        let running = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
+        let print_running_binary = "readlink /proc/$(systemctl show --value --property MainPID hafleet)/exe";
         assert_eq!(
-            runner.run_command(name, running).trim(),
+            runner.run_command(name, print_running_binary).trim(),
             "/srv/hafleet-2",
             "{name}"
         );
@@ -143,7 +144,8 @@ fn api_page_calls_the_api_from_python() {
         &site.shared_dir().join("proto"),
     );
     let mut bin_dir = python.parent().expect("the binary has a parent directory");
-    // Each machine has a private /tmp, which would hide the Python environment of a clone there.
+    // Each machine has a private /tmp, so a Python environment there is invisible and must be copied to the shared
+    // directory.
     if bin_dir.starts_with("/tmp") {
         copy_recursively(bin_dir.parent().unwrap(), &site.shared_dir().join("venv"));
         bin_dir = Path::new("/srv/venv/bin");
@@ -201,7 +203,7 @@ fn keepalived_page_fails_over_both_vips() {
     let Some(mut runner) = DocRunner::with_adopted("keepalived.md", &["lb1", "lb2"]) else {
         return;
     };
-    // The page assumes an existing keepalived that assigns its VIP to either node.
+    // The page assumes an existing keepalived that manages the VIP 192.0.2.10.
     let keepalived_conf = "vrrp_instance web {\n interface eth0\n state BACKUP\n virtual_router_id 51\n virtual_ipaddress {\n 192.0.2.10/24\n }\n}\n";
     let unit = "[Unit]\nDefaultDependencies=no\n[Service]\nType=notify\nNotifyAccess=all\n\
                 ExecStart=/usr/sbin/keepalived --dont-fork\nExecReload=/bin/kill -HUP $MAINPID\n";
@@ -212,13 +214,14 @@ fn keepalived_page_fails_over_both_vips() {
         systemd.systemctl_checked(&["daemon-reload"]);
         systemd.systemctl_checked(&["start", "keepalived"]);
     }
-    // hafleet manages a second VIP alongside the existing one.
+    // First, hafleet manages a second VIP. It leaves a drained node and does not move back.
     runner.run_until("hafleet status");
     wait_managed_vip(&runner, &["lb1", "lb2"]);
     runner.run_until("hafleet node drain lb1");
     wait_managed_vip(&runner, &["lb2"]);
     runner.run_until("hafleet node undrain lb1");
     wait_managed_vip(&runner, &["lb2"]);
+    // Then the existing keepalived tracks `/ready`. Its VIP leaves a drained node and does move back.
     runner.run_until("hafleet node drain lb1");
     wait_existing_vip(&runner, "lb2");
     runner.run_until("hafleet node undrain lb1");
@@ -227,7 +230,7 @@ fn keepalived_page_fails_over_both_vips() {
     for name in ["lb1", "lb2"] {
         runner.run_command(name, "systemctl stop hafleet");
     }
-    // Give the health checks 10 s to fail on both machines. One machine must still hold the VIP.
+    // With both agents stopped, give keepalived's health checks 10 s to fail. One machine must still hold the VIP.
     repeat_for(Instant::now(), Duration::from_secs(10), || ());
     wait_existing_vip(&runner, "lb1");
 }

@@ -1,4 +1,6 @@
-//! Fleet membership: leaving, removal and rejoining of nodes, witnesses, seeds, and agent panics.
+//! Fleet membership: leaving, removal and rejoining of nodes, witnesses, seeds, and agent panics. A *witness* counts
+//! towards the quorum but runs no HAProxy. In a status, `majority` is the quorum size, and `unmet_seeds` are seeds that
+//! were never reached.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -57,12 +59,12 @@ fn wait_exit_code(fleet: &Fleet, number: usize) -> Option<i32> {
 fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let (fleet, _) = Fleet::start_serving();
     let leaving_node = fleet.wait_leader();
-    let name = node_id(&fleet, leaving_node);
+    let leaving_id = node_id(&fleet, leaving_node);
     let others = fleet.all_except(&[leaving_node]);
     let old_generation = wait_status(&fleet, leaving_node, "the node responds", |_| true)
         .nodes
         .iter()
-        .find(|node| node.id == name)
+        .find(|node| node.id == leaving_id)
         .map(|node| node.generation);
 
     // The command is sent to another node, which forwards it.
@@ -70,7 +72,7 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let args = [
         "node",
         "leave",
-        &name,
+        &leaving_id,
         "-m",
         "new hardware",
         "--output",
@@ -86,30 +88,30 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
     let status = wait_status(&fleet, others[1], "the node has left", |status| {
         node_ids(status).len() == 2 && status.majority == 2
     });
-    assert_eq!(removal_reason(&status, &name), Some("left"), "{status:#?}");
+    assert_eq!(removal_reason(&status, &leaving_id), Some("left"), "{status:#?}");
     let text_status = fleet.client_for(others[0]).run(&["status"]).expect_code(0);
     assert!(
         text_status
             .stdout
-            .contains(&format!("removed {name} (left ")),
+            .contains(&format!("removed {leaving_id} (left ")),
         "{text_status}"
     );
 
     // When a second node leaves, the last one continues alone, and refuses to leave.
-    let last = others[0];
-    let second = node_id(&fleet, others[1]);
+    let last_node = others[0];
+    let second_id = node_id(&fleet, others[1]);
     fleet
         .client()
-        .run(&["node", "leave", &second, "--now"])
+        .run(&["node", "leave", &second_id, "--now"])
         .expect_code(0);
     assert_eq!(wait_exit_code(&fleet, others[1]), Some(0));
-    let status = wait_status(&fleet, last, "the quorum is one node", |status| {
+    let status = wait_status(&fleet, last_node, "the quorum is one node", |status| {
         status.majority == 1
     });
     assert_eq!(node_ids(&status).len(), 1);
-    fleet.wait_leader_among(&[last]);
-    fleet.apply(last, &fleet.spec("alone"));
-    let rejected = fleet.client_for(last).run(&["node", "leave"]);
+    fleet.wait_leader_among(&[last_node]);
+    fleet.apply(last_node, &fleet.spec("alone"));
+    let rejected = fleet.client_for(last_node).run(&["node", "leave"]);
     rejected.expect_failure(3, &["no other live node"]);
 
     // After a restart the nodes rejoin with a new generation, and count towards the quorum.
@@ -129,8 +131,8 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
                 && status.removed.is_empty()
         });
     }
-    let status = wait_status(&fleet, last, "the node responds", |_| true);
-    let rejoined = status.nodes.iter().find(|node| node.id == name);
+    let status = wait_status(&fleet, last_node, "the node responds", |_| true);
+    let rejoined = status.nodes.iter().find(|node| node.id == leaving_id);
     assert!(
         rejoined.map(|node| node.generation) > old_generation,
         "{status:#?}"
@@ -143,23 +145,23 @@ fn leader_leaves_the_quorum_and_rejoins_on_restart() {
 fn forgotten_node_rejoins_when_it_returns() {
     let (fleet, _) = Fleet::start_serving();
     let dead = fleet.follower();
-    let name = node_id(&fleet, dead);
+    let dead_id = node_id(&fleet, dead);
     let others = fleet.all_except(&[dead]);
     let client = fleet.client_for(others[0]);
 
-    let live = client.run(&["node", "forget", &name]).expect_code(3);
-    live.expect_stderr(&["is live", "hafleet node leave"]);
-    let unknown = client.run(&["node", "forget", "n9"]).expect_code(2);
-    unknown.expect_stderr(&["there is no node n9"]);
+    let forget_live = client.run(&["node", "forget", &dead_id]).expect_code(3);
+    forget_live.expect_stderr(&["is live", "hafleet node leave"]);
+    let forget_unknown = client.run(&["node", "forget", "n9"]).expect_code(2);
+    forget_unknown.expect_stderr(&["there is no node n9"]);
 
     fleet.kill_agent(dead);
     for number in &others {
         wait_status(&fleet, *number, "the node is reported dead", |status| {
-            let node = status.nodes.iter().find(|node| node.id == name);
+            let node = status.nodes.iter().find(|node| node.id == dead_id);
             node.is_some_and(|node| node.liveness() == Liveness::Dead)
         });
     }
-    let forgotten = client.run(&["node", "forget", &name, "-m", "its disk died"]);
+    let forgotten = client.run(&["node", "forget", &dead_id, "-m", "its disk died"]);
     assert!(
         forgotten
             .clone()
@@ -168,7 +170,7 @@ fn forgotten_node_rejoins_when_it_returns() {
             .contains("is removed from the fleet"),
         "{forgotten}"
     );
-    let repeated = client.run(&["node", "forget", &name]).expect_code(0);
+    let repeated = client.run(&["node", "forget", &dead_id]).expect_code(0);
     assert!(
         repeated.stdout.contains("no change was needed"),
         "{repeated}"
@@ -180,7 +182,7 @@ fn forgotten_node_rejoins_when_it_returns() {
         let removed = &status.removed[0];
         assert_eq!(
             (removed.reason.as_str(), removed.node_id.as_str()),
-            ("forgotten", &*name)
+            ("forgotten", &*dead_id)
         );
         let provenance = removed.provenance.clone().unwrap_or_default();
         assert_eq!(provenance.comment, "its disk died");
@@ -203,21 +205,21 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     let fleet = Fleet::builder().nodes(2).start();
     fleet.partition_all();
     for (number, other) in [(1, 2), (2, 1)] {
-        let name = node_id(&fleet, other);
+        let other_id = node_id(&fleet, other);
         wait_status(
             &fleet,
             number,
             "the other node is reported dead",
             |status| {
-                let node = status.nodes.iter().find(|node| node.id == name);
+                let node = status.nodes.iter().find(|node| node.id == other_id);
                 node.is_some_and(|node| node.liveness() == Liveness::Dead)
             },
         );
         fleet.wait_leader_among(&[number]);
         let client = fleet.client_for(number);
-        let rejected = client.run(&["node", "forget", &name]).expect_code(3);
+        let rejected = client.run(&["node", "forget", &other_id]).expect_code(3);
         rejected.expect_stderr(&["1 of 2 known nodes", "--force-without-majority"]);
-        let args = ["node", "forget", &name, "--force-without-majority"];
+        let args = ["node", "forget", &other_id, "--force-without-majority"];
         client.run(&args).expect_code(0);
         wait_status(&fleet, number, "the quorum is one node", |status| {
             status.majority == 1
@@ -242,7 +244,8 @@ fn halves_that_force_forget_each_other_merge_after_healing() {
     let conflict = &status.conflicts[0].revision;
     let args = ["spec", "conflicts", "dismiss", conflict, "-m", "not needed"];
     let dismissed = fleet.client().run(&args);
-    // Exit status 3 is allowed: the other node may have just promised another leader, and then gets the write later.
+    // The write may be refused if the other node has just promised another leader. That node then receives the write
+    // later.
     assert!(matches!(dismissed.code, Some(0 | 3)), "{dismissed}");
     for number in [1, 2] {
         wait_status(&fleet, number, "the conflict is dismissed", |status| {
@@ -320,7 +323,8 @@ fn witness_counts_towards_quorum_and_serves_no_traffic() {
     fleet.heal(1);
     fleet.wait_applied(&[1], &revision);
 
-    // A witness that leads delegates spec checks to a node with HAProxy, and rejects writes if there is none.
+    // A witness that leads asks a node with HAProxy to validate each spec, and rejects the spec if no such node is
+    // live.
     fleet.kill_agent(1);
     fleet.kill_agent(2);
     fleet.wait_leader_among(&[3]);
@@ -371,7 +375,7 @@ fn dead_nodes_expire_only_with_a_quorum() {
         Some("expired"),
         "{status:#?}"
     );
-    // One of the two remaining nodes is not a quorum, so it keeps the other as a member.
+    // The last live node is not a quorum of the two remaining members, so it cannot remove the dead one.
     fleet.kill_agent(2);
     wait_status(&fleet, 1, "the other node is reported dead", |status| {
         status
@@ -422,7 +426,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
             ("HAFLEET_AGENT_INSTANCE", "imds".to_owned()),
         ];
         let environment: BTreeMap<_, _> = environment
-            .map(|(name, value)| (name.to_owned(), value))
+            .map(|(dead_id, value)| (dead_id.to_owned(), value))
             .into();
         fleet.node_mut(number).settings_mut().environment = environment;
         fleet.node(number).start_agent();
@@ -436,7 +440,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
     });
     let leader = fleet.wait_leader();
     let dead = fleet.follower();
-    let name = node_id(&fleet, dead);
+    let dead_id = node_id(&fleet, dead);
 
     // While EC2 is unavailable, the node stays a member.
     cloud.start_outage();
@@ -454,7 +458,7 @@ fn node_is_removed_only_when_ec2_confirms_termination() {
         node_ids(status).len() == 2
     });
     assert_eq!(
-        removal_reason(&status, &name),
+        removal_reason(&status, &dead_id),
         Some("terminated"),
         "{status:#?}"
     );
@@ -535,7 +539,7 @@ fn task_panic_exits_the_agent_and_leaves_haproxy_running() {
         );
         fleet.assert_serves(1, "first");
     }
-    // The logged addresses can be resolved with the binary's symbols.
+    // The panic log contains backtrace addresses, which `addr2line` can resolve with the binary's symbols.
     let log = fleet.node(1).log_tail(20);
     let addresses = log
         .split_once("for addr2line: ")

@@ -72,7 +72,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
         bad.stderr.contains(&format!("hafleet rollback {good}")),
         "{bad}"
     );
-    // HAProxy does not report the result of a check while the next check is running.
+    // Poll, because HAProxy does not report the result of a health check while the next check is running.
     wait_for(
         "the status reports the backend as down",
         FLEET_TIMEOUT,
@@ -99,7 +99,7 @@ fn apply_fails_and_can_roll_back_when_a_backend_goes_down() {
     client
         .apply(&health_checked_spec(&fleet, 8101), &["--wait", "30s"])
         .expect_code(0);
-    // Changing a server's address resets its state, so it is not down until the new address has been checked.
+    // Changing a server's address resets its state, so the fleet is healthy again without waiting for a health check.
     let status = client.run(&["status"]).expect_code(0);
     assert!(status.stdout.contains(": healthy"), "{status}");
     let options = ["--wait", "30s", "--rollback-on-failure"];
@@ -141,12 +141,12 @@ fn prometheus_scrapes_metrics_and_problems() {
     );
 
     let prometheus = Prometheus::start(&fleet, AlertTiming::Shipped);
-    let wait = |description: &str, expression: &str, count| {
+    let wait_series_count = |description: &str, expression: &str, count| {
         prometheus.wait_series(description, expression, count);
     };
-    wait("all agents are scraped", "up == 1", 3);
-    wait("there is one leader", "hafleet_is_leader == 1", 1);
-    wait(
+    wait_series_count("all agents are scraped", "up == 1", 3);
+    wait_series_count("there is one leader", "hafleet_is_leader == 1", 1);
+    wait_series_count(
         "HAProxy metrics are exported",
         "haproxy_backend_active_servers{proxy=\"app\"} == 1",
         3,
@@ -155,25 +155,26 @@ fn prometheus_scrapes_metrics_and_problems() {
     client
         .apply(&health_checked_spec(&fleet, 8199), &[])
         .expect_code(0);
-    wait(
+    wait_series_count(
         "the problem is reported once",
         "hafleet_problem{id=\"backend-down\"}",
         1,
     );
-    wait(
+    wait_series_count(
         "the alert is active",
         "ALERTS{alertname=\"HafleetBackendDown\"}",
         1,
     );
     fleet.kill_agent(3);
-    wait(
+    wait_series_count(
         "the dead node is reported",
         "hafleet_problem{id=\"node-silent\"}",
         1,
     );
 }
 
-/// Returns the series in a metrics page, with sorted labels other than `fleet` and `node`. Skips NaN values.
+/// Returns the series of a metrics page as `name label,...`, with sorted labels other than `fleet` and `node`. Skips
+/// NaN values.
 fn series(page: &str) -> BTreeSet<String> {
     let lines = page.lines().filter(|line| !line.starts_with('#'));
     let lines = lines.filter_map(|line| line.rsplit_once(' '));
@@ -212,7 +213,8 @@ fn haproxy_metrics_match_the_built_in_exporter() {
     let built_in = series(&String::from_utf8_lossy(&built_in));
     assert!(built_in.len() > 200, "{built_in:?}");
     let exported = series(&fetch_page(&fleet, 1, "/metrics"));
-    // The agent omits a legacy alias, check results that did not occur, and the code of a check that has none.
+    // The agent deliberately omits three metrics here: a legacy alias, check results that did not occur, and absent
+    // check codes.
     let is_required = |name: &String| {
         !name.starts_with("haproxy_backend_agg_server_check_status ")
             && !name.starts_with("haproxy_server_check_status ")
@@ -319,9 +321,9 @@ fn shipped_alert_rules_pass_their_unit_tests() {
 #[ignore = "needs root"]
 fn statsd_counters_stay_correct_across_reloads() {
     let fleet = start_monitored_fleet();
-    let compared = statsd::count_across_reloads(&fleet, 4, 100);
-    assert_eq!(compared.reported, compared.received);
-    assert!(compared.received > 100, "{compared:?}");
+    let counts = statsd::count_across_reloads(&fleet, 4, 100);
+    assert_eq!(counts.reported, counts.received);
+    assert!(counts.received > 100, "{counts:?}");
     let receiver = Statsd::start(fleet.node(1).namespace(), fleet.scratch());
     for gauge in ["current_connections", "backend.app.active_servers"] {
         wait_for("the receiver has the gauges", FLEET_TIMEOUT, || {

@@ -1,4 +1,4 @@
-//! `hafleet node leave` in a fleet with DNS records: clients stop being sent to the node before it leaves.
+//! `hafleet node leave` in a fleet with DNS records: the node is removed from DNS before it leaves.
 
 use std::time::{Duration, Instant};
 
@@ -105,7 +105,7 @@ fn leave_with_stop_haproxy_waits_for_open_connections() {
     }
 }
 
-/// `make upgrade-test` supplies the previous version.
+/// Upgrades a node and lets it leave, then lets an old node leave. `make upgrade-test` supplies the previous version.
 #[test]
 #[ignore = "needs root"]
 fn node_leaves_a_mixed_version_fleet() {

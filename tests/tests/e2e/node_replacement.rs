@@ -1,4 +1,4 @@
-//! The seeds of a new node are the nodes that ran at its launch, and they leave one by one. No write may be rejected.
+//! Replaces all machines one by one (invariant I13). Each new node's seeds leave later, yet no write may be rejected.
 
 use hafleet_api::v1::node_status::Liveness;
 use hafleet_tests::agent::PORT;
@@ -6,7 +6,7 @@ use hafleet_tests::fleet::FLEET_TIMEOUT;
 use hafleet_tests::{Fleet, is_long_run, wait_for, wait_until};
 
 const FLEET_SIZE: usize = 3;
-/// The number of complete sets of machines, including the initial one.
+/// The number of complete sets of machines: the initial set and its replacements.
 const MACHINE_SETS: usize = 2;
 
 /// Waits until each of `members` sees exactly those nodes as live and counts them towards the quorum.
@@ -50,38 +50,38 @@ fn writes_succeed_while_all_machines_are_replaced() {
     }
     wait_settled(&fleet, &members);
     let mut writes = 0;
-    let mut write = |via: usize| {
+    let mut write_spec_via = |via: usize| {
         writes += 1;
         fleet.apply(via, &fleet.spec(&format!("write-{writes}")));
     };
-    write(1);
-    for next in FLEET_SIZE + 1..=FLEET_SIZE * MACHINE_SETS {
-        let old = members.remove(0);
-        fleet.node(next).start_agent();
-        members.push(next);
+    write_spec_via(1);
+    for new_node in FLEET_SIZE + 1..=FLEET_SIZE * MACHINE_SETS {
+        let old_node = members.remove(0);
+        fleet.node(new_node).start_agent();
+        members.push(new_node);
         wait_for("the new node knows the leader", FLEET_TIMEOUT, || {
-            let status = fleet.status_of(next)?;
+            let status = fleet.status_of(new_node)?;
             let leadership = status.leadership.as_ref();
             let has_leader = leadership.is_some_and(|leadership| !leadership.leader.is_empty());
             has_leader.then_some(()).ok_or(format!("{status:#?}"))
         });
-        write(next);
-        let id = fleet.node(old).id();
-        let left = fleet.client_for(next).run(&["node", "leave", id, "--now"]);
+        write_spec_via(new_node);
+        let id = fleet.node(old_node).id();
+        let left = fleet.client_for(new_node).run(&["node", "leave", id, "--now"]);
         left.expect_code(0);
         wait_until("the old agent exits", FLEET_TIMEOUT, || {
-            !fleet.node(old).is_agent_running()
+            !fleet.node(old_node).is_agent_running()
         });
-        write(next);
+        write_spec_via(new_node);
         // Restart all nodes in turn, as an upgrade does, so that newer nodes also become the leader.
-        if is_long_run() || next == FLEET_SIZE * MACHINE_SETS {
+        if is_long_run() || new_node == FLEET_SIZE * MACHINE_SETS {
             for number in members.clone() {
                 fleet.restart_agent(number);
                 fleet.wait_leader_among(&members);
             }
         }
         wait_settled(&fleet, &members);
-        write(members[0]);
+        write_spec_via(members[0]);
     }
     // Whichever node is down, the other two elect a leader and accept writes.
     for number in members.clone() {
@@ -92,7 +92,7 @@ fn writes_succeed_while_all_machines_are_replaced() {
             .collect();
         fleet.kill_agent(number);
         fleet.wait_leader_among(&others);
-        write(others[0]);
+        write_spec_via(others[0]);
         fleet.node(number).start_agent();
         wait_settled(&fleet, &members);
     }

@@ -1,4 +1,5 @@
-//! Overrides: they take effect on all nodes without a reload, survive restarts, and expire on time.
+//! Overrides (temporary server states, weights and node drains) apply on all nodes without a reload, survive restarts,
+//! and expire.
 
 use std::collections::BTreeSet;
 
@@ -63,8 +64,8 @@ fn list_overrides(fleet: &Fleet, number: usize) -> v1::ListOverridesResponse {
     fleet.client_for(number).run(&args).expect_code(0).json()
 }
 
-/// Asserts that only `servers` respond, and waits until each of them has. Other clients share the round robin, so a
-/// fixed number of requests might miss a server.
+/// Asserts that every node routes only to `servers`, and waits until each of these servers has responded. Other clients
+/// share the round robin, so a fixed number of requests might miss a server.
 fn assert_served_from(fleet: &Fleet, servers: &[BackendServer]) {
     let name = |server: &BackendServer| format!("s{}", server.address().port());
     let expected: BTreeSet<_> = servers.iter().map(name).collect();
@@ -92,7 +93,7 @@ fn assert_no_drift(fleet: &Fleet) {
 fn overrides_apply_without_reloads_or_failed_requests() {
     let (fleet, servers) = start_fleet();
     let follower = fleet.follower();
-    let before = haproxies(&fleet);
+    let processes_before = haproxies(&fleet);
     let load = start_load(&fleet);
     server_command(&fleet, follower, &["drain", "app/s8101"]);
     assert_served_from(&fleet, &servers[1..]);
@@ -123,7 +124,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
         );
     }
 
-    // Overrides are not differences, so a plan for the current spec is empty.
+    // `plan` does not count overrides as changes, so the plan for the current spec is empty.
     let file = fleet.scratch().file("same.yaml", &spec("first", &servers));
     let file = file.to_str().expect("a UTF-8 path");
     let plan = fleet.client().run(&["plan", file, "--output", "json"]);
@@ -139,7 +140,7 @@ fn overrides_apply_without_reloads_or_failed_requests() {
     server_command(&fleet, follower, &["weight", "app/s8103"]);
     assert_served_from(&fleet, &servers);
     load.stop_expecting_no_errors();
-    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
+    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
     assert!(list_overrides(&fleet, follower).servers.is_empty());
     assert_no_drift(&fleet);
     let repeated = fleet.client().run(&["server", "ready", "app/s8101"]);
@@ -158,12 +159,12 @@ fn overrides_survive_reloads_and_restarts() {
     server_command(&fleet, 1, &["maint", "app/s8102"]);
     server_command(&fleet, 1, &["weight", "app/s8103", "0"]);
     let load = start_load(&fleet);
-    let before = haproxies(&fleet);
+    let processes_before = haproxies(&fleet);
     fleet.apply_and_wait(1, &spec("second", &servers));
     fleet.wait_served("second");
     wait_for("the old processes have exited", FLEET_TIMEOUT, || {
         let current = haproxies(&fleet);
-        let is_new = current.iter().all(|process| !before.contains(process));
+        let is_new = current.iter().all(|process| !processes_before.contains(process));
         is_new.then_some(()).ok_or_else(|| format!("{current:?}"))
     });
     assert_served_from(&fleet, &servers[3..]);
@@ -224,12 +225,12 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
     fleet.apply_and_wait(1, &raw_spec("first", &servers));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     let follower = fleet.follower();
-    let before = haproxies(&fleet);
+    let processes_before = haproxies(&fleet);
     let load = start_load(&fleet);
     server_command(&fleet, follower, &["drain", "app/s8101"]);
     server_command(&fleet, follower, &["maint", "app/s8102", "-m", "disks"]);
     assert_served_from(&fleet, &servers[2..]);
-    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
+    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
     assert_no_drift(&fleet);
 
     let weight = fleet.client().run(&["server", "weight", "app/s8103", "5"]);
@@ -259,14 +260,13 @@ fn overrides_apply_to_servers_in_haproxy_cfg() {
 #[ignore = "needs root"]
 fn timed_override_expires_even_without_a_quorum() {
     let (fleet, servers) = start_fleet();
-    let before = haproxies(&fleet);
+    let processes_before = haproxies(&fleet);
     server_command(&fleet, 1, &["maint", "app/s8101", "--for", "12s"]);
     let initial_revision = list_overrides(&fleet, 1)
         .revision
         .unwrap_or_default()
         .revision;
     assert_served_from(&fleet, &servers[1..]);
-    // All servers receive traffic again once the override has expired.
     fleet.wait_routes_to(&fleet.node_numbers(), &servers);
     assert!(list_overrides(&fleet, 1).servers.is_empty());
     wait_for(
@@ -291,10 +291,10 @@ fn timed_override_expires_even_without_a_quorum() {
         }
     }
     fleet.wait_routes_to(&[survivor], &servers);
-    assert_eq!(haproxies(&fleet), before, "no HAProxy was reloaded");
+    assert_eq!(haproxies(&fleet), processes_before, "no HAProxy was reloaded");
 }
 
-/// Returns the nodes with clock skew and their offsets in seconds, as reported by node `number`.
+/// Returns the ID of each node with clock skew and how many seconds its clock is ahead, as reported by node `number`.
 fn clock_offsets(fleet: &Fleet, number: usize) -> Result<Vec<(String, i64)>, String> {
     let nodes = fleet.status_of(number)?.nodes.into_iter();
     let ahead = nodes.filter_map(|node| Some((node.id, node.clock_ahead?.seconds)));
@@ -413,8 +413,9 @@ fn unknown_targets_are_rejected_and_orphaned_overrides_are_kept() {
     assert!(list_overrides(&fleet, 1).servers.is_empty());
 
     server_command(&fleet, 1, &["maint", "app/s8101"]);
-    let other_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
-    run(&other_expiry).expect_failure(2, &["share one expiry time"]);
+    let conflicting_expiry = ["server", "weight", "app/s8101", "5", "--for", "1m"];
+    run(&conflicting_expiry).expect_failure(2, &["share one expiry time"]);
+    // An override outlives the removal of its server, and is listed as having no effect.
     fleet.apply_and_wait(1, &spec("second", &servers[1..]));
     fleet.wait_routes_to(&fleet.node_numbers(), &servers[1..]);
     let ineffective: BTreeSet<_> = list_overrides(&fleet, 2)
@@ -498,7 +499,7 @@ fn viewers_read_overrides_and_operators_write_them() {
     let follower = fleet.follower();
     fleet.ca().issue_user("vera", "viewer");
     fleet.ca().issue_user("olaf", "operator");
-    let (vera, olaf) = (
+    let (viewer, operator) = (
         fleet.client_as("vera", &[follower]),
         fleet.client_as("olaf", &[follower]),
     );
@@ -509,11 +510,11 @@ fn viewers_read_overrides_and_operators_write_them() {
         &["node", "drain", "n1"],
         &["node", "undrain", "n1"],
     ] {
-        let denied = vera.run(args).expect_code(3);
+        let denied = viewer.run(args).expect_code(3);
         denied.expect_stderr(&["operator"]);
-        olaf.run(args).expect_code(0);
+        operator.run(args).expect_code(0);
     }
-    vera.run(&["overrides"]).expect_code(0);
+    viewer.run(&["overrides"]).expect_code(0);
     let list = list_overrides(&fleet, follower);
     let provenance = list.servers[0].provenance.clone().unwrap_or_default();
     assert_eq!(provenance.author, "olaf (operator)", "{list:#?}");

@@ -1,5 +1,5 @@
-//! A partitioned leader that still reaches AWS does not undo its successor's changes (invariant I21), and a minority
-//! gains no quorum.
+//! A partitioned leader that can still reach AWS must not undo the DNS and Elastic IP changes of its successor
+//! (invariant I21), and a minority must not gain a quorum. A *batch* is one Route53 change request.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -9,8 +9,8 @@ use hafleet_tests::dns_fleet::{DNS_NAME, DNS_TIMEOUT, LEASE_TTL, ZONE};
 use hafleet_tests::elastic_ip::ElasticIpFleet;
 use hafleet_tests::{Fleet, is_long_run, repeat_for, wait_for, wait_until};
 
-/// How long a short partition is observed after the successor's first write. The isolated leader counts its peers as live, and
-/// rereads the zone, within this time.
+/// How long a short partition lasts after the successor's first write. During this time, the isolated leader still
+/// counts its peers as live and rereads the DNS zone.
 const SHORT_PARTITION: Duration = Duration::from_secs(8);
 
 const EC2_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +27,7 @@ enum Partition {
     BeforeRenewal,
 }
 
-/// Returns the addresses that the last applied batch published.
+/// Returns the addresses in the most recent applied batch that changed [`DNS_NAME`].
 fn published_addresses(route53: &Route53Recorder) -> Vec<IpAddr> {
     let batches = route53.batches().into_iter().rev();
     let mut applied = batches.filter(|batch| batch.is_applied);
@@ -61,7 +61,8 @@ fn isolate_leader(fleet: &Fleet, route53: &Route53Recorder, partition: Partition
         leader = wait_for_publishing_leader(fleet, route53);
     }
     if partition == Partition::BeforeRenewal {
-        // Wait until 4 s before the renewal, so that it falls between the successor's election and failure detection.
+        // The lease is renewed at 2/3 of its TTL. Start 4 s earlier, so that renewal falls between the election and
+        // failure detection.
         let written = route53.last_applied().unwrap().responded_at;
         repeat_for(
             written,
@@ -107,11 +108,11 @@ fn partition_repeatedly(partition: Partition) {
 
     for round in 1..=if is_long_run() { 10 } else { 1 } {
         let leader = isolate_leader(fleet, &route53, partition);
-        let isolated = address(fleet, leader);
-        let first_write = wait_for("the successor writes", DNS_TIMEOUT, || {
+        let isolated_address = address(fleet, leader);
+        let first_write_at = wait_for("the successor writes", DNS_TIMEOUT, || {
             let last = route53
                 .last_applied()
-                .filter(|batch| batch.sender != isolated);
+                .filter(|batch| batch.sender != isolated_address);
             last.map(|batch| batch.responded_at).ok_or("no write yet")
         });
 
@@ -122,19 +123,19 @@ fn partition_repeatedly(partition: Partition) {
         };
         // Once the Elastic IP has left the isolated leader, it must never return there.
         let mut holders = Vec::new();
-        repeat_for(first_write, duration, || {
+        repeat_for(first_write_at, duration, || {
             holders.extend(elastic.holder(elastic_ip));
             repeat_for(Instant::now(), EC2_POLL_INTERVAL, || {});
         });
-        let mut later = holders.iter().skip_while(|holder| **holder == leader);
+        let mut holders_after_move = holders.iter().skip_while(|holder| **holder == leader);
         assert!(
-            later.all(|holder| *holder != leader),
+            holders_after_move.all(|holder| *holder != leader),
             "round {round}: n{leader} in {holders:?}"
         );
         // After the successor's first write, the old leader writes nothing and the majority stays published.
         let batches = route53.batches().into_iter();
-        for batch in batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write) {
-            assert_ne!(batch.sender, isolated, "round {round}: {batch:#?}");
+        for batch in batches.filter(|batch| batch.is_applied && batch.responded_at >= first_write_at) {
+            assert_ne!(batch.sender, isolated_address, "round {round}: {batch:#?}");
             for other in fleet.all_except(&[leader]) {
                 let is_kept = |published: Vec<IpAddr>| published.contains(&address(fleet, other));
                 assert!(
@@ -194,35 +195,36 @@ fn isolated_leader_keeps_the_peer_whose_connection_breaks_first() {
     let dns = format!("dns: {{records: [{{zone: {ZONE}, name: {DNS_NAME}}}]}}\n");
     fleet.apply_and_wait(1, &(elastic.spec() + &dns));
     let leader = wait_for_publishing_leader(fleet, &route53);
-    let [first, second] = fleet.all_except(&[leader])[..] else {
+    let [disconnected_peer, silent_peer] = fleet.all_except(&[leader])[..] else {
         panic!("the fleet has three nodes");
     };
 
     // The leader detects a closed connection immediately, but dropped packets only after a timeout.
     fleet
         .network()
-        .partition(fleet.node(leader).address(), fleet.node(second).address());
+        .partition(fleet.node(leader).address(), fleet.node(silent_peer).address());
     let partitioned_at = Instant::now();
-    fleet.kill_agent(first);
+    fleet.kill_agent(disconnected_peer);
     fleet
         .network()
-        .partition(fleet.node(leader).address(), fleet.node(first).address());
-    fleet.node(first).start_agent();
+        .partition(fleet.node(leader).address(), fleet.node(disconnected_peer).address());
+    fleet.node(disconnected_peer).start_agent();
 
-    let isolated = address(fleet, leader);
+    let isolated_address = address(fleet, leader);
     wait_until("the successor writes", DNS_TIMEOUT, || {
         route53
             .last_applied()
-            .is_some_and(|batch| batch.sender != isolated)
+            .is_some_and(|batch| batch.sender != isolated_address)
     });
     let batches = route53.batches().into_iter();
     for batch in
-        batches.filter(|batch| batch.sender == isolated && batch.responded_at >= partitioned_at)
+        batches.filter(|batch| batch.sender == isolated_address && batch.responded_at >= partitioned_at)
     {
-        // Once the failure detector reports both peers, the leader cannot distinguish a partition from their failure.
+        // Once both peers are reported dead, the leader may remove both. It must never remove only the one that it
+        // detected first.
         let published = batch.addresses(DNS_NAME).unwrap_or_default();
         let is_kept = |number| published.contains(&address(fleet, number));
-        assert!(is_kept(first) || !is_kept(second), "{batch:#?}");
+        assert!(is_kept(disconnected_peer) || !is_kept(silent_peer), "{batch:#?}");
     }
 }
 
@@ -239,7 +241,7 @@ fn new_nodes_give_a_minority_a_quorum_only_after_the_majority_is_terminated() {
     });
     for (number, instance) in fleet.node_numbers().into_iter().zip(&instances) {
         let settings = fleet.node_mut(number).settings_mut();
-        // `hafleet init --join` writes a single seed.
+        // The new nodes 4 and 5 get a single seed, as `hafleet init --join` writes.
         settings.seeds.truncate(if number > 3 { 1 } else { 3 });
         settings.environment.extend(cloud.environment());
         settings.environment.insert(

@@ -57,24 +57,24 @@ fn certificates_are_renewed_without_a_restart() {
         let numbers = fleet.node_numbers().into_iter();
         numbers.map(|number| fleet.node(number).agent_process())
     };
-    let before: Vec<_> = agents().collect();
-    let serials = fleet.node_numbers().into_iter();
-    let old: Vec<_> = serials
+    let agents_before: Vec<_> = agents().collect();
+    let numbers = fleet.node_numbers().into_iter();
+    let old_serials: Vec<_> = numbers
         .map(|number| certificate_of(&fleet, number).serial)
         .collect();
     for number in fleet.node_numbers() {
         let identity = fleet.node(number).settings().identity_dir.clone();
         pki(&fleet, &["renew", path_str(&identity)]).expect_code(0);
     }
-    for (number, old) in fleet.node_numbers().into_iter().zip(&old) {
+    for (number, old_serial) in fleet.node_numbers().into_iter().zip(&old_serials) {
         wait_until("a renewed certificate is in use", FLEET_TIMEOUT, || {
-            certificate_of(&fleet, number).serial != *old
+            certificate_of(&fleet, number).serial != *old_serial
         });
         assert!(!certificate_of(&fleet, number).ending);
     }
-    // Revoking the old serials locks out any node that still uses one, even on an open connection.
-    let serials: Vec<_> = old.iter().flat_map(|old| ["--serial", old]).collect();
-    pki(&fleet, &[&["revoke", "--publish"], &serials[..]].concat()).expect_code(0);
+    // Revoke the old serials. This would lock out any node that still used one, even on an open connection.
+    let serial_args: Vec<_> = old_serials.iter().flat_map(|serial| ["--serial", serial]).collect();
+    pki(&fleet, &[&["revoke", "--publish"], &serial_args[..]].concat()).expect_code(0);
     wait_until("all nodes have the revocation list", FLEET_TIMEOUT, || {
         let status = fleet.client().status();
         status.is_ok_and(|status| {
@@ -84,9 +84,10 @@ fn certificates_are_renewed_without_a_restart() {
     });
     fleet.wait_formed();
     fleet.apply_and_wait(2, &fleet.spec("second"));
-    assert!(agents().eq(before), "no agent was restarted");
+    assert!(agents().eq(agents_before), "no agent was restarted");
 
-    // The agent rejects another node's certificate, and reports the error.
+    // If its certificate file is replaced by another node's, the agent keeps the valid certificate and reports the
+    // error.
     let identity = fleet.node(1).settings().identity_dir.clone();
     let valid_serial = certificate_of(&fleet, 1).serial;
     let own_certificate = fs::read(identity.join("cert.pem")).expect("a certificate");
@@ -189,8 +190,8 @@ fn revoked_nodes_and_users_stay_locked_out() {
     };
     wait_rejected(1);
     wait_rejected(2);
-    let second = fleet.apply(1, &fleet.spec("second"));
-    fleet.wait_applied(&[1, 2], &second);
+    let revision = fleet.apply(1, &fleet.spec("second"));
+    fleet.wait_applied(&[1, 2], &revision);
 
     // The revocation survives a restart of either side.
     fleet.restart_agent(3);
@@ -247,15 +248,16 @@ fn roles_are_enforced_and_denials_are_audited() {
                 .push(format!("[audit]\nfile = {file:?}\n"));
         })
         .start();
-    let paths = || {
+    let rpc_paths_and_rules = || {
         SERVICES.iter().flat_map(|(service, methods)| {
             let methods = methods.iter();
             methods.map(move |(method, required, _)| (format!("/{service}/{method}"), *required))
         })
     };
-    let node = fleet.node(1).settings().identity_dir.clone();
+    let node_identity = fleet.node(1).settings().identity_dir.clone();
+    // Each caller is a role and an identity directory. The role `None` stands for a node.
     let callers = [
-        (None, node),
+        (None, node_identity),
         (Some(Role::Viewer), fleet.ca().issue_user("vic", "viewer")),
         (
             Some(Role::Operator),
@@ -263,10 +265,10 @@ fn roles_are_enforced_and_denials_are_audited() {
         ),
         (Some(Role::Admin), fleet.ca().issue_user("bob", "admin")),
     ];
-    let mut denied = 0;
+    let mut denied_count = 0;
     for (role, identity) in callers {
         let raw_client = RawPeer::new(fleet.node(1), &identity);
-        for (path, required) in paths() {
+        for (path, required) in rpc_paths_and_rules() {
             let is_allowed = match (required, role) {
                 (AccessRule::Anyone, _) | (AccessRule::Node | AccessRule::NodeOrRole(_), None) => {
                     true
@@ -287,12 +289,13 @@ fn roles_are_enforced_and_denials_are_audited() {
                     Err(Code::PermissionDenied),
                     "{role:?} {path}: {response:?}"
                 );
-                denied += 1;
+                denied_count += 1;
             }
         }
     }
-    assert!(denied > 40, "{denied}");
+    assert!(denied_count > 40, "{denied_count}");
 
+    // The audit log has every denial, and records a forwarded apply on both nodes.
     let leader = fleet
         .client()
         .status()
@@ -308,7 +311,7 @@ fn roles_are_enforced_and_denials_are_audited() {
         .expect_code(0)
         .json();
     let is_denied = |record: &&v1::AuditRecord| record.outcome() == audit_record::Outcome::Denied;
-    assert_eq!(audit.records.iter().filter(is_denied).count(), denied);
+    assert_eq!(audit.records.iter().filter(is_denied).count(), denied_count);
     let applied: Vec<_> = audit
         .records
         .iter()
@@ -330,7 +333,7 @@ fn roles_are_enforced_and_denials_are_audited() {
     rejected.expect_failure(3, &["operator"]);
     let file = fleet.node(2).settings().home.join("audit.jsonl");
     let lines = fs::read_to_string(file).expect("an audit log");
-    assert!(lines.lines().count() >= denied, "{lines}");
+    assert!(lines.lines().count() >= denied_count, "{lines}");
     let parse = |line| serde_json::from_str::<v1::AuditRecord>(line).expect("a record");
     assert!(
         lines
