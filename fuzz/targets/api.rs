@@ -42,7 +42,7 @@ use tower::{Layer as _, Service as _};
 mod stub_agent;
 
 /// The header that carries the user's certificate in a forwarded call.
-const ON_BEHALF: &str = hafleet_api::vouching::ON_BEHALF_OF_BIN;
+const ON_BEHALF: &str = hafleet_api::delegation::ON_BEHALF_OF_BIN;
 
 /// The state that is reused across inputs.
 struct Harness {

@@ -27,10 +27,10 @@ fuzz_target!(|bytes: &[u8]| {
     }
     if let Ok(request) = proto::FetchDocumentRequest::decode(bytes) {
         let _ = wire::kind(&request.kind);
-        let _ = request.stamp.as_ref().map(wire::stamp);
+        let _ = request.stamp.as_ref().map(wire::revision_id);
     }
     if let Ok(request) = proto::StoreDocumentRequest::decode(bytes) {
-        let _ = wire::ancestry(&request.ancestry);
+        let _ = wire::revision_ids(&request.ancestry);
         if let Ok(document) = wire::document(request.document) {
             let decoded = wire::document(Some(wire::document_message(&document)));
             assert_eq!(
@@ -41,6 +41,6 @@ fuzz_target!(|bytes: &[u8]| {
         }
     }
     if let Ok(reply) = proto::ConflictsReply::decode(bytes) {
-        let _ = wire::ancestry(&reply.stamps);
+        let _ = wire::revision_ids(&reply.stamps);
     }
 });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hafleet_cluster::machines::repair::{RepairAction, RepairState, adopt_fetched};
-use hafleet_cluster::machines::{Clock, Documents, Storage, answer, blank_report};
+use hafleet_cluster::machines::{Clock, Documents, Storage, blank_report, handlers};
 use hafleet_cluster::{LeadershipStatus, LinkState, Liveness, Member, Role, View};
 use hafleet_model::{DocumentKind, NodeId, RevisionId, Term};
 use hafleet_simulation::disk::MemoryStorage;
@@ -107,7 +107,9 @@ impl Node {
         let stored = self.inspect(|documents| {
             let history = documents.history(KIND).unwrap_or_default();
             let history = history.into_iter().map(|header| header.stamp);
-            history.chain(answer::conflicts(documents, KIND)).collect()
+            history
+                .chain(handlers::conflicts(documents, KIND))
+                .collect()
         });
         stored.unwrap_or_default()
     }
@@ -137,7 +139,7 @@ impl Node {
         fetch.next_holder(index_of)?;
         let revision_id = fetch.revision_id();
         let fetched =
-            other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+            other.inspect(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
         let (document, ancestry) = fetched.ok()?;
         self.update(|documents| adopt_fetched(documents, document, &ancestry))?
             .ok()
@@ -145,12 +147,12 @@ impl Node {
 
     /// Copies the conflicts of `other` and returns whether any were new.
     pub(crate) fn gather(&mut self, other: &Self) -> Option<bool> {
-        let revision_ids = other.inspect(|documents| answer::conflicts(documents, KIND))?;
+        let revision_ids = other.inspect(|documents| handlers::conflicts(documents, KIND))?;
         let mut has_changed = false;
         for revision_id in revision_ids {
             let is_known = self.inspect(|documents| documents.is_known(KIND, revision_id))?;
             let fetched =
-                other.inspect(|documents| answer::fetch(documents, KIND, Some(revision_id)))?;
+                other.inspect(|documents| handlers::fetch(documents, KIND, Some(revision_id)))?;
             if let (false, Ok((document, _))) = (is_known, fetched) {
                 self.update(|documents| documents.adopt_conflict(document))?
                     .ok()?;

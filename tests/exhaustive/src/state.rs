@@ -112,7 +112,7 @@ impl WriteState {
             author: "a client".to_owned(),
             comment: String::new(),
             force: false,
-            texts: Attachments::default(),
+            attachments: Attachments::default(),
         };
         let view = self.view(nodes)?;
         PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, 0).ok()

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hafleet_cluster::machines::repair::adopt_fetched;
 use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
 use hafleet_cluster::machines::write::{self, Push, PushStatus};
-use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, answer};
+use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, handlers};
 use hafleet_model::{RevisionId, Term};
 
 use crate::model::{FleetModel, Step};
@@ -94,7 +94,7 @@ impl FleetModel {
         let (leader, term) = (id(election.candidate)?, election.term);
         let voter = state.nodes.get_mut(election.peer)?;
         let has_promised = voter.update(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term).is_ok(),
+            true => handlers::heads(documents, &leader, term).is_ok(),
             false => true,
         })?;
         let action = election
@@ -149,7 +149,7 @@ impl FleetModel {
         let (leader, term) = (id(write_state.leader)?, write_state.term);
         let peer_node = state.nodes.get_mut(peer)?;
         let heads = peer_node.update(|documents| match self.keeps_promises {
-            true => answer::heads(documents, &leader, term),
+            true => handlers::heads(documents, &leader, term),
             false => Ok(documents.heads()),
         })?;
         let heads = match heads {
@@ -183,7 +183,7 @@ impl FleetModel {
             write::WriteStep::RequestHeads { .. } => Some(()),
             write::WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
-                let fetched = holder.inspect(|documents| answer::fetch(documents, KIND, None))?;
+                let fetched = holder.inspect(|documents| handlers::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
                 let leader = state.nodes.get_mut(leader_index)?;
                 let adopted =
@@ -249,7 +249,10 @@ impl FleetModel {
             .get(leader_index)?
             .inspect(|documents| documents.revision_by_id(KIND, revision_id))?;
         let document = revision.ok()??;
-        let origin = state.nodes.get(leader_index)?.inspect(Documents::origin)?;
+        let fleet_id = state
+            .nodes
+            .get(leader_index)?
+            .inspect(Documents::fleet_id)?;
         let mut push = Push::new(write_state.ancestry.clone().into());
         let peer_node = state.nodes.get_mut(peer)?;
         // To model a broken promise, raise the push's term so that the peer cannot reject it as outdated.
@@ -259,12 +262,12 @@ impl FleetModel {
         };
         let leader = id(leader_index)?;
         let stored = peer_node.update(|documents| {
-            let leader = answer::Leader {
+            let leader = handlers::Leader {
                 id: &leader,
                 term,
-                origin,
+                fleet_id,
             };
-            answer::store(documents, leader, document, push.ancestry())
+            handlers::store(documents, leader, document, push.ancestry())
         })?;
         write_state.pushed_to.insert(peer);
         let response = match stored {
@@ -304,7 +307,7 @@ impl FleetModel {
         );
         let leader = state.nodes.get_mut(write_state.leader)?;
         leader
-            .update(|documents| machine.commit_origin(documents, &receipt))?
+            .update(|documents| machine.commit_fleet_id(documents, &receipt))?
             .ok()?;
         write_state.phase = Phase::Finished(Some(revision_id));
         let committed_before: Vec<RevisionId> = state
