@@ -59,18 +59,18 @@ fuzz_target!(|input: &[u8]| -> Corpus {
     HARNESS.with(|harness| {
         let harness = harness.get_or_init(Harness::new);
         let end = input.iter().position(|byte| *byte == b'\n');
-        let (first, rest) = input.split_at(end.unwrap_or(0));
-        let rest = rest.get(1..).unwrap_or_default();
-        let Ok(first) = std::str::from_utf8(first) else {
+        let (selector, payload) = input.split_at(end.unwrap_or(0));
+        let payload = payload.get(1..).unwrap_or_default();
+        let Ok(selector) = std::str::from_utf8(selector) else {
             return Corpus::Reject;
         };
-        if first == "vouched" {
-            harness.runtime.block_on(harness.forward_call(rest));
+        if selector == "vouched" {
+            harness.runtime.block_on(harness.forward_call(payload));
             Corpus::Keep
-        } else if access::method(first).is_some() {
-            harness.runtime.block_on(harness.call(first, rest));
+        } else if access::method(selector).is_some() {
+            harness.runtime.block_on(harness.call(selector, payload));
             Corpus::Keep
-        } else if check_response(first, rest) {
+        } else if check_response(selector, payload) {
             Corpus::Keep
         } else {
             harness.runtime.block_on(harness.call_lb_agent(input))
@@ -234,7 +234,13 @@ fn caller(principal: Principal) -> Caller {
 
 fn request(path: &str, message: &[u8], caller: Caller) -> http::Request<Body> {
     let length = u32::try_from(message.len()).expect("input is too long");
-    let framed = [&[0], length.to_be_bytes().as_slice(), message].concat();
+    let compression_flag = 0;
+    let framed = [
+        &[compression_flag],
+        length.to_be_bytes().as_slice(),
+        message,
+    ]
+    .concat();
     http::Request::post(path)
         .header("content-type", "application/grpc")
         .extension(caller)

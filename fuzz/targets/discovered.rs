@@ -86,7 +86,8 @@ fuzz_target!(|bytes: &[u8]| {
     });
     let pairs: BTreeMap<_, _> = pairs.collect();
     let count = pairs.len();
-    let keys = keys::Keys::new(pairs, 1);
+    let etcd_revision = 1;
+    let keys = keys::Keys::new(pairs, etcd_revision);
     let result = servers::parse_keys(PREFIX, &keys);
     assert_eq!(
         result.servers.len() + result.skipped.len(),

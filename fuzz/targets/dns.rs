@@ -64,7 +64,7 @@ fuzz_target!(|bytes: &[u8]| {
         let reparsed = ownership.to_string().parse::<fence::Ownership>();
         assert_eq!(reparsed.as_ref().ok(), Some(&ownership), "{text:?}");
     }
-    let normal = record::normalize_name(text);
-    assert_eq!(record::normalize_name(&normal), normal, "{text:?}");
+    let normalized = record::normalize_name(text);
+    assert_eq!(record::normalize_name(&normalized), normalized, "{text:?}");
     let _ = fence::Ownership::record_name(text);
 });

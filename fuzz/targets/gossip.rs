@@ -18,10 +18,13 @@ mod frame;
 #[allow(dead_code)]
 mod limits;
 
+const LOCAL_GENERATION: u64 = 7;
+const PEER_GENERATION: u64 = 1;
+
 fuzz_target!(|bytes: &[u8]| {
     let fleet = FleetName::new("shop").expect("invalid fleet name");
     let local_id = NodeId::new("lb1").expect("invalid node ID");
-    let rules = frame::FrameRules::new(fleet, local_id, 7);
+    let rules = frame::FrameRules::new(fleet, local_id, LOCAL_GENERATION);
     let _ = rules.check(bytes);
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
@@ -30,7 +33,7 @@ fuzz_target!(|bytes: &[u8]| {
     let id = lines.next().unwrap_or_default();
     let values = lines.filter_map(|line| line.split_once('='));
     let address = ([127, 0, 0, 1], 1).into();
-    if let Ok(parsed) = facts::from_gossip(id, 1, address, values) {
+    if let Ok(parsed) = facts::from_gossip(id, PEER_GENERATION, address, values) {
         let encoded = facts::to_gossip(&parsed);
         for (key, value) in &encoded {
             assert!(value.len() <= facts::MAX_VALUE_LEN, "{key} is too long");
@@ -38,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
         let values = encoded
             .iter()
             .map(|(key, value)| (key.as_str(), value.as_str()));
-        let reparsed = facts::from_gossip(id, 1, address, values);
+        let reparsed = facts::from_gossip(id, PEER_GENERATION, address, values);
         assert!(
             reparsed.is_ok(),
             "re-encoded facts were rejected: {reparsed:?}"

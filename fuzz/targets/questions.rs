@@ -11,6 +11,8 @@ use hafleet_query::{Check, Expression, GatheredParts, NodeReading, ProcessInfo, 
 use jiff::Timestamp;
 use libfuzzer_sys::{Corpus, fuzz_target};
 
+const MAX_MISSING_NODES: u32 = 0;
+
 fuzz_target!(|input: &str| -> Corpus {
     let Some((expression, page)) = input.split_once('\n') else {
         return Corpus::Reject;
@@ -37,17 +39,15 @@ fuzz_target!(|input: &str| -> Corpus {
         parts: vec![part],
         ..GatheredParts::default()
     };
-    let _ = expression.answer(&single_node(expression.part_request().extract(&reading)), 0);
+    let part = expression.part_request().extract(&reading);
+    let _ = expression.answer(&single_node(part), MAX_MISSING_NODES);
     let check = Check::RollingRestart(RollingRestartCheck {
         backend: "app".to_owned(),
         at_a_time: 1,
         min_up_millionths: 500_000,
     });
-    let _ = check
-        .answer(
-            &single_node(check.part_request(Timestamp::UNIX_EPOCH).extract(&reading)),
-            0,
-        )
-        .plugin_output();
+    let part = check.part_request(Timestamp::UNIX_EPOCH).extract(&reading);
+    let result = check.answer(&single_node(part), MAX_MISSING_NODES);
+    let _ = result.plugin_output();
     Corpus::Keep
 });

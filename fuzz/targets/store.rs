@@ -27,6 +27,9 @@ use redb::{Database, TableDefinition};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
+const SAMPLE_TIME_MS: i64 = 7;
+const HISTORY_LIMIT: usize = 10;
+
 /// A valid store file and the document bodies that it contains.
 struct SampleStore {
     directory: TempDir,
@@ -94,11 +97,13 @@ impl SampleStore {
             let store = Store::open(&path).expect("failed to open the store");
             let storage: &dyn Storage = &*store;
             let node = NodeId::new("lb1").expect("invalid node ID");
-            storage.begin_generation(&node, 7).expect("write failed");
+            storage
+                .begin_generation(&node, SAMPLE_TIME_MS)
+                .expect("write failed");
             storage.establish().expect("write failed");
             let member = KnownMember {
                 report: blank_report(node.clone(), 1, ([192, 0, 2, 1], 7440).into()),
-                last_seen_ms: 7,
+                last_seen_ms: SAMPLE_TIME_MS,
             };
             storage
                 .update_members(&[member], &[])
@@ -188,7 +193,7 @@ fn document(sequence: u64, body: &str) -> Document {
         parent: None,
         author: "ada (admin)".to_owned(),
         comment: "sample revision".to_owned(),
-        written_at_ms: 7,
+        written_at_ms: SAMPLE_TIME_MS,
         origin: None,
         kept: Vec::new(),
     };
@@ -197,8 +202,8 @@ fn document(sequence: u64, body: &str) -> Document {
 
 /// Inserts `record` into `table` under a key that an agent reads. Returns `None` for an unknown table.
 fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
-    // Document keys are (kind, term, sequence[, digest]), where kind 1 is the spec. "line" is the history table.
-    const LINE: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
+    // Document keys are (kind, term, sequence[, digest]), where kind 1 is the spec.
+    const HISTORY: TableDefinition<'_, (u8, u64, u64), &str> = TableDefinition::new("line");
     const CONFLICTS: TableDefinition<'_, (u8, u64, u64, &str), &str> =
         TableDefinition::new("conflicts");
     const BODIES: TableDefinition<'_, (u8, u64, u64, &str), &str> = TableDefinition::new("bodies");
@@ -213,7 +218,7 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
     let open_failed = "failed to open the table";
     match table {
         "line" => {
-            let mut table = transaction.open_table(LINE).expect(open_failed);
+            let mut table = transaction.open_table(HISTORY).expect(open_failed);
             table.insert((1, 3, 6), record).expect("insert failed");
         }
         "conflicts" => {
@@ -256,7 +261,7 @@ fn insert_record(path: &Path, table: &str, record: &str) -> Option<()> {
 fn exercise_store(store: &Arc<Store>) {
     let storage: Arc<dyn Storage> = Arc::clone(store) as _;
     let node = NodeId::new("lb1").expect("invalid node ID");
-    let generation = storage.begin_generation(&node, 8);
+    let generation = storage.begin_generation(&node, SAMPLE_TIME_MS + 1);
     if let Err(error) = &generation {
         assert_names_file(error);
     }
@@ -268,8 +273,8 @@ fn exercise_store(store: &Arc<Store>) {
             "term decreased from {before} to {after}"
         );
     }
-    let clock = Clock::new(std::time::Instant::now, || 9);
-    let documents = match Documents::load(storage, clock, 10, Arc::new(Notify::new())) {
+    let clock = Clock::new(std::time::Instant::now, || SAMPLE_TIME_MS + 2);
+    let documents = match Documents::load(storage, clock, HISTORY_LIMIT, Arc::new(Notify::new())) {
         Ok(documents) => documents,
         Err(error) => return assert_names_file(&error),
     };

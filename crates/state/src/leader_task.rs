@@ -81,9 +81,11 @@ impl<T: LeaderTask> Reconcile for LeaderLoop<T> {
         let view = Arc::clone(&self.view.borrow());
         self.term = leader_term(&view);
         self.task.observe(&view);
-        let term = self.term.ok_or("this node is not the leader");
-        let term = term.and_then(|term| self.task.step_down_reason(&view).map_or(Ok(term), Err));
-        match (term, T::CATCH_UP_DELAY) {
+        let term_or_idle_reason = match self.term {
+            Some(term) => self.task.step_down_reason(&view).map_or(Ok(term), Err),
+            None => Err("this node is not the leader"),
+        };
+        match (term_or_idle_reason, T::CATCH_UP_DELAY) {
             (Err(reason), _) => {
                 self.task.step_down();
                 Outcome::Idle(reason)

@@ -233,8 +233,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn successful_rounds_follow_the_timer() {
         let (mut rounds, _change, stop) = spawn_loop(vec![Outcome::Done, Outcome::Idle("no spec")]);
-        let start = rounds.recv().await.unwrap();
-        assert_eq!(start.0, Activation::Start);
+        let (first_activation, _) = rounds.recv().await.unwrap();
+        assert_eq!(first_activation, Activation::Start);
         for _ in 0..3 {
             assert_eq!(rounds.recv().await.unwrap().0, Activation::Timer);
         }
@@ -246,14 +246,14 @@ mod tests {
     async fn failures_back_off_exponentially_up_to_the_maximum() {
         let failed = || Outcome::Failed("injected failure".into());
         let (mut rounds, _change, _stop) = spawn_loop(vec![failed(), failed(), failed(), failed()]);
-        let mut last = rounds.recv().await.unwrap().1;
+        let (_, mut previous_start) = rounds.recv().await.unwrap();
         for delay in [5, 10, 12, 12] {
             let (activation, started_at) = rounds.recv().await.unwrap();
             assert_eq!(
-                (activation, (started_at - last).as_secs()),
+                (activation, (started_at - previous_start).as_secs()),
                 (Activation::Retry, delay)
             );
-            last = started_at;
+            previous_start = started_at;
         }
         assert_eq!(rounds.recv().await.unwrap().0, Activation::Timer);
     }
@@ -266,7 +266,7 @@ mod tests {
             reason: "too soon",
         };
         let (mut rounds, change, _stop) = spawn_loop(vec![deferred(), deferred()]);
-        let start = rounds.recv().await.unwrap().1;
+        let (_, start) = rounds.recv().await.unwrap();
         change.notify_one();
         assert_eq!(rounds.recv().await.unwrap(), (Activation::Change, start));
         assert_eq!(rounds.recv().await.unwrap(), (Activation::Retry, until));
@@ -277,10 +277,11 @@ mod tests {
     async fn change_interrupts_and_resets_the_backoff() {
         let failed = || Outcome::Failed("injected failure".into());
         let (mut rounds, change, _stop) = spawn_loop(vec![failed(), failed()]);
-        let start = rounds.recv().await.unwrap().1;
+        let (_, start) = rounds.recv().await.unwrap();
         change.notify_one();
         let (activation, started_at) = rounds.recv().await.unwrap();
         assert_eq!((activation, started_at), (Activation::Change, start));
-        assert_eq!((rounds.recv().await.unwrap().1 - started_at).as_secs(), 5);
+        let (_, retried_at) = rounds.recv().await.unwrap();
+        assert_eq!((retried_at - started_at).as_secs(), 5);
     }
 }

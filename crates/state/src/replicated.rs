@@ -27,9 +27,15 @@ pub trait Content: Clone + Default {
 #[derive(Clone)]
 pub struct Replicated<T> {
     pub(crate) cluster: Cluster,
-    /// The parsed content, and the revision from which it was last loaded.
-    cache: Arc<Mutex<(Option<RevisionId>, T)>>,
+    cache: Arc<Mutex<Cache<T>>>,
     lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+struct Cache<T> {
+    /// The newest revision that was loaded, even if it was unreadable.
+    revision_id: Option<RevisionId>,
+    /// The content of the newest readable revision.
+    content: T,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -104,7 +110,10 @@ impl<T: Content> Replicated<T> {
     pub(crate) fn new(cluster: Cluster, initial: T) -> Self {
         Self {
             cluster,
-            cache: Arc::new(Mutex::new((None, initial))),
+            cache: Arc::new(Mutex::new(Cache {
+                revision_id: None,
+                content: initial,
+            })),
             lock: Arc::default(),
         }
     }
@@ -123,14 +132,14 @@ impl<T: Content> Replicated<T> {
         let mut cache = self.cache.lock();
         let document = self.document();
         let newest = document.as_ref().map(|document| document.revision_id());
-        if std::mem::replace(&mut cache.0, newest) != newest {
+        if std::mem::replace(&mut cache.revision_id, newest) != newest {
             match document {
-                Some(document) => cache.1.load(&document, &self.cluster),
+                Some(document) => cache.content.load(&document, &self.cluster),
                 // A document disappears only when this node switches to another fleet, so discard the old content.
-                None => cache.1 = T::default(),
+                None => cache.content = T::default(),
             }
         }
-        MutexGuard::map(cache, |(_, content)| content)
+        MutexGuard::map(cache, |cache| &mut cache.content)
     }
 
     /// Serializes updates on this node. Updates are safe without the lock, but concurrent ones would exhaust each
@@ -216,11 +225,19 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let number = Replicated::new(start_cluster(directory.path()).await, Number(0));
         increment(&number, 2).await.unwrap();
-        assert_eq!(number.newest().0, 21);
+        assert_eq!(
+            number.newest().0,
+            21,
+            "two conflicting writes and one increment"
+        );
 
         let contended = increment(&number, 3).await;
         assert!(matches!(contended, Err(UpdateError::Contended(_))));
-        assert_eq!(number.newest().0, 51);
+        assert_eq!(
+            number.newest().0,
+            51,
+            "three more conflicting writes and no increment"
+        );
 
         write(&number.cluster, Number::KIND, "unreadable").await;
         assert_eq!(number.newest().0, 51);

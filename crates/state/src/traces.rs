@@ -17,6 +17,8 @@ use tokio::sync::mpsc;
 const MAX_RECORDS: usize = 100;
 /// The capacity of the export queue. Further records are dropped.
 const EXPORT_QUEUE_CAPACITY: usize = 1_000;
+const TRACE_ID_DIGITS: usize = 32;
+const SPAN_ID_DIGITS: usize = 16;
 
 /// This agent's recent trace records. Clones share the records.
 #[derive(Clone)]
@@ -50,14 +52,15 @@ impl TraceId {
     /// Returns the ID of the leader's span, which is the root of the trace. It comes from the 16 hexadecimal digits of
     /// the digest that follow the trace ID's 32 digits.
     pub fn root_span_id(self) -> [u8; 8] {
-        self.hex_slice(32, 16).to_be_bytes()[8..]
+        self.hex_slice(TRACE_ID_DIGITS, SPAN_ID_DIGITS)
+            .to_be_bytes()[8..]
             .try_into()
             .unwrap_or_default()
     }
 
     /// Returns the ID as OpenTelemetry encodes it.
     pub fn to_bytes(self) -> [u8; 16] {
-        self.hex_slice(0, 32).to_be_bytes()
+        self.hex_slice(0, TRACE_ID_DIGITS).to_be_bytes()
     }
 
     /// Parses `digits` hexadecimal digits of the digest, starting at `offset`.
@@ -70,7 +73,7 @@ impl TraceId {
 
 impl std::fmt::Display for TraceId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:032x}", self.hex_slice(0, 32))
+        write!(f, "{:032x}", self.hex_slice(0, TRACE_ID_DIGITS))
     }
 }
 

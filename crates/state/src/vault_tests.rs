@@ -175,17 +175,19 @@ fn joining_node_gets_the_key_from_a_peer() {
     let (document, key) = (document(&sealed.text), sealed.key.unwrap());
     let error = joining.read(Some(&document)).unwrap_err();
     assert!(error.is_missing_key(), "{error}");
+    let unknown_key = "0000000000000000";
     assert_eq!(
-        existing.share("0000000000000000", &joining.recipient().to_string()),
+        existing.share(unknown_key, &joining.recipient().to_string()),
         None
     );
-    assert_eq!(existing.share(&key.to_string(), "?"), None);
+    let invalid_recipient = "?";
+    assert_eq!(existing.share(&key.to_string(), invalid_recipient), None);
 
     // In production, the sealing loop has already read the document, which adds its key to the keyring.
     existing.read(Some(&document)).unwrap();
     let share = existing.share(&key.to_string(), &joining.recipient().to_string());
     let keys = joining.watch_keys();
-    assert!(!joining.import_key(&key, "x y"));
+    assert!(!joining.import_key(&key, "malformed key"));
     assert!(joining.import_key(&key, &share.unwrap()));
     assert!(keys.has_changed().unwrap());
     assert_eq!(joining.read(Some(&document)).unwrap(), secrets());
@@ -193,7 +195,7 @@ fn joining_node_gets_the_key_from_a_peer() {
 
 #[test]
 fn removed_node_cannot_decrypt_after_key_rotation() {
-    let fixture = Fixture::new(&["n1", "gone"]);
+    let fixture = Fixture::new(&["n1", "removed"]);
     let vault = fixture.vault("n1");
     let mut view = fixture.view(&[]);
     let sealed = vault
@@ -208,7 +210,7 @@ fn removed_node_cannot_decrypt_after_key_rotation() {
     assert_eq!(vault.read(Some(&document)).unwrap(), secrets());
     assert!(
         fixture
-            .vault("gone")
+            .vault("removed")
             .read(Some(&document))
             .unwrap_err()
             .is_missing_key()

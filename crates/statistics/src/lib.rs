@@ -156,12 +156,14 @@ impl<'a> Row<'a> {
 
     /// Returns the name of the frontend or backend (`pxname`).
     pub fn proxy(self) -> &'a str {
-        self.field_at(self.page.key_indexes[0]).unwrap_or_default()
+        let [proxy_index, _, _] = self.page.key_indexes;
+        self.field_at(proxy_index).unwrap_or_default()
     }
 
     /// Returns the name of the server or listener, or `FRONTEND` or `BACKEND` (`svname`).
     pub fn service(self) -> &'a str {
-        self.field_at(self.page.key_indexes[1]).unwrap_or_default()
+        let [_, service_index, _] = self.page.key_indexes;
+        self.field_at(service_index).unwrap_or_default()
     }
 
     /// Returns the value in the column `name`, or `None` if it is empty or the column does not exist.
@@ -231,6 +233,7 @@ impl Statistics {
             find_column(KEY_COLUMNS[1])?,
             find_column(KEY_COLUMNS[2])?,
         ];
+        let [_, _, type_index] = key_indexes;
         let (mut kinds, mut cells) = (Vec::new(), Cells::default());
         let mut record = StringRecord::new();
         while reader.read_record(&mut record).map_err(invalid_csv)? {
@@ -244,7 +247,7 @@ impl Statistics {
             }
             // Ignore values beyond the last column of the header.
             record.truncate(header.len());
-            let row_type = record.get(key_indexes[2]).unwrap_or_default();
+            let row_type = record.get(type_index).unwrap_or_default();
             let kind = RowKind::parse(row_type).ok_or_else(|| StatisticsError::UnknownKind {
                 row,
                 found: row_type.chars().take(40).collect(),

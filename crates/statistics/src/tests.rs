@@ -122,8 +122,8 @@ proptest! {
         let text = String::from_utf8(writer.into_inner().unwrap()).unwrap();
         let page = Statistics::parse(&text).unwrap();
         let reparsed = Statistics::parse(&page.to_csv()).unwrap();
-        let read: Vec<_> = reparsed.rows().map(Row::service).collect();
-        prop_assert_eq!(read, names);
+        let reparsed_names: Vec<_> = reparsed.rows().map(Row::service).collect();
+        prop_assert_eq!(reparsed_names, names);
     }
 }
 

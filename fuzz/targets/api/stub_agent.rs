@@ -21,6 +21,8 @@ use hafleet_query::{
 };
 use tonic::{Request, Response, Status};
 
+const MAX_MISSING_NODES: u32 = 0;
+
 pub(crate) struct StubAgent;
 
 impl Recorder for StubAgent {
@@ -86,7 +88,7 @@ impl LbAgent for StubAgent {
 #[async_trait]
 impl QueryHandler for StubAgent {
     async fn check(&self, check: Check, _: QueryOptions, _: &Caller) -> Answer {
-        check.answer(&GatheredParts::default(), 0)
+        check.answer(&GatheredParts::default(), MAX_MISSING_NODES)
     }
 
     async fn evaluate(
@@ -95,7 +97,7 @@ impl QueryHandler for StubAgent {
         _: QueryOptions,
         _: &Identity,
     ) -> Result<Evaluation, Failure> {
-        Ok(expression.answer(&GatheredParts::default(), 0))
+        Ok(expression.answer(&GatheredParts::default(), MAX_MISSING_NODES))
     }
 
     async fn part(&self, query: PartRequest) -> Result<Part, Failure> {

@@ -78,8 +78,8 @@ pub enum Step {
     },
     /// The leader of a write stops waiting for pushes and replies to its client.
     Acknowledge(usize),
-    /// The first node fetches a revision from the second.
-    Repair(usize, usize),
+    /// `node` fetches a revision from `peer`.
+    Repair { node: usize, peer: usize },
     /// A leader restarts and keeps only what is on its disk.
     Crash(usize),
 }
@@ -124,7 +124,7 @@ impl Model for FleetModel {
                 steps.push(Step::Crash(index));
             }
             for peer in (0..self.bounds.nodes).filter(|peer| *peer != index) {
-                steps.push(Step::Repair(index, peer));
+                steps.push(Step::Repair { node: index, peer });
             }
         }
         for (election, _) in state

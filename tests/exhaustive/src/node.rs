@@ -128,7 +128,8 @@ impl Node {
     /// fetched.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let view = view_of(index, None, [(peer, other.head())])?;
-        let mut repair_state = RepairState::new(KIND, Duration::ZERO, Duration::from_secs(1));
+        let (push_grace_period, poll_interval) = (Duration::ZERO, Duration::from_secs(1));
+        let mut repair_state = RepairState::new(KIND, push_grace_period, poll_interval);
         let mut fetch =
             self.inspect(
                 |documents| match repair_state.next(&view, documents, Instant::now()) {

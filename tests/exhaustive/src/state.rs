@@ -115,7 +115,8 @@ impl WriteState {
             attachments: Attachments::default(),
         };
         let view = self.view(nodes)?;
-        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, 0).ok()
+        let now_ms = 0;
+        PendingWrite::begin(&id(self.leader)?, request, &view, prepared_term, now_ms).ok()
     }
 
     /// Returns the leader's view, in which all nodes are live.

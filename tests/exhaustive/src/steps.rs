@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hafleet_cluster::machines::repair::adopt_fetched;
 use hafleet_cluster::machines::succession::{Succession, SuccessionAction, SuccessionOutcome};
-use hafleet_cluster::machines::write::{self, Push, PushStatus};
+use hafleet_cluster::machines::write::{Push, PushStatus, WriteStep};
 use hafleet_cluster::machines::{Documents, HandlerError, PeerCallError, PushOutcome, handlers};
 use hafleet_model::{RevisionId, Term};
 
@@ -35,7 +35,7 @@ impl FleetModel {
                 is_reply_delivered,
             } => self.deliver_push(state, write, peer, is_reply_delivered),
             Step::Acknowledge(write) => self.acknowledge(state, write),
-            Step::Repair(node, peer) => {
+            Step::Repair { node, peer } => {
                 let other = state.nodes.get(peer)?.clone();
                 state.nodes.get_mut(node)?.repair(node, peer, &other)
             }
@@ -176,12 +176,12 @@ impl FleetModel {
         self.advance_write(state, write, step)
     }
 
-    fn advance_write(&self, state: &mut State, write: usize, step: write::WriteStep) -> Option<()> {
+    fn advance_write(&self, state: &mut State, write: usize, step: WriteStep) -> Option<()> {
         let leader_index = state.writes.get(write)?.leader;
         match step {
             // Later `DeliverHeadsRequest` steps deliver the requests.
-            write::WriteStep::RequestHeads { .. } => Some(()),
-            write::WriteStep::Fetch { from } => {
+            WriteStep::RequestHeads { .. } => Some(()),
+            WriteStep::Fetch { from } => {
                 let holder = state.nodes.get(index_of(&from)?)?;
                 let fetched = holder.inspect(|documents| handlers::fetch(documents, KIND, None))?;
                 let (document, ancestry) = fetched.ok()?;
@@ -191,11 +191,11 @@ impl FleetModel {
                 let (machine, _) = state.writes.get(write)?.machine(self.bounds.nodes, None)?;
                 self.advance_write(state, write, machine.on_fetched(adopted))
             }
-            write::WriteStep::Reject { later_term, .. } => {
+            WriteStep::Reject { later_term, .. } => {
                 state.writes.get_mut(write)?.phase = Phase::Finished(None);
                 learn_term(state, leader_index, later_term)
             }
-            write::WriteStep::Append => self.append(state, write),
+            WriteStep::Append => self.append(state, write),
         }
     }
 

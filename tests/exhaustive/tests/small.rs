@@ -84,7 +84,8 @@ fn succession_elects_one_leader_per_term_and_loses_no_write() {
         keeps_promises: false,
         ..correct_model(SUCCESSION)
     };
-    assert_eq!(violated_property(model, 8), Some(SAFETY_PROPERTIES[0]));
+    let [no_violation, _] = SAFETY_PROPERTIES;
+    assert_eq!(violated_property(model, 8), Some(no_violation));
 }
 
 #[test]

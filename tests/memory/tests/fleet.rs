@@ -13,6 +13,7 @@ use hafleet_model::NodeId;
 use tokio::runtime::{Builder, Handle};
 
 const SIZE: usize = 30;
+const MINORITY_SIDE: usize = 1;
 /// Generous, because other tests may be loading the machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -55,19 +56,19 @@ async fn run() {
         .iter()
         .map(|number| fleet.node(*number).address)
         .collect();
-    let leader = fleet.node(leader).id.clone();
-    fleet.network().partition(&addresses, 1);
+    let old_leader = fleet.node(leader).id.clone();
+    fleet.network().partition(&addresses, MINORITY_SIDE);
     wait_until("the majority has elected a new leader", TIMEOUT, || {
         let majority = fleet
             .nodes()
             .filter(|node| !addresses.contains(&node.address));
         let mut reported = majority.map(|node| node.view().leadership.leader.clone());
         let first = reported.next()??;
-        (first != leader && reported.all(|other| other.as_ref() == Some(&first))).then_some(())
+        (first != old_leader && reported.all(|other| other.as_ref() == Some(&first))).then_some(())
     })
     .await;
     assert!(
-        leaders(&fleet).contains(&Some(leader)),
+        leaders(&fleet).contains(&Some(old_leader)),
         "the minority should still follow the old leader"
     );
     fleet.network().heal();
