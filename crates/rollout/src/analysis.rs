@@ -1,5 +1,7 @@
-//! The analysis of one change on one node, and the verdict over several nodes. A proxy's *references* are the counts
-//! that it is compared with. See [`Scope`] for gainers and donors, and [`crate::metric`] for evidence and scores.
+//! Analyses one change on one node, and combines the analyses of several nodes into a verdict.
+//! Each metric of a proxy is compared with the proxy's *references*: its own earlier counts, and the counts on *peers*,
+//! the nodes that still run the old spec. [`Scope`] defines gainers and donors, and [`crate::metric`] defines evidence
+//! and scores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +25,7 @@ const SUSPICIOUS_SCORE: f64 = 3.0;
 const SUSPICION_SECONDS: f64 = 20.0;
 /// Clients with open connections stay with the old process for a moment after a reload.
 const RELOAD_SECONDS: f64 = 3.0;
-/// Proxies that are only watched tolerate this many times the usual slack. There are many of them, and single clients disturb them.
+/// Multiplies [`Metric::slack`] for [`Scope::watched`] proxies, which are many and easily disturbed by one client.
 const WATCHED_SLACK: f64 = 4.0;
 
 const FRONTEND_METRICS: [Metric; 6] = [
@@ -70,7 +72,7 @@ pub enum Assessment {
     Done(Conclusion),
 }
 
-/// The sequential test of one metric of one proxy, since its score last left zero.
+/// The sequential test of one metric of one proxy. It exists only while its score is above zero.
 #[derive(Debug, Clone, Copy, Default)]
 struct MetricTest {
     score: Score,
@@ -114,14 +116,14 @@ impl Analysis {
         }
     }
 
-    /// Scores an interval on the new spec. `peers` are concurrent periods of nodes on the old spec.
+    /// Scores an interval on the new spec. `peers` holds the traffic of nodes on the old spec at about the same time.
     pub(crate) fn observe(&mut self, interval: &Interval, peers: &[&Interval]) {
         let scope = Arc::clone(&self.scope);
-        let present = interval.proxies.keys().filter(|proxy| scope.covers(proxy));
+        let covered = interval.proxies.keys().filter(|proxy| scope.covers(proxy));
         let requests = interval.total(true).requests;
         let gains = [false, true].map(|of_frontends| self.gain(interval, of_frontends));
         let (start, seconds) = (self.totals.seconds, interval.seconds);
-        for proxy in present.chain(&scope.replaced) {
+        for proxy in covered.chain(&scope.replaced) {
             if self.rules.accepted.contains(&*proxy.name) {
                 continue;
             }
@@ -180,7 +182,7 @@ impl Analysis {
 
     /// Returns all counts that `proxy` may be compared with. The most lenient reference applies.
     fn references(&self, proxy: &ProxyId, peers: &[&Interval]) -> Vec<Counts> {
-        // The donors' sums come first: one each for the history, the recent period and every peer period.
+        // A gainer is also compared with the sum of its donors, once per period: history, recent, and each of `peers`.
         let mut references = vec![Counts::default(); 2 + peers.len()];
         let inherits = self.scope.gainers.contains(proxy);
         let donors = self.scope.donors.iter().filter(|_| inherits);
@@ -209,16 +211,16 @@ impl Analysis {
         if ratio.all == 0 {
             return 0.0;
         }
-        let (mut odds, mut is_known) = (0.0_f64, false);
+        let (mut odds, mut has_reference) = (0.0_f64, false);
         for reference in references.iter().map(|counts| metric.ratio(counts)) {
             if reference.all >= MIN_REFERENCE_REQUESTS && reference.fraction() >= 0.9 {
                 // The metric cannot get worse, for example at a backend that only returns 404.
                 return f64::NEG_INFINITY;
             }
             odds = odds.max(reference.odds());
-            is_known |= reference.all >= MIN_REFERENCE_REQUESTS;
+            has_reference |= reference.all >= MIN_REFERENCE_REQUESTS;
         }
-        if !is_known {
+        if !has_reference {
             odds = odds.max(metric.prior());
         }
         let factor = match metric {
@@ -233,7 +235,7 @@ impl Analysis {
         ratio.evidence(factor * odds + slack)
     }
 
-    /// Returns the requests that frontends, or backends, may have taken over from others.
+    /// Returns how many requests the frontends (or else the backends) may have taken over from other proxies.
     fn gain(&self, interval: &Interval, of_frontends: bool) -> f64 {
         let proxies = interval.proxies.iter();
         let proxies = proxies.filter(|(proxy, _)| proxy.is_frontend == of_frontends);
@@ -252,7 +254,8 @@ impl Analysis {
         gains.sum()
     }
 
-    /// Tests whether `proxy` serves a sixteenth of its usual traffic rather than half. `requests` is the total of all frontends.
+    /// Returns the evidence that `proxy` serves 1/16 of its usual traffic, rather than the tolerated half or more.
+    /// `taken_over` requests count as served, because they may just have moved to another proxy.
     fn traffic_evidence(
         &self,
         proxy: &ProxyId,
@@ -265,7 +268,8 @@ impl Analysis {
             true if self.totals.seconds < RELOAD_SECONDS => return 0.0,
             true if !self.scope.rebound.contains(proxy) => return 0.0,
             true => baseline.min_rate * seconds,
-            // A share does not change when all traffic does, and a rate does not change when another backend has a burst.
+            // Use the lower estimate: the share is unaffected if all traffic drops, and the rate if another backend has
+            // a burst.
             false => (baseline.min_share * requests as f64).min(baseline.rate * seconds),
         };
         if expected <= 0.0 || self.is_excused(proxy) {
@@ -278,7 +282,7 @@ impl Analysis {
         poisson_evidence(served, expected / 2.0, expected / 16.0)
     }
 
-    /// Tests whether responses take more than three times as long plus 250 ms.
+    /// Returns the evidence that responses take longer than three times their usual time plus 250 ms.
     ///
     /// HAProxy's own averages lag by hundreds of requests and miss those that never complete. By Little's law, the
     /// number of requests in progress is the arrival rate times the response time, and it reacts immediately.
@@ -315,18 +319,18 @@ impl Analysis {
             .proxies
             .keys()
             .filter(|proxy| self.scope.covers(proxy));
-        let covered = covered.count();
+        let covered_count = covered.count();
         let suspicious = self
             .tests
             .iter()
             .filter(|(_, test)| test.score.0 >= SUSPICIOUS_SCORE);
         let suspects = suspicious.map(|((metric, proxy), test)| {
-            let proxies = match self.scope.changed.contains(proxy) {
+            let proxy_count = match self.scope.changed.contains(proxy) {
                 true => self.scope.changed.len(),
-                false => covered.max(1),
+                false => covered_count.max(1),
             };
             // About one false alarm in a thousand, shared among all proxies and the four metrics that usually have data.
-            let threshold = (4_000.0 * (proxies * nodes) as f64).ln();
+            let threshold = (4_000.0 * (proxy_count * nodes) as f64).ln();
             Suspect {
                 proxy: proxy.clone(),
                 metric: *metric,

@@ -9,7 +9,8 @@ use crate::counters::{Counts, Interval, ProxyId};
 const BUCKET_SECONDS: f64 = 20.0;
 /// Ten minutes of history.
 const BUCKETS: usize = 30;
-/// The number of newest buckets that bound a request rate from below. Rates change quickly, for example when a virtual IP moves.
+/// The number of newest buckets from which the lowest request rate is taken. Older rates may be obsolete, for example
+/// after a virtual IP has moved.
 const RATE_BUCKETS: usize = 4;
 const RECENT_SECONDS: f64 = 10.0;
 /// A bucket with fewer requests is too small to show how requests are distributed among backends.
@@ -20,7 +21,7 @@ const MIN_BUCKET_REQUESTS: u64 = 20;
 pub(crate) struct Window(VecDeque<Interval>);
 
 impl Window {
-    pub(crate) fn push(&mut self, interval: Interval, seconds: f64) {
+    pub(crate) fn push(&mut self, interval: Interval, window_seconds: f64) {
         self.0.push_back(interval);
         while self
             .0
@@ -28,7 +29,7 @@ impl Window {
             .skip(1)
             .map(|newer| newer.seconds)
             .sum::<f64>()
-            >= seconds
+            >= window_seconds
         {
             self.0.pop_front();
         }
@@ -142,11 +143,11 @@ impl Baseline {
         self.update_minimums(period, true);
     }
 
-    fn update_minimums(&mut self, period: &Interval, includes_rates: bool) {
+    fn update_minimums(&mut self, period: &Interval, update_min_rate: bool) {
         let requests = period.total(true).requests;
         for (proxy, baseline) in &mut self.proxies {
             let served = period.get(proxy).served() as f64;
-            if includes_rates {
+            if update_min_rate {
                 baseline.min_rate = baseline.min_rate.min(served / period.seconds.max(1.0));
             }
             if requests >= MIN_BUCKET_REQUESTS {

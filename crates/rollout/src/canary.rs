@@ -1,8 +1,8 @@
-//! The analysis of one wave of a rollout.
+//! The analysis of one wave of a rollout. *Peers* are the nodes that still run the old spec.
 //!
-//! A comparison of before and after cannot tell a bad spec from a coincidence, such as a scanner or an application outage. So an alarm
-//! first suspends the wave. The nodes return to the old spec, which gives a fresh baseline, and then get the new spec again. The
-//! wave fails if the alarm returns.
+//! A before-and-after comparison cannot tell a bad spec from a coincidence, such as a scanner or an application outage.
+//! An alarm therefore first suspends the wave: the nodes return to the old spec, which gives a fresh baseline, and then
+//! get the new spec again. The wave fails if the alarm returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,13 +25,13 @@ const SUSPENSION_SECONDS: (f64, f64) = (10.0, 60.0);
 const ROLLBACK_TIME: Duration = Duration::from_secs(2);
 /// The wave fails if a suspension has not produced a baseline after this time.
 const SUSPENSION_TIMEOUT: Duration = Duration::from_secs(120);
-/// An alarm confirms an earlier one if it comes within this time after the retry, or within three times the first detection time.
+/// The minimum time after a retry in which a new alarm confirms an earlier alarm.
 const CONFIRMATION_SECONDS: f64 = 30.0;
 /// The wave fails at this many alarms, even if none confirms another.
 const MAX_ALARMS: usize = 4;
-/// Health checks on different nodes notice the same failure at different times.
+/// How long servers must be down before an alarm, since nodes notice the same failure at different times.
 const SERVERS_DOWN_TIME: Duration = Duration::from_secs(5);
-/// The period of the peers' traffic that shows an incident in progress.
+/// The length of the peers' latest traffic, which reveals an incident that is unrelated to the change.
 const PEER_SECONDS: f64 = 5.0;
 
 /// The action that the leader must take for a wave.
@@ -71,7 +71,6 @@ struct CanaryNode {
     analysis: Option<Analysis>,
     was_candidate: bool,
     started_at: Option<Duration>,
-    /// Traffic on the old spec during a suspension.
     recovery: Interval,
     servers_down: Option<(Duration, DegradedBackend)>,
 }
@@ -94,7 +93,7 @@ struct Suspension {
     seconds: f64,
 }
 
-/// An alarm that a retry may confirm.
+/// An alarm that is confirmed if one of its `proxies` is suspect in another alarm within `window_seconds` of a retry.
 #[derive(Debug)]
 struct Alarm {
     proxies: BTreeSet<ProxyId>,
@@ -151,14 +150,14 @@ impl Canary {
         let (canaries, peers): (Vec<_>, Vec<_>) =
             (observations.into_iter()).partition(|(id, _)| self.nodes.contains_key(id));
         self.peers.observe(now, peers);
-        // If most peers are unreachable too, the leader's network is at fault. Under a tenth of a wave may fail by
-        // chance.
+        // Unreachable canaries fail the wave only if they are at least a tenth of it, since fewer may fail by chance.
+        // If most peers are unreachable too, the leader's network is at fault instead.
         let unreachable = canaries
             .iter()
             .filter(|entry| entry.1 == Observation::Unreachable);
         let blames_canaries =
             !self.peers.is_mostly_unreachable && unreachable.count() * 10 >= canaries.len();
-        let latest = self.peers.latest.sum();
+        let peer_traffic = self.peers.latest.sum();
         for (id, observation) in canaries {
             let node = self.nodes.get_mut(&id)?;
             let failure = node.process.observe(now, &id, &observation);
@@ -166,7 +165,7 @@ impl Canary {
             if let Some(reason) = failure.filter(|_| is_failure && self.suspension.is_none()) {
                 return Some(CanaryAction::Fail(reason));
             }
-            self.observe_node(now, &id, observation, &latest);
+            self.observe_node(now, &id, observation, &peer_traffic);
         }
         match self.suspension.is_some() {
             true => self.check_suspension(now),
@@ -232,11 +231,11 @@ impl Canary {
 
     /// Suspends the wave at a new alarm, fails it at a confirmed one, and otherwise updates the assessment.
     fn check_alarms(&mut self, now: Duration) -> Option<CanaryAction> {
-        let count = self.nodes.len();
+        let node_count = self.nodes.len();
         let alarm = self.nodes.iter().find_map(|(id, node)| {
             let analysis = node.analysis.as_ref().filter(|_| !self.is_finished);
             let mut suspects = Vec::from_iter(node.servers_alarm(now));
-            suspects.extend(analysis.map_or_else(Vec::new, |analysis| analysis.suspects(count)));
+            suspects.extend(analysis.map_or_else(Vec::new, |analysis| analysis.suspects(node_count)));
             let alarm = suspects.iter().find(|suspect| suspect.is_alarm)?;
             let reason = format!("on {id}, {}", alarm.description);
             Some((
@@ -246,18 +245,18 @@ impl Canary {
                 node.elapsed(now).as_secs_f64(),
             ))
         });
-        let Some((node, reason, suspects, seconds)) = alarm else {
+        let Some((node, reason, suspects, detection_seconds)) = alarm else {
             self.assess(now);
             return None;
         };
         let proxies: BTreeSet<_> = suspects.into_iter().map(|suspect| suspect.proxy).collect();
         let is_confirmed = self.alarms.iter().any(|earlier| {
-            seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
+            detection_seconds <= earlier.window_seconds && !earlier.proxies.is_disjoint(&proxies)
         });
         if is_confirmed || self.alarms.len() + 1 >= MAX_ALARMS {
             return Some(CanaryAction::Fail(reason));
         }
-        let window_seconds = (3.0 * seconds).min(self.rules.deadline());
+        let window_seconds = (3.0 * detection_seconds).min(self.rules.deadline());
         self.alarms.push(Alarm {
             proxies,
             window_seconds: window_seconds.max(CONFIRMATION_SECONDS),
@@ -267,7 +266,7 @@ impl Canary {
             node,
             reason: reason.clone(),
             since: now,
-            seconds: seconds.clamp(SUSPENSION_SECONDS.0, SUSPENSION_SECONDS.1),
+            seconds: detection_seconds.clamp(SUSPENSION_SECONDS.0, SUSPENSION_SECONDS.1),
         });
         Some(CanaryAction::Suspend(reason))
     }
@@ -298,9 +297,9 @@ impl Canary {
             return is_late.then(|| CanaryAction::Fail(suspension.reason.clone()));
         }
         for node in self.nodes.values_mut() {
-            let recovery = std::mem::take(&mut node.recovery);
-            if recovery.seconds > 0.0 {
-                node.baseline.set_recent(&recovery);
+            let suspended_traffic = std::mem::take(&mut node.recovery);
+            if suspended_traffic.seconds > 0.0 {
+                node.baseline.set_recent(&suspended_traffic);
             }
             (node.analysis, node.started_at, node.servers_down) = (None, None, None);
         }
@@ -325,12 +324,12 @@ impl Canary {
             .filter_map(|node| node.analysis.as_ref());
         analyses.for_each(|analysis| totals.add(&analysis.totals));
         let elapsed = self.nodes.values().map(|node| node.elapsed(now)).max();
-        let on_all = self
+        let since_last_start = self
             .elapsed_on_all(now)
             .filter(|_| self.suspension.is_none());
         CanaryProgress {
             elapsed: elapsed.unwrap_or_default(),
-            remaining: on_all.map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
+            remaining: since_last_start.map(|elapsed| self.rules.min_duration.saturating_sub(elapsed)),
             assessment: self.assessment.clone(),
             suspension: self
                 .suspension

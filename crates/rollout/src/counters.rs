@@ -1,8 +1,6 @@
-//! Parses HAProxy's statistics, and turns successive samples into counts per interval.
-//!
 //! HAProxy 2.6 to 3.4 count in the same way. A response is counted when it completes, in the rows of both its frontend
-//! and its backend. No column shows that the frontend generated a response, so that count is the total of all frontends
-//! minus the total of all backends.
+//! and its backend. No column counts the responses that a frontend generated itself, so they are computed as the total
+//! of all frontends minus the total of all backends.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +11,6 @@ use std::time::Duration;
 use hafleet_statistics::{RESPONSE_COLUMNS, Row, RowKind, Statistics};
 use serde::{Deserialize, Serialize};
 
-/// A frontend or a backend.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ProxyId {
     /// Whether the proxy is a frontend. A `listen` section is both.
@@ -273,7 +270,8 @@ impl Sample {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Interval {
     pub(crate) seconds: f64,
-    /// Whether a new process started during the interval. The counts cover only that process, so they give no rates.
+    /// Whether a new process started during the interval. The counts cover only that process, so rates cannot be
+    /// derived.
     pub(crate) is_partial: bool,
     pub(crate) proxies: BTreeMap<ProxyId, Counts>,
 }
@@ -316,7 +314,7 @@ impl Sampler {
         self.last.as_ref()?.1.rows.get(proxy)
     }
 
-    /// Returns the interval that ends with `sample`, unless it is the first.
+    /// Stores `sample`, and returns the interval since the previous sample, if there is one.
     pub(crate) fn advance(&mut self, now: Duration, mut sample: Sample) -> Option<Interval> {
         let interval = self.last.take().map(|(previous_time, mut earlier)| {
             let is_partial = !sample.continues(&earlier);
@@ -325,7 +323,7 @@ impl Sampler {
             }
             let rows = sample.rows.iter_mut().map(|(proxy, row)| {
                 let before = earlier.rows.get(proxy).copied().unwrap_or_default();
-                // A handshake in progress looks like a failed one, so only a new maximum counts.
+                // A handshake in progress looks like a failed handshake, so the count can fall again. Keep its maximum.
                 let failed = &mut row.counts.failed_handshakes;
                 *failed = before.counts.failed_handshakes.max(*failed);
                 (proxy, row.since(&before))
@@ -342,22 +340,23 @@ impl Sampler {
     }
 }
 
-/// Subtracts the backends' counts from each frontend, leaving only those that the frontend caused.
+/// Returns each proxy's own counts. HAProxy's frontend rows include the failures of their backends, so each frontend is
+/// capped at the excess of all frontends over all backends.
 fn attribute(rows: &[(&ProxyId, ProxyRow)], length: Duration) -> BTreeMap<ProxyId, Counts> {
-    let excess = |value: fn(&ProxyRow) -> u64| {
+    let frontend_excess = |value: fn(&ProxyRow) -> u64| {
         let total = |is_frontend| {
             let rows = rows.iter().filter(|row| row.0.is_frontend == is_frontend);
             rows.fold(0, |sum, row| value(&row.1).saturating_add(sum))
         };
         total(true).saturating_sub(total(false))
     };
-    let errors = excess(|row| row.counts.errors);
-    let rejections = excess(|row| row.counts.rejections);
-    let in_progress = excess(|row| row.in_progress);
-    let unrouted_http = excess(|row| row.routable * u64::from(row.is_http));
+    let errors = frontend_excess(|row| row.counts.errors);
+    let rejections = frontend_excess(|row| row.counts.rejections);
+    let in_progress = frontend_excess(|row| row.in_progress);
+    let unrouted_http = frontend_excess(|row| row.routable * u64::from(row.is_http));
     // A TCP frontend may route to an HTTP backend.
-    let unrouted_tcp = excess(|row| row.routable * u64::from(!row.is_http));
-    let unrouted_tcp = unrouted_tcp.min(excess(|row| row.routable));
+    let unrouted_tcp = frontend_excess(|row| row.routable * u64::from(!row.is_http));
+    let unrouted_tcp = unrouted_tcp.min(frontend_excess(|row| row.routable));
     let millis = u64::try_from(length.as_millis()).unwrap_or(u64::MAX);
     let attributed = rows.iter().map(|&(proxy, mut row)| {
         let counts = &mut row.counts;

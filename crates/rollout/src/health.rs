@@ -1,4 +1,5 @@
-//! Continuous checks of one proxy, whose results `status` reports.
+//! Continuous checks of one proxy, whose results `hafleet status` reports. A [`Detector`] opens an [`Incident`] when
+//! more requests fail than usual, and [`Reachability`] tracks connection failures and response times.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,18 +12,18 @@ use crate::counters::{Counts, Ratio};
 use crate::metric::{DEFAULT_FACTOR, Metric, Score};
 
 const WINDOW: Duration = Duration::from_secs(60);
-/// A proxy with fewer than [`WINDOW_REQUESTS`] requests in a minute is checked over up to this long.
+/// The window grows up to this length if [`WINDOW`] holds fewer than [`WINDOW_REQUESTS`] requests.
 const LONG_WINDOW: Duration = Duration::from_secs(300);
 const WINDOW_REQUESTS: u64 = 50;
 /// The score that opens an incident. It takes five seconds or more, so a restarting server does not reach it.
 const THRESHOLD: f64 = 15.0;
-/// The usual failure ratio is halved at this many requests, so that old traffic weighs less.
+/// Both counts of the usual failure ratio are halved above this many requests, so that old traffic weighs less.
 const USUAL_REQUESTS: u64 = 50_000;
-/// An incident closes once this many failures were expected at its rate, and under a quarter of them occurred.
+/// An incident closes once its failure rate predicts this many failures, and under a quarter of them have occurred.
 const RECOVERY_FAILURES: f64 = 12.0;
 
-/// Failed connection attempts are steady if there are this many, in as many samples, over [`STEADY_TIME`]. Health checks remove a
-/// dead server sooner.
+/// Connection failures are *steady* if this many intervals have some, spread over at least [`STEADY_TIME`]. Health
+/// checks remove a dead server sooner than that.
 const STEADY_FAILURES: usize = 5;
 const STEADY_TIME: Duration = Duration::from_secs(25);
 /// HAProxy averages response times over this many requests.
@@ -46,7 +47,7 @@ pub struct Incident {
     pub(crate) since_ms: i64,
     /// The revision that had just changed the proxy when the incident began.
     pub(crate) change: Option<Revision>,
-    /// The latest requests that included failures.
+    /// The requests in the detector's window, as of the latest failure.
     pub(crate) requests: Ratio,
     /// Whether the failures are 5xx responses from any source, rather than unanswered requests.
     #[serde(default)]
@@ -66,7 +67,7 @@ pub(crate) struct Detector {
     pub(crate) usual: Ratio,
     pub(crate) incident: Option<Incident>,
     score: Score,
-    /// The intervals since the score left zero: start (Unix milliseconds), end (monotonic clock) and requests.
+    /// The intervals with requests since the score left zero, oldest first.
     window: VecDeque<(i64, Duration, Ratio)>,
 }
 
@@ -110,8 +111,8 @@ impl Detector {
 
     fn detect(&mut self, ratio: Ratio, seconds: f64, policy: DetectorPolicy) {
         let prior = Metric::Errors.prior();
-        let is_known = self.usual.all >= WINDOW_REQUESTS;
-        let odds = match (policy.is_frontend, policy.counts_responses && !is_known) {
+        let knows_usual_ratio = self.usual.all >= WINDOW_REQUESTS;
+        let odds = match (policy.is_frontend, policy.counts_responses && !knows_usual_ratio) {
             (true, _) => self.usual.odds(),
             (false, true) => prior,
             // A high failure ratio never becomes normal, however long it lasts.
@@ -120,7 +121,7 @@ impl Detector {
         let evidence = ratio.evidence(DEFAULT_FACTOR * odds + Metric::Errors.slack());
         self.score.add(evidence, seconds);
         // Scanners send requests that match no route, so these count only after a change.
-        if policy.is_frontend && (policy.change.is_none() || !is_known) {
+        if policy.is_frontend && (policy.change.is_none() || !knows_usual_ratio) {
             self.score = Score::default();
         }
         let requests = self.total();
@@ -144,8 +145,8 @@ impl Detector {
         self.score.0 = self.score.0.min(THRESHOLD);
     }
 
-    /// Closes `incident` if failures are back to a quarter of its rate or near the usual rate, and otherwise refreshes
-    /// it.
+    /// Closes `incident` if failures are under a quarter of its rate or near the usual rate. Otherwise updates its
+    /// counts.
     fn update_incident(&mut self, mut incident: Incident, policy: DetectorPolicy) {
         let rate = incident.requests.fraction();
         let mut latest = Ratio::default();

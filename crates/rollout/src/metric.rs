@@ -1,9 +1,8 @@
-//! The metrics, and the sequential test that turns them into alarms.
-//!
-//! Each test weighs two hypotheses: the proxy fails at the highest tolerated rate, or several times more often. A
-//! [`Score`] sums the log-likelihood ratios of successive intervals and never falls below zero (CUSUM: Page,
-//! "Continuous inspection schemes", 1954). With independent requests, it reaches `x` by chance about once in `e^x`
-//! intervals, however often it is checked.
+//! Each test weighs two hypotheses: the proxy fails at the highest tolerated rate, or several times more often. An
+//! interval's *evidence* is the log-likelihood ratio of the two, and is positive if it favours the second. A [`Score`]
+//! sums the evidence of successive intervals and never falls below zero (CUSUM: Page, "Continuous inspection schemes",
+//! 1954). With independent requests, it reaches `x` by chance about once in `e^x` intervals, however often it is
+//! checked.
 
 use crate::counters::{Counts, Ratio};
 
@@ -11,7 +10,8 @@ use crate::counters::{Counts, Ratio};
 const ODDS_RATIO: f64 = 4.0;
 /// Real failures come in bursts, so one second adds at most this much to a score, and one interval twice as much.
 const MAX_EVIDENCE_PER_SECOND: f64 = 3.0;
-/// Successes that are added to a reference, so that a few failures among a few requests do not excuse everything.
+/// Successes that are added when computing odds, so that a tiny sample with failures does not make high odds look
+/// usual.
 const SMOOTHING: u64 = 10;
 /// The tolerated multiple of the baseline's failure odds, unless `stop_at` overrides it.
 pub(crate) const DEFAULT_FACTOR: f64 = 2.0;
@@ -35,14 +35,14 @@ pub(crate) enum Metric {
 impl Metric {
     /// Returns the failures and trials in `counts`, for the metrics that are ratios.
     pub(crate) fn ratio(self, counts: &Counts) -> Ratio {
-        let closed = counts.completed.saturating_sub(counts.responses);
+        let closed_tcp = counts.completed.saturating_sub(counts.responses);
         match self {
             Self::Errors => Ratio::new(counts.failures(), counts.completed),
             Self::Connects => counts.attempts(),
             Self::Handshakes => Ratio::new(counts.failed_handshakes, counts.connections),
             Self::Empty => {
                 let explained = counts.succeeded.saturating_add(counts.rejections);
-                Ratio::new(closed.saturating_sub(explained), closed)
+                Ratio::new(closed_tcp.saturating_sub(explained), closed_tcp)
             }
             Self::Rejections => Ratio::new(counts.rejections, counts.completed),
             Self::Aborts => Ratio::new(counts.aborts.min(counts.completed), counts.completed),

@@ -23,7 +23,8 @@ use crate::scope::Scope;
 const MIN_ANALYSIS_DURATION: Duration = Duration::from_secs(10);
 const ANALYSIS_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_IDLE_ANALYSIS_DURATION: Duration = Duration::from_secs(3);
-/// There is no retry to confirm an alarm, so only one that begins this soon after the change is blamed on it.
+/// Without a canary, no retry can confirm an alarm, so the change is blamed only for alarms that begin this soon after
+/// it.
 const ONSET_SECONDS: f64 = 5.0;
 /// An incident that begins within this time after a change of its proxy is attributed to the change.
 const ATTRIBUTION: Duration = Duration::from_secs(60);
@@ -49,7 +50,6 @@ struct ChangeAnalysis {
     rules: AnalysisRules,
     analysis: Analysis,
     report: ChangeReport,
-    /// Whether the interval in which the change took effect is over.
     has_begun: bool,
 }
 
@@ -84,8 +84,7 @@ impl Monitor {
             let open = both
                 .filter_map(|detector| Some((proxy.clone(), detector.usual, detector.incident?)));
             open.max_by_key(|(.., incident)| {
-                // Prefer the unanswered requests unless 5xx responses are twice as frequent. Scaling gives an integer
-                // key.
+                // Prefer unanswered requests unless 5xx responses are twice as frequent. The 1e6 makes an integer key.
                 let weight = if incident.counts_responses { 1.0 } else { 2.0 };
                 (incident.requests.fraction() * weight * 1e6) as u64
             })
@@ -93,7 +92,7 @@ impl Monitor {
         incidents.collect()
     }
 
-    /// Returns the node's traffic before the canary or the revision that is being analysed, or else until now.
+    /// Returns a summary of the node's history, which omits the traffic of canaries and of suspicious revisions.
     pub fn baseline(&self) -> Baseline {
         self.history.baseline()
     }
@@ -171,19 +170,19 @@ impl Monitor {
         }
         let start_ms = now_ms.saturating_sub(i64::try_from(length.as_millis()).unwrap_or(0));
         for (proxy, counts) in &interval.proxies {
-            let step = ProxyInterval {
+            let proxy_interval = ProxyInterval {
                 start_ms,
                 end: now,
                 seconds: interval.seconds,
                 counts: *counts,
             };
-            self.check_health(proxy, step);
+            self.check_health(proxy, proxy_interval);
         }
     }
 
-    fn check_health(&mut self, proxy: &ProxyId, mut step: ProxyInterval) {
+    fn check_health(&mut self, proxy: &ProxyId, mut interval: ProxyInterval) {
         let change = self.change.as_ref().filter(|change| {
-            step.end.saturating_sub(change.started_at) <= ATTRIBUTION
+            interval.end.saturating_sub(change.started_at) <= ATTRIBUTION
                 && change.analysis.scope.covers(proxy)
         });
         let mut policy = DetectorPolicy {
@@ -192,17 +191,17 @@ impl Monitor {
             change: change.map(|change| change.report.revision),
         };
         let health = self.proxies.entry(proxy.clone()).or_default();
-        health.unanswered.observe(&step, policy);
+        health.unanswered.observe(&interval, policy);
         let Some(row) = self.sampler.row(proxy).filter(|_| !proxy.is_frontend) else {
             return;
         };
-        health.reachability.observe(&step, row.mean_ms);
+        health.reachability.observe(&interval, row.mean_ms);
         if row.servers == 0 {
-            // These errors come from the configuration, such as a maintenance page, or they are unanswered requests.
-            step.counts.errors = 0;
+            // Without servers, a 5xx is either configured (a maintenance page) or already counted as unanswered.
+            interval.counts.errors = 0;
         }
         policy.counts_responses = true;
-        health.errors.observe(&step, policy);
+        health.errors.observe(&interval, policy);
     }
 
     /// Returns the analysis of the revision that HAProxy runs.
@@ -288,7 +287,8 @@ impl ChangeAnalysis {
         } else {
             1
         };
-        // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, its traffic raises an alarm.
+        // Scripts add deny rules and shorten timeouts on purpose. If that cuts off a backend, `Metric::Traffic` still
+        // alarms.
         let may_be_intended = matches!(alarm.metric, Metric::Rejections | Metric::Aborts);
         TrafficAlarm {
             names: names.take(max_names).map(str::to_owned).collect(),
@@ -311,7 +311,7 @@ pub fn combine(
     let current: Vec<_> = current
         .filter(|entry| entry.1.revision == revision)
         .collect();
-    let load: u64 = current.iter().map(|(_, report)| report.load).sum();
+    let total_load: u64 = current.iter().map(|(_, report)| report.load).sum();
     let mut unconfirmed_alarm = None;
     for (id, report) in &current {
         for alarm in &report.alarms {
@@ -321,10 +321,10 @@ pub fn combine(
             let agreeing_nodes = current
                 .iter()
                 .filter(|entry| entry.1.alarms.iter().any(is_same));
-            // One node may just have a misbehaving client, so require an outage, over 3/4 of the traffic, or a second
-            // node.
+            // One node may just have a misbehaving client. Require an outage, a node with over 3/4 of the load, or two
+            // nodes.
             let is_certain =
-                alarm.is_outage || report.load * 4 > load * 3 || agreeing_nodes.count() >= 2;
+                alarm.is_outage || report.load * 4 > total_load * 3 || agreeing_nodes.count() >= 2;
             let is_accepted = alarm.names.iter().any(|name| accepted.contains(name));
             let reason = format!("on {id}, {}", alarm.description);
             if alarm.is_attributable && is_certain && !is_accepted {

@@ -25,7 +25,6 @@ pub enum Observation {
     Rejected(String),
     /// The agent reported that HAProxy is not responding, with this error.
     HaproxyDown(String),
-    /// The agent did not respond.
     Unreachable,
 }
 
@@ -45,7 +44,7 @@ impl ProcessCheck {
         self.has_responded && self.failing_since.is_none()
     }
 
-    /// Returns why `node` has failed, if it has. `now` is on a monotonic clock.
+    /// Records `observation`, and returns the reason if `node` has failed. `now` is on a monotonic clock.
     pub fn observe(
         &mut self,
         now: Duration,

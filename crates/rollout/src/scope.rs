@@ -16,17 +16,17 @@ pub struct Scope {
     pub(crate) is_global: bool,
     /// Proxies whose definition or routes changed. They need successful requests for the change to pass.
     pub(crate) changed: BTreeSet<ProxyId>,
-    /// Other proxies that can fail the change, such as the backends of a changed frontend.
+    /// Other proxies whose regressions fail the change, such as the backends of a changed frontend.
     pub(crate) watched: BTreeSet<ProxyId>,
     /// Frontends whose `bind` lines changed. Only these can lose connections without counting them.
     pub(crate) rebound: BTreeSet<ProxyId>,
-    /// Removed proxies that an added one may replace.
+    /// Removed proxies for which a proxy of the same kind was added, perhaps under a new name. Their traffic must not
+    /// vanish.
     pub(crate) replaced: BTreeSet<ProxyId>,
     /// Proxies that are new or have a new route. They may take over the traffic of others.
     pub(crate) gainers: BTreeSet<ProxyId>,
     /// Proxies that were removed or lost a route. Gainers inherit their baseline.
     pub(crate) donors: BTreeSet<ProxyId>,
-    /// The changed frontends that route to each backend.
     pub(crate) frontends: BTreeMap<Arc<str>, BTreeSet<Arc<str>>>,
 }
 
@@ -63,7 +63,7 @@ impl Scope {
         });
         scope.rebound = rebound.map(|(proxy, _)| proxy.clone()).collect();
         // Watch the backends of modified frontends. A name with `%[` is computed per request, and may be any backend.
-        let (mut routed, mut is_dynamic) = (BTreeSet::new(), false);
+        let (mut routed_backends, mut has_dynamic_route) = (BTreeSet::new(), false);
         for ((backend, _), frontends) in old.routes.iter().chain(&new.routes) {
             let frontends = frontends.iter().map(|name| ProxyId::new(true, name));
             for frontend in frontends.filter(|frontend| modified.contains(frontend)) {
@@ -74,13 +74,13 @@ impl Scope {
             }
         }
         for (backend, _) in new.routes.keys() {
-            routed.insert(*backend);
-            is_dynamic |= backend.contains("%[");
+            routed_backends.insert(*backend);
+            has_dynamic_route |= backend.contains("%[");
         }
         // A backend that no route leads to gets no requests, so it is only watched.
         let affected = modified.iter().chain(&scope.gainers);
         for proxy in affected.filter(|proxy| new.proxies.contains_key(*proxy)) {
-            match proxy.is_frontend || is_dynamic || routed.contains(&*proxy.name) {
+            match proxy.is_frontend || has_dynamic_route || routed_backends.contains(&*proxy.name) {
                 true => scope.changed.insert(proxy.clone()),
                 false => scope.watched.insert(proxy.clone()),
             };
@@ -125,6 +125,7 @@ impl Scope {
 enum Definition<'a> {
     Frontend(&'a Frontend),
     Backend(&'a Backend),
+    /// A section of HAProxy configuration, as the tokens of each line.
     Text(Vec<Vec<&'a str>>),
 }
 

@@ -35,7 +35,7 @@ fn frontend_change() -> Scope {
 #[derive(Default)]
 struct Haproxy {
     frontend: &'static str,
-    /// The columns of each row, by HAProxy's row type (0 is a frontend, 1 a backend) and proxy name.
+    /// The columns of each row, by row type and proxy name.
     rows: BTreeMap<(u8, &'static str), BTreeMap<&'static str, u64>>,
 }
 
@@ -331,11 +331,12 @@ fn missing_evidence_never_passes() {
         Node::after_a_minute_of(normal).run_canary(new_route, &[], normal, normal);
     assert_verdict(&conclusion, Verdict::Inconclusive, "backend green had 0");
 
-    // An outage that began earlier excuses the errors, but is no evidence.
+    // Errors that began before the change are tolerated, but the lack of successful requests prevents a pass.
     let (conclusion, _) =
         Node::after_a_minute_of(denied).run_canary(frontend_change(), &[], denied, denied);
     assert_eq!(conclusion.verdict, Verdict::Inconclusive);
 
+    // The agent has just restarted, and has lost its history.
     let mut node = Node::after_a_minute_of(normal);
     node.monitor = Monitor::default();
     let (conclusion, _) = node.run_canary(frontend_change(), &[], normal, normal);
@@ -402,7 +403,7 @@ fn clients_that_leave_are_blamed_only_on_a_changed_bind() {
 
 #[test]
 fn partial_failure_on_one_of_two_nodes_is_inconclusive() {
-    let half: Traffic = |haproxy| {
+    let half_failing: Traffic = |haproxy| {
         normal(haproxy);
         haproxy.respond(Some("big"), "hrsp_5xx", 100);
     };
@@ -421,8 +422,8 @@ fn partial_failure_on_one_of_two_nodes_is_inconclusive() {
             pending @ Assessment::Pending(_) => panic!("{pending:?}"),
         }
     };
-    assert_eq!(verdict([half, normal]), Verdict::Inconclusive);
-    assert_eq!(verdict([half, half]), Verdict::Failed);
+    assert_eq!(verdict([half_failing, normal]), Verdict::Inconclusive);
+    assert_eq!(verdict([half_failing, half_failing]), Verdict::Failed);
     assert_eq!(verdict([failing, normal]), Verdict::Failed);
 }
 
@@ -459,29 +460,30 @@ fn failing_backend_is_reported_until_it_recovers() {
 
 #[test]
 fn incident_keeps_its_size_over_a_restart() {
-    let trickle: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_5xx", 1);
-    let mut node = Node::after_a_minute_of(trickle);
+    let one_error_per_second: Traffic = |haproxy| haproxy.respond(Some("big"), "hrsp_5xx", 1);
+    let mut node = Node::after_a_minute_of(one_error_per_second);
     let saved = node.monitor.incidents();
     node.monitor = Monitor::default();
     node.monitor.restore(&saved);
-    node.run(5, trickle);
+    node.run(5, one_error_per_second);
     assert!(node.monitor.report().failing[0].unanswered >= 50);
 }
 
 #[test]
 fn unrouted_requests_are_reported_only_after_a_change() {
-    let half: Traffic = |haproxy| {
+    let half_unrouted: Traffic = |haproxy| {
         normal(haproxy);
         haproxy.respond(None, "hrsp_5xx", 100);
     };
+    // A scanner was already sending unrouted requests before the change.
     let mut scanned = Node::after_a_minute_of(normal);
-    scanned.run(120, half);
-    scanned.apply(frontend_change(), &[], half);
+    scanned.run(120, half_unrouted);
+    scanned.apply(frontend_change(), &[], half_unrouted);
     assert_eq!(scanned.monitor.incidents(), []);
 
     let mut node = Node::after_a_minute_of(normal);
-    node.apply(frontend_change(), &[], half);
-    node.run(10, half);
+    node.apply(frontend_change(), &[], half_unrouted);
+    node.run(10, half_unrouted);
     node.run(900, idle);
     let unanswered = node.monitor.report().unanswered;
     assert_eq!(

@@ -29,8 +29,9 @@ impl EligibleNode {
 }
 
 impl Scope {
-    /// Counts for each node the affected proxies for which it has at least a quarter of the busiest node's traffic. Changed proxies
-    /// outweigh all others. Health probes to a passive node therefore do not make it a canary.
+    /// Scores each node by how much of the change its traffic exercises. A proxy counts only if the node has over a
+    /// quarter of the busiest node's traffic for it, so health probes do not make a passive node a canary. Changed
+    /// proxies weigh most.
     pub fn coverage(&self, baselines: &BTreeMap<NodeId, Baseline>) -> BTreeMap<NodeId, usize> {
         let mut busiest = BTreeMap::new();
         for (proxy, baseline) in baselines.values().flat_map(|baseline| &baseline.proxies) {
@@ -40,7 +41,8 @@ impl Scope {
         let weight = |proxy| match self.changed.contains(proxy) || self.donors.contains(proxy) {
             true => busiest.len() * busiest.len(),
             false if self.covers(proxy) => busiest.len(),
-            // A new proxy has no traffic yet, and will get it where the other proxies do.
+            // Unaffected proxies break ties: a new proxy has no traffic yet, and is likely to get it on the nodes that
+            // are busy.
             false => 1,
         };
         let coverage = baselines.iter().map(|(node, baseline)| {
@@ -149,10 +151,10 @@ mod tests {
     }
 
     /// Returns the canaries of each wave before the last, in a fleet of `nodes`.
-    fn waves(rules: &[Wave], nodes: usize) -> Vec<String> {
+    fn waves(planned: &[Wave], nodes: usize) -> Vec<String> {
         let (eligible, mut canaries, mut from) = (fleet(nodes), BTreeSet::new(), 0);
         let mut waves = Vec::new();
-        while let NextWave::Wave(index, nodes) = next_wave(rules, from, &canaries, &eligible) {
+        while let NextWave::Wave(index, nodes) = next_wave(planned, from, &canaries, &eligible) {
             assert!(nodes.is_superset(&canaries));
             let names: Vec<_> = nodes.iter().map(NodeId::as_str).collect();
             waves.push(names.join(" "));
