@@ -173,7 +173,7 @@ mod tests {
             subject: String::new(),
             nodes: vec![node.into()],
             since: None,
-            sentence: format!("{id} is wrong"),
+            sentence: format!("symptom of {id}"),
             cause: String::new(),
             next: String::new(),
         }
@@ -198,7 +198,7 @@ mod tests {
     fn different_causes_are_not_merged() {
         let first = problem("root", Level::Warning, "lb1");
         let second = Problem {
-            cause: "the spec says so".into(),
+            cause: "a different cause".into(),
             ..problem("root", Level::Warning, "lb2")
         };
         assert_eq!(Problem::merge([first, second]).len(), 2);

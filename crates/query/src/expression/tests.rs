@@ -227,7 +227,7 @@ fn unknown_inputs_and_runtime_errors_yield_no_value() {
     let mut gathered = gather(&expression, &["lb1"]);
     gathered.missing.push(Missing {
         node_id: "lb2".into(),
-        reason: "it is dead".into(),
+        reason: "connection refused".into(),
     });
     let strict = expression.answer(&gathered, 0).outcome.unwrap_err();
     assert_eq!(strict, "1 of 2 load balancers did not respond: lb2");
@@ -349,7 +349,7 @@ fn single_pass_fits_the_per_row_budget() {
                 "svname" => write!(csv, "server{row}").unwrap(),
                 "type" => csv += "2",
                 _ if column.is_number => csv += "123456789",
-                _ => csv += "some text of HAProxy's",
+                _ => csv += "a typical text value",
             }
             csv += ",";
         }
