@@ -7,7 +7,8 @@ use serde_json::{Value, json};
 
 use crate::Expression;
 
-/// Builds a query for each load balancer's serving servers in the backends of `removed`, unless that is empty.
+/// Builds a query that lists, per load balancer, the serving servers of each backend that has a server in `removed`.
+/// Returns `None` if `removed` is empty.
 pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     if removed.is_empty() {
         return None;
@@ -21,8 +22,8 @@ pub fn serving_servers_query(removed: &[ServerPath]) -> Option<Expression> {
     Expression::compile(&text).ok()
 }
 
-/// Describes each backend that would lose its last serving server, given the `answer` to [`serving_servers_query`].
-/// Each phrase completes "clients lose …".
+/// Returns a phrase such as "the last available server of app" for each backend that would lose its last serving
+/// server. `answer` is the result of [`serving_servers_query`]. Callers put "clients lose" before the phrase.
 pub fn last_servers(removed: &[ServerPath], answer: Value) -> Vec<String> {
     let serving: Vec<_> = serde_json::from_value(answer).unwrap_or_default();
     let emptied = emptied_backends(removed, &serving).into_iter();
@@ -66,6 +67,7 @@ mod tests {
 
     #[test]
     fn backend_is_emptied_if_any_node_has_no_other_server() {
+        // `serving` has one list of servers per load balancer.
         let emptied_with = |serving: &[&[&str]]| {
             let serving: Vec<_> = serving.iter().map(|names| servers(names)).collect();
             let removed = servers(&["app/s1", "app/s2", "api/s1"]);

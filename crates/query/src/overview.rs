@@ -22,7 +22,6 @@ pub struct NodeView {
     pub drained: bool,
     /// The spec revision that HAProxy runs.
     pub applied_revision: String,
-    /// The HAProxy version.
     pub version: String,
     /// The reason why the node cannot apply the latest spec. Empty if there is none.
     pub problem: String,
@@ -63,7 +62,6 @@ pub struct ServerView {
 pub struct Traffic {
     /// Current sessions. For a node, client connections.
     pub sessions: u64,
-    /// Queued requests.
     pub queue: u64,
     /// New sessions in the last second. For a node, client requests.
     pub rate: u64,
@@ -126,7 +124,9 @@ impl Overview {
         Self::query_with(&counters.join(", "))
     }
 
-    /// Builds a query that yields rows of strings per node, each starting with its kind. `''` means absent or false.
+    /// Builds a query that yields, per node, a list of rows of strings. A row starts with its kind, such as `server`,
+    /// and `''` means absent or false. `counters` holds three expressions: the node's connections, request rate and
+    /// errors.
     fn query_with(counters: &str) -> Result<Expression, ExpressionError> {
         let cells = |row: &str| {
             let cell = |column| format!("has({row}.{column}) ? string({row}.{column}) : ''");
@@ -208,27 +208,27 @@ fn parse_node(rows: &[Vec<String>]) -> Option<NodeView> {
         ..NodeView::default()
     };
     // The rows cover only the current HAProxy process.
-    let mut counters = TrafficTotals::default();
+    let mut row_totals = TrafficTotals::default();
     for row in rows {
         let (kind, cells) = row.split_first()?;
         match kind.as_str() {
-            "frontend" => counters.add_row(RowKind::Frontend, column_lookup(cells)?),
+            "frontend" => row_totals.add_row(RowKind::Frontend, column_lookup(cells)?),
             "backend" => {
                 let (text_cells, cells) = cells.split_at_checked(2)?;
-                counters.add_row(RowKind::Backend, column_lookup(cells)?);
+                row_totals.add_row(RowKind::Backend, column_lookup(cells)?);
                 node.backends.push(parse_backend(text_cells, cells)?);
             }
             "server" => node.servers.push(parse_server(cells)?),
             _ => return None,
         }
     }
-    let old: u64 = old_connections.parse().ok()?;
+    let old_connections: u64 = old_connections.parse().ok()?;
     // Older agents report no node totals, so fall back to the sums of the rows.
     node.traffic = Traffic {
-        sessions: connections.parse().unwrap_or(counters.connections + old),
+        sessions: connections.parse().unwrap_or(row_totals.connections + old_connections),
         queue: 0,
-        rate: request_rate.parse().unwrap_or(counters.request_rate),
-        errors: errors.parse().unwrap_or(counters.errors),
+        rate: request_rate.parse().unwrap_or(row_totals.request_rate),
+        errors: errors.parse().unwrap_or(row_totals.errors),
     };
     (kind == "node").then_some(node)
 }

@@ -22,13 +22,10 @@ pub struct PartRequest {
     pub backend: Option<String>,
     /// Servers, as `SERVER` or `BACKEND/SERVER`, whose backends to count with and without them.
     pub servers: Vec<String>,
-    /// Whether to include the client connection, request and error counters.
     pub counters: bool,
     /// Include the certificates that expire by this time.
     pub certificates_until: Option<Timestamp>,
-    /// Whether to include the node's security problems.
     pub problems: bool,
-    /// Whether to include the node's traffic baseline.
     pub baseline: bool,
     /// The statistics rows and columns to include.
     pub table: Option<Selection>,
@@ -78,8 +75,8 @@ impl PartRequest {
             let counters = reading
                 .counters
                 .unwrap_or_else(|| TrafficTotals::from_statistics(stats));
-            let serving = counters.connections.saturating_sub(message.old_connections);
-            message.connections = Some(serving);
+            let current_process_connections = counters.connections.saturating_sub(message.old_connections);
+            message.connections = Some(current_process_connections);
             message.request_rate = Some(counters.request_rate);
             message.errors = Some(counters.errors);
         }
@@ -155,7 +152,8 @@ pub struct NodeReading {
 /// One load balancer's contribution to a query.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Part {
-    /// The wire message, without the parts that are decoded into the other fields.
+    /// The protobuf message. Its `age`, `problems`, `table` and `info` are empty, because they are decoded into the
+    /// fields below.
     pub message: NodePart,
     /// The time since HAProxy produced the statistics.
     pub age: Duration,
@@ -168,11 +166,11 @@ pub struct Part {
 impl Part {
     /// Returns the number of client connections, including those on old processes.
     pub(crate) fn connections(&self) -> Option<u64> {
-        let serving = self.message.connections?;
-        Some(serving.saturating_add(self.message.old_connections))
+        let current_process_connections = self.message.connections?;
+        Some(current_process_connections.saturating_add(self.message.old_connections))
     }
 
-    /// Converts a status and its message to this node's verdict.
+    /// Builds this node's verdict from a Nagios status and a message (`standing` and `words` in the protobuf message).
     pub(crate) fn verdict(&self, (standing, message): (Standing, String)) -> Verdict {
         Verdict {
             node_id: self.message.node_id.clone(),

@@ -57,7 +57,6 @@ pub struct Problem {
     /// The affected object other than a node, such as a backend, `BACKEND/SERVER`, a certificate or a DNS name. May be
     /// empty.
     pub subject: String,
-    /// The IDs of the affected nodes.
     pub nodes: Vec<String>,
     /// The time at which the problem started, if known.
     pub since: Option<Timestamp>,

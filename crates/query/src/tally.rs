@@ -1,4 +1,4 @@
-//! A backend's server counts by state on one load balancer. Most checks need only this summary of the statistics.
+//! A *tally* counts the servers of one backend by state, on one load balancer. Most checks need only this summary.
 
 use std::collections::HashMap;
 
@@ -76,14 +76,14 @@ impl Tally {
 
     /// Lists the servers that are not up, as a message suffix that starts with "; ", or is empty if all are up.
     pub fn not_up_suffix(&self) -> String {
-        let not_up =
+        let not_up_count =
             self.total() + total(&self.backup) - self.up() - count(&self.backup, ServerState::Up);
         let listed: Vec<_> = self
             .not_up
             .iter()
             .map(|entry| format!("{} {}", entry.server, entry.status))
             .collect();
-        let unlisted = usize::try_from(not_up)
+        let unlisted = usize::try_from(not_up_count)
             .unwrap_or_default()
             .saturating_sub(listed.len());
         match (listed.is_empty(), unlisted) {

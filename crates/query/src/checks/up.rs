@@ -1,4 +1,4 @@
-//! The `up` check: whether a backend has enough servers up.
+//! The `up` check: whether a backend has enough servers up. A [`Standing`] is a Nagios status, such as OK or WARNING.
 
 use super::{backend_verdicts, count_standing, from_verdicts, pluralize};
 use crate::answer::{Answer, Datum, Standing};
@@ -37,16 +37,16 @@ pub(super) fn answer(gathered: &GatheredParts, check: &UpCheck) -> Answer {
         .map(Tally::total)
         .max()
         .unwrap_or_default();
-    let limit = |minimum: Option<LeastServers>| {
+    let threshold = |minimum: Option<LeastServers>| {
         minimum.map(|minimum| i64::from(minimum.resolve(max_total)))
     };
-    let up = Datum {
-        warn: limit(check.warn_below),
-        crit: limit(check.crit_below),
+    let least_up_metric = Datum {
+        warn: threshold(check.warn_below),
+        crit: threshold(check.crit_below),
         max: Some(i64::from(max_total)),
         ..Datum::count("least_up", least_up)
     };
-    from_verdicts(verdicts, summary, vec![up])
+    from_verdicts(verdicts, summary, vec![least_up_metric])
 }
 
 /// Applies the check's minimum server counts to the default result. An explicit warning threshold replaces the default
@@ -56,14 +56,14 @@ fn evaluate_with_thresholds(tally: &Tally, check: &UpCheck) -> (Standing, String
     let unmet = |minimum: Option<LeastServers>| {
         minimum.filter(|minimum| tally.up() < minimum.resolve(tally.total()))
     };
-    let needed =
+    let message_with_minimum =
         |minimum: LeastServers| format!("{message}, {} needed", minimum.resolve(tally.total()));
     if standing == Standing::Critical || standing == Standing::Unknown {
         return (standing, message);
     }
     match (unmet(check.crit_below), unmet(check.warn_below)) {
-        (Some(minimum), _) => (Standing::Critical, needed(minimum)),
-        (None, Some(minimum)) => (Standing::Warning, needed(minimum)),
+        (Some(minimum), _) => (Standing::Critical, message_with_minimum(minimum)),
+        (None, Some(minimum)) => (Standing::Warning, message_with_minimum(minimum)),
         (None, None) if check.warn_below.is_some() && tally.up() > 0 => (Standing::Ok, message),
         (None, None) => (standing, message),
     }
@@ -78,45 +78,45 @@ pub(super) fn evaluate(tally: &Tally) -> (Standing, String) {
     let unchecked = count(&tally.active, Unchecked);
     let untested = count(&tally.active, Untested);
     let backups = count(&tally.backup, Up) + count(&tally.backup, GoingDown);
-    let not_up = tally.not_up_suffix();
+    let not_up_suffix = tally.not_up_suffix();
     if serving > 0 {
-        let deliberate = ServerState::ALL
+        let ignored_states = ServerState::ALL
             .into_iter()
             .filter(|state| state.is_deliberate() || *state == Unchecked);
-        let deliberate: u32 = deliberate.map(|state| count(&tally.active, state)).sum();
-        let is_healthy = up + deliberate + count(&tally.active, GoingUp) + untested == total;
+        let ignored: u32 = ignored_states.map(|state| count(&tally.active, state)).sum();
+        let is_healthy = up + ignored + count(&tally.active, GoingUp) + untested == total;
         let standing = if is_healthy {
             Standing::Ok
         } else {
             Standing::Warning
         };
-        return (standing, format!("{up} of {total} up{not_up}"));
+        return (standing, format!("{up} of {total} up{not_up_suffix}"));
     }
     if unchecked > 0 {
         let servers = pluralize(unchecked, "server");
         return (
             Standing::Unknown,
-            format!("{servers} without health checks ({total} in total); none is up{not_up}"),
+            format!("{servers} without health checks ({total} in total); none is up{not_up_suffix}"),
         );
     }
     if untested > 0 {
         return (
             Standing::Unknown,
-            format!("{untested} of {total} not checked yet, and no other is up{not_up}"),
+            format!("{untested} of {total} not checked yet, and no other is up{not_up_suffix}"),
         );
     }
     if backups > 0 {
         let backups = pluralize(backups, "backup");
         return (
             Standing::Warning,
-            format!("none of {total} up, and {backups} serving{not_up}"),
+            format!("none of {total} up, and {backups} serving{not_up_suffix}"),
         );
     }
     if count(&tally.backup, Unchecked) > 0 {
         return (
             Standing::Unknown,
-            format!("none of {total} up, and the backups have no health checks{not_up}"),
+            format!("none of {total} up, and the backups have no health checks{not_up_suffix}"),
         );
     }
-    (Standing::Critical, format!("none of {total} up{not_up}"))
+    (Standing::Critical, format!("none of {total} up{not_up_suffix}"))
 }

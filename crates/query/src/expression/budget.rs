@@ -11,7 +11,6 @@ use cel::Value;
 const BASE_STEPS: u64 = 50_000_000;
 /// Additional steps per statistics row, so that a query that visits each row once always fits.
 const STEPS_PER_ROW: u64 = 4_000;
-/// The base memory limit.
 const BASE_BYTES: u64 = 64 << 20;
 /// Additional memory per row: slightly more than a row with all columns needs as a CEL value and in the result.
 const BYTES_PER_ROW: u64 = 128 << 10;
@@ -125,7 +124,6 @@ impl Budget {
         self.bytes = bytes;
     }
 
-    /// Charges the steps for reading `bytes`.
     pub(super) fn read(&mut self, bytes: usize) -> Result<(), EvalError> {
         self.step(usize::try_from(bytes as u64 / BYTES_PER_STEP).unwrap_or(usize::MAX))
     }

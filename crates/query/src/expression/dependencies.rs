@@ -12,12 +12,13 @@ use super::types::Type;
 /// The rows, columns and fields that an expression uses. The type checker only adds to them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Dependencies {
+    /// The kinds of rows to fetch. Unlike `lists`, this includes servers that are used only through their backend.
     kinds: BTreeSet<RowKind>,
     columns: Columns,
     info: Columns,
     /// Whether the expression uses a backend's `servers` list.
     pub(super) nested_servers: bool,
-    /// The row lists of a load balancer that the expression uses.
+    /// The row lists of a load balancer that the expression uses, such as `lb.servers`.
     pub(super) lists: BTreeSet<RowKind>,
     /// The backends that function calls name with a literal.
     backends: BTreeSet<String>,

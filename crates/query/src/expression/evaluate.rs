@@ -1,7 +1,8 @@
-//! The expression evaluator.
-//!
 //! hafleet uses the `cel` crate's parser but its own evaluator, so that it can charge each step to a [`Budget`] before
 //! performing it. Values that are used twice are shared rather than copied.
+//!
+//! The parser expands macros such as `all`, `map` and `filter` into *comprehensions*: loops that fold a list into an
+//! accumulator variable, whose name starts with `@`.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -116,9 +117,9 @@ impl<'a> Evaluator<'a> {
 
     fn variable(&mut self, name: &str) -> EvalResult {
         let mut scope = self.scope.iter_mut().rev();
-        let bound_name = scope.find(|(bound_name, _)| *bound_name == name);
+        let binding = scope.find(|(binding, _)| *binding == name);
         let (_, value) =
-            bound_name.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
+            binding.ok_or_else(|| EvalError::failed(format!("unknown variable {name}")))?;
         // Move a loop's accumulator (`@…`) out: it is read once per iteration, and sharing it would force a copy.
         Ok(match name.starts_with('@') {
             true => std::mem::replace(value, Value::Null),
@@ -244,7 +245,8 @@ impl<'a> Evaluator<'a> {
         elements: &[Value],
         slot: usize,
     ) -> EvalResult {
-        // For `all` and `exists`, an element's error counts only if no other element determines the result.
+        // `all` and `exists` have a bool accumulator, which changes only when an element decides the result. Until
+        // then, an element's error is kept pending; afterwards it is irrelevant.
         let mut pending_error = None;
         for element in elements {
             self.budget.step(1)?;
@@ -279,9 +281,9 @@ impl<'a> Evaluator<'a> {
     }
 
     /// Converts a value to JSON with sorted keys. A shared value is charged and written once per occurrence.
-    fn convert_to_json(&mut self, value: &Value, depth: usize) -> Result<Json, EvalError> {
+    fn convert_to_json(&mut self, value: &Value, remaining_depth: usize) -> Result<Json, EvalError> {
         self.budget.allocate(size_of::<Json>())?;
-        let inner_depth = depth.checked_sub(1);
+        let inner_depth = remaining_depth.checked_sub(1);
         let inner_depth =
             inner_depth.ok_or_else(|| EvalError::failed("the result is nested too deeply"))?;
         Ok(match value {

@@ -95,31 +95,32 @@ pub(super) fn call(
     }
 }
 
-/// Runs a built-in check and converts its status to a bool. An UNKNOWN status becomes an error.
+/// Runs a built-in check and converts its Nagios status to a bool, or to an error if it is UNKNOWN. Checks read server
+/// counts rather than statistics, so `count_servers` derives those from each node's statistics.
 fn run_check(
     check: &Check,
     gathered: &GatheredParts,
     budget: &mut Budget,
-    tallies: impl Fn(&crate::Statistics) -> Vec<Tally>,
+    count_servers: impl Fn(&crate::Statistics) -> Vec<Tally>,
 ) -> Result<Value, EvalError> {
     budget.step(
         gathered.row_count() * CHECK_STEPS_PER_ROW + gathered.parts.len() * CHECK_STEPS_PER_PART,
     )?;
-    let part = |part: &Part| Part {
+    let with_tallies = |with_tallies: &Part| Part {
         message: NodePart {
-            tallies: part.table.as_ref().map(&tallies).unwrap_or_default(),
-            backends: part
+            tallies: with_tallies.table.as_ref().map(&count_servers).unwrap_or_default(),
+            backends: with_tallies
                 .table
                 .as_ref()
                 .map(backend_suggestions)
                 .unwrap_or_default(),
-            ..part.message.clone()
+            ..with_tallies.message.clone()
         },
-        age: part.age,
+        age: with_tallies.age,
         ..Part::default()
     };
     let gathered = GatheredParts {
-        parts: gathered.parts.iter().map(part).collect(),
+        parts: gathered.parts.iter().map(with_tallies).collect(),
         missing: gathered.missing.clone(),
         newest_revision: gathered.newest_revision.clone(),
         newest_endpoints: gathered.newest_endpoints.clone(),

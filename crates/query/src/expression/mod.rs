@@ -146,7 +146,6 @@ impl Expression {
 pub struct Evaluation {
     /// The value, or the reason why it is unknown.
     pub outcome: Result<Value, String>,
-    /// The number of load balancers that were queried.
     pub queried: u32,
     /// The load balancers whose data is not included.
     pub missing: Vec<Missing>,

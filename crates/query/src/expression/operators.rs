@@ -31,15 +31,15 @@ pub(super) fn call(
 }
 
 fn unary(name: &str, value: Value, budget: &mut Budget) -> Result<Value, EvalError> {
-    let count = |count: usize| Value::Int(i64::try_from(count).unwrap_or(i64::MAX));
+    let int_value = |int_value: usize| Value::Int(i64::try_from(int_value).unwrap_or(i64::MAX));
     budget.read_string(&value)?;
     let result = match (name, &value) {
         (op::LOGICAL_NOT, Value::Bool(value)) => Some(Value::Bool(!value)),
         (op::NEGATE, Value::Int(number)) => number.checked_neg().map(Value::Int),
         (op::NEGATE, Value::Float(number)) => Some(Value::Float(-number)),
-        ("size", Value::List(values)) => Some(count(values.len())),
-        ("size", Value::Map(map)) => Some(count(map.map.len())),
-        ("size", Value::String(text)) => Some(count(text.chars().count())),
+        ("size", Value::List(values)) => Some(int_value(values.len())),
+        ("size", Value::Map(map)) => Some(int_value(map.map.len())),
+        ("size", Value::String(text)) => Some(int_value(text.chars().count())),
         ("dyn", _) | ("string", Value::String(_)) => Some(value),
         ("int" | "uint" | "double" | "string", _) => {
             budget.allocate(NUMBER_STRING_BYTES)?;
@@ -132,13 +132,13 @@ fn binary(name: &str, left: Value, right: Value, budget: &mut Budget) -> Result<
 
 /// Returns the number of bytes that `left + right` allocates or copies. An unshared left operand is extended in place.
 fn concat_bytes(left: &Value, right: &Value) -> usize {
-    let copied = |owners: usize, length: usize| if owners == 1 { 0 } else { length };
+    let copied_len = |owners: usize, length: usize| if owners == 1 { 0 } else { length };
     match (left, right) {
         (Value::List(left), Value::List(right)) => {
-            (copied(Arc::strong_count(left), left.len()) + right.len()) * size_of::<Value>()
+            (copied_len(Arc::strong_count(left), left.len()) + right.len()) * size_of::<Value>()
         }
         (Value::String(left), Value::String(right)) => {
-            copied(Arc::strong_count(left), left.len()) + right.len()
+            copied_len(Arc::strong_count(left), left.len()) + right.len()
         }
         _ => 0,
     }

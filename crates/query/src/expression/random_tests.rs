@@ -81,7 +81,7 @@ proptest! {
     }
 }
 
-/// Generates a well-typed expression from a sequence of choices. The variable `x` is an int.
+/// Generates a well-typed expression from an iterator of random bytes, each of which selects a form. `x` is an int.
 struct Generator<I>(I);
 
 impl<I: Iterator<Item = u8>> Generator<I> {

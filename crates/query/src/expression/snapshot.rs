@@ -70,11 +70,11 @@ fn lb_record(part: &Part, dependencies: &Dependencies) -> Value {
         }
     }
     put(&mut fields, "age", Value::Float(part.age.as_secs_f64()));
-    let process = part.info.fields().flat_map(|(name, value)| {
+    let info_fields = part.info.fields().flat_map(|(name, value)| {
         let is_number = info::is_number(name);
         with_alias(name, info::alias(name), parse_value(value, is_number))
     });
-    put(&mut fields, "info", map(process.collect()));
+    put(&mut fields, "info", map(info_fields.collect()));
     if let Some(stats) = &part.table {
         insert_row_lists(&mut fields, stats, dependencies);
     }
@@ -156,8 +156,8 @@ fn with_alias(name: &str, alias: Option<&str>, value: Value) -> impl Iterator<It
     [(key(name), value)].into_iter().chain(alias)
 }
 
-/// Parses a value from HAProxy. Digits become an integer, saturating in numeric fields, unless the field is known to be
-/// text. `is_number` is `None` for an unknown field.
+/// Parses a value from HAProxy as an integer if possible, unless the field is known to be text. In a numeric field, a
+/// number that is too large saturates. `is_number` is `None` for an unknown field.
 fn parse_value(value: &str, is_number: Option<bool>) -> Value {
     match (is_number, value.parse::<i64>()) {
         (Some(true) | None, Ok(number)) => Value::Int(number),

@@ -118,6 +118,7 @@ fn expressions_are_evaluated_over_all_load_balancers() {
 
 #[test]
 fn compile_errors_report_their_column() {
+    // Each case is an expression, the 1-based column of its error, and a part of the message.
     for (source, column, expected) in [
         (
             "lbs.all(lb, lb.server.all(s, true))",
@@ -284,20 +285,20 @@ fn eval_with_small_budget(source: &str) -> Result<Value, String> {
 
 #[test]
 fn expensive_expressions_exhaust_the_budget() {
-    let digits = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
-    let nested = |step: &str, last: &str| {
+    let numbers = "[0,1,2,3,4,5,6,7,8,9,10,11,12]";
+    let nested_loops = |macro_name: &str, body: &str| {
         let loops: String = ('a'..='h')
-            .map(|name| format!("{digits}.{step}({name},"))
+            .map(|name| format!("{numbers}.{macro_name}({name},"))
             .collect();
-        format!("{loops}{last}{}", ")".repeat(8))
+        format!("{loops}{body}{}", ")".repeat(8))
     };
     let doubled = |first: &str, step: &str| format!("[{first}]{}", step.repeat(60));
     let lists = doubled("0", ".map(a,[a,a])");
     for source in [
         // Nested loops over literal lists: each level multiplies the work by 13.
-        nested("all", "true"),
-        nested("map", "1"),
-        nested("exists", "lbs[9].leader"),
+        nested_loops("all", "true"),
+        nested_loops("map", "1"),
+        nested_loops("exists", "lbs[9].leader"),
         // One shared element that doubles at each step. Only the result or a comparison traverses all of it.
         lists.clone(),
         format!("{lists} == {lists}"),
@@ -307,16 +308,16 @@ fn expensive_expressions_exhaust_the_budget() {
         doubled("[0]", ".map(a,flatten([a,a]))"),
         doubled("'text'", ".map(a,a+a)"),
         // Functions that scan all rows.
-        nested("all", "up('app')"),
-        nested("all", "converged()"),
+        nested_loops("all", "up('app')"),
+        nested_loops("all", "converged()"),
         // A long string that is searched repeatedly.
         format!(
-            "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!'{}'.contains('xy')))))",
+            "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,!'{}'.contains('xy')))))",
             "x".repeat(3_000)
         ),
         // A long string that is used repeatedly as a map key.
         format!(
-            "['{}'].all(l,{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,!(l in {{'x':1}}))))))",
+            "['{}'].all(l,{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,!(l in {{'x':1}}))))))",
             "x".repeat(3_000)
         ),
     ] {
@@ -331,7 +332,7 @@ fn expensive_expressions_exhaust_the_budget() {
     assert_eq!(eval_with_small_budget(source), Ok(json!(true)));
     // Temporaries are released after each comparison.
     let compared = format!(
-        "{digits}.all(a,{digits}.all(b,{digits}.all(c,{digits}.all(d,'up' in ['up','drain']))))"
+        "{numbers}.all(a,{numbers}.all(b,{numbers}.all(c,{numbers}.all(d,'up' in ['up','drain']))))"
     );
     assert_eq!(eval_with_small_budget(&compared), Ok(json!(true)));
 }

@@ -38,6 +38,7 @@ pub(super) fn check(
 struct Checker<'a> {
     source: &'a str,
     positions: &'a SourceInfo,
+    /// The loop variables and accumulators in scope, innermost last.
     scope: Vec<(&'a str, Type)>,
     dependencies: Dependencies,
 }
@@ -167,7 +168,7 @@ impl<'a> Checker<'a> {
 
     fn comprehension(&mut self, comprehension: &'a ComprehensionExpr) -> TypeResult {
         let range = self.type_of(&comprehension.iter_range)?;
-        let element = match range {
+        let element_type = match range {
             Type::List(element) => *element,
             Type::Map(key, _) => *key,
             unknown if unknown.is_dynamic() => Type::Dyn,
@@ -179,8 +180,9 @@ impl<'a> Checker<'a> {
                 return Err(self.error(&comprehension.iter_range, message));
             }
         };
+        // A comprehension is a loop such as `all` or `map`. Each step computes a new accumulator from one element.
         let initial = self.type_of(&comprehension.accu_init)?;
-        self.scope.push((&comprehension.iter_var, element));
+        self.scope.push((&comprehension.iter_var, element_type));
         self.scope.push((&comprehension.accu_var, initial.clone()));
         let step = self.type_of(&comprehension.loop_step);
         self.scope.pop();
@@ -282,15 +284,15 @@ impl<'a> Checker<'a> {
                 Some(Ok(Type::Bool))
             }
             (op::CONDITIONAL, Some(right)) => {
-                let other = argument_types.get(2)?;
+                let else_type = argument_types.get(2)?;
                 if !may_be(left, &Type::Bool) {
                     return mismatch(self, arguments[0], "a bool", left);
                 }
-                Some(match right.join(other) {
+                Some(match right.join(else_type) {
                     Some(joined) => Ok(joined),
                     None => Err(self.error(
                         arguments[2],
-                        format!("both branches of a conditional must have the same type, found {right} and {other}"),
+                        format!("both branches of a conditional must have the same type, found {right} and {else_type}"),
                     )),
                 })
             }
@@ -307,8 +309,8 @@ impl<'a> Checker<'a> {
                 let is_comparable = left.join(right).is_some()
                     || (left.is_number() && right.is_number())
                     || [left, right].contains(&&Type::Null);
-                let is_record = !left.records().is_empty() || !right.records().is_empty();
-                Some(if is_record {
+                let contains_records = !left.records().is_empty() || !right.records().is_empty();
+                Some(if contains_records {
                     Err(self.error(
                         arguments[0],
                         "whole records cannot be compared; compare a field, such as .name",

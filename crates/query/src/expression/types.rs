@@ -19,7 +19,6 @@ pub(super) enum Type {
     Never,
     List(Box<Type>),
     Map(Box<Type>, Box<Type>),
-    /// A load balancer.
     Lb,
     /// The `show info` fields of an HAProxy process.
     Info,
@@ -104,10 +103,10 @@ impl Type {
         if let Some((_, ty)) = fields.iter().find(|(field_name, _)| *field_name == name) {
             return Some(ty.clone());
         }
-        let column = |is_number| if is_number { Self::Int } else { Self::String };
+        let column_type = |is_number| if is_number { Self::Int } else { Self::String };
         match self {
-            Self::Row(_) => columns::find(name).map(|definition| column(definition.is_number)),
-            Self::Info => info::is_number(name).map(column),
+            Self::Row(_) => columns::find(name).map(|definition| column_type(definition.is_number)),
+            Self::Info => info::is_number(name).map(column_type),
             _ => None,
         }
     }
