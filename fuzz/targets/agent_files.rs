@@ -41,6 +41,7 @@ struct ListeningSocket {
     inode: u64,
 }
 
+/// A stub, because this target inspects no processes.
 fn listening(_: ProcessId) -> std::io::Result<Vec<ListeningSocket>> {
     Ok(Vec::new())
 }

@@ -22,8 +22,7 @@ pub trait LeaderTask: Send {
     /// Resolves when an input other than leadership has changed. Must be cancel-safe.
     fn changed(&mut self) -> impl Future<Output = ()> + Send;
 
-    /// Marks the task's inputs as seen, so that `changed` does not report them again. Runs in every round, even on
-    /// followers.
+    /// Marks the task's inputs as seen, so `changed` does not repeat them. Runs in every round, even on followers.
     fn observe(&mut self, view: &View);
 
     /// Returns a reason to deactivate the task even though this node is the leader, or `None` to keep the task active.

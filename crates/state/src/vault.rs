@@ -22,7 +22,6 @@ use zeroize::Zeroizing;
 
 #[derive(Debug, thiserror::Error)]
 pub enum VaultError {
-    /// Encryption or decryption failed.
     #[error(transparent)]
     Sealing(#[from] SealingError),
     /// The plaintext is not a valid secrets document.

@@ -124,8 +124,7 @@ impl Node {
         lineage.unwrap_or_default()
     }
 
-    /// Makes this node, `index`, fetch one revision from `other`, whose index is `peer`. Returns `None` if nothing is
-    /// fetched.
+    /// Fetches one revision from `other` (node `peer`) to this node (`index`). Returns `None` if nothing is fetched.
     pub(crate) fn repair(&mut self, index: usize, peer: usize, other: &Self) -> Option<()> {
         let view = view_of(index, None, [(peer, other.head())])?;
         let (push_grace_period, poll_interval) = (Duration::ZERO, Duration::from_secs(1));

@@ -12,7 +12,6 @@ use hafleet_model::{Attachments, NodeId, RevisionId, Term};
 
 use crate::node::{KIND, Node, id, view_of};
 
-/// The progress of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
     CollectingHeads,
@@ -21,8 +20,7 @@ pub(crate) enum Phase {
     Finished(Option<RevisionId>),
 }
 
-/// A peer's reply to a request for heads: `Ok` with its newest revision, or `Err` with a later term that it has
-/// promised.
+/// A peer's reply to a request for heads: `Ok` with its newest revision, or `Err` with a later term.
 pub(crate) type Heads = Result<Option<RevisionId>, Term>;
 
 /// A write that has started, and the delivery state of its messages.

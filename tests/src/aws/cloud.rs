@@ -115,7 +115,6 @@ impl MockAws {
         self.launch_instance_in(REGION, group, tags)
     }
 
-    /// Like [`Self::launch_instance`], but in `region`.
     pub fn launch_instance_in(&self, region: &str, group: &str, tags: &[(&str, &str)]) -> String {
         let zone = format!("{region}a");
         let mut parameters = vec![

@@ -61,7 +61,6 @@ impl PartError {
         }
     }
 
-    /// Returns an error for a node that did not respond.
     pub fn no_response(message: String) -> Self {
         Self {
             message,
@@ -71,7 +70,6 @@ impl PartError {
 }
 
 impl Peer {
-    /// Returns a client for the agent on `node`.
     pub fn new(cluster: &Cluster, node: &NodeId) -> Result<Self, Failure> {
         let channel = channel(cluster, node)?;
         let admin = hafleet_api::client(channel.clone());
