@@ -19,7 +19,7 @@ use tun_rs::{DeviceBuilder, SyncDevice};
 use crate::namespace::{Namespace, ip};
 
 /// The prefix of device names, which is followed by a number that is unique to the link.
-const DEVICE_PREFIX: &str = "far";
+const DEVICE_PREFIX: &str = "delay";
 /// The number of unread packets that a device can queue.
 const TX_QUEUE_LEN: &str = "10000";
 /// How often an idle link checks whether it has been dropped.

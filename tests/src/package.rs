@@ -19,8 +19,8 @@ pub fn build_deb(directory: &Path, version: u32, program: &Path) {
     let root = directory.join(format!("package-{version}"));
     let staged_path = |path: &str| {
         let path = root.join(path);
-        fs::create_dir_all(path.parent().expect("directory should be accessible"))
-            .expect("directory should be accessible");
+        fs::create_dir_all(path.parent().expect("staged path should have a parent"))
+            .expect("staging directory should be created");
         path
     };
     symlink(
@@ -41,7 +41,7 @@ pub fn build_deb(directory: &Path, version: u32, program: &Path) {
             source.join(script),
             staged_path(&format!("DEBIAN/{script}")),
         )
-        .expect("boot script should be writable");
+        .expect("maintainer script should be copied");
     }
     let control =
         fs::read_to_string(source.join("control")).expect("control file should be readable");

@@ -119,7 +119,7 @@ impl Pebble {
             "externalAccountBindingRequired": options.requires_eab,
             "externalAccountMACKeys": {EAB_CREDENTIALS.0: EAB_CREDENTIALS.1},
             // The validity period is 64 days.
-            "profiles": {"default": {"description": "usual", "validityPeriod": 5_529_600}},
+            "profiles": {"default": {"description": "default profile", "validityPeriod": 5_529_600}},
         }});
         let settings = scratch.file("pebble.json", &settings.to_string());
         let log_path = scratch.new_path("pebble.log");

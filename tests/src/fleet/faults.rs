@@ -78,7 +78,7 @@ impl Fleet {
         let original = self.node(number).settings();
         let count = DUPLICATE_COUNT.fetch_add(1, Ordering::Relaxed);
         let address = Ipv4Addr::new(10, 77, 0, 100 + count % 100);
-        let name = format!("twin{count}");
+        let name = format!("duplicate{count}");
         let namespace = Namespace::new(&name);
         self.network.attach(&namespace, address);
         let settings = AgentSettings {

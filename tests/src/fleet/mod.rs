@@ -81,7 +81,7 @@ impl Fleet {
 
     /// Attaches a new namespace at `10.77.0.<200 + number>`, for a host that is unknown to the fleet.
     pub fn add_external_host(&self, number: u8) -> Namespace {
-        let namespace = Namespace::new("bystander");
+        let namespace = Namespace::new("external");
         let address = Ipv4Addr::new(10, 77, 0, 200 + number);
         self.network.attach(&namespace, address);
         namespace

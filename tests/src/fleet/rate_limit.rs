@@ -33,7 +33,7 @@ impl Fleet {
                     consecutive_rejections += 1;
                 }
                 response => {
-                    response.expect("response should be valid");
+                    response.expect("request should be served or rate limited");
                     served += 1;
                     consecutive_rejections = 0;
                 }

@@ -29,7 +29,7 @@ pub(crate) fn record(archive: &Path) {
         let joining_node = machine(number);
         let token = run(&machines[0], &format!("hafleet node token lb{number}"));
         let token = token.lines().find(|line| line.starts_with("hafleet-join"));
-        let token = token.expect("a token");
+        let token = token.expect("the command prints a join token");
         run(
             &joining_node,
             &format!("HAFLEET_JOIN_TOKEN={token} hafleet init --join lb1"),
